@@ -32,7 +32,7 @@ def draw(
     ----------
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
-        or pipeline; or sequence, for ring attention.
+        or pipeline; or sequence, for ring attention; or space, for the halos of a convolution.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, my_ring.py:my_allreduce, or MSCCL's
         ring.xml. Several: ring,my_ring.py. Default: all.
@@ -56,6 +56,9 @@ def draw(
         check_writable("--html", html)
     if collective == "pipeline":
         draw_pipelines(algorithm, ranks_for([], ranks, 4), microbatches, html, code)
+        return
+    if collective == "space":
+        draw_halos(ranks_for([], ranks, 4), algorithm, html)
         return
     from mpitrain.analysis.prove import applicable
 
@@ -129,6 +132,16 @@ def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path 
         print("\n\n".join(drawn(name, stages, microbatches) for name in names))
     else:
         write_page(html, films("pipelines", [pipeline(name, stages, microbatches) for name in names], code))
+
+
+def draw_halos(ranks: int, algorithm: str | None, html: Path | None) -> None:
+    """Print which rows space ranks hold and fetch."""
+    from mpitrain.parallel.space.windows import drawn
+
+    if algorithm is not None or html is not None:
+        raise UsageError("draw space: expected no --algorithm and no --html; it prints one exchange, as text")
+    check_ranks(ranks, 64)
+    print(drawn(ranks))
 
 
 def write_page(path: Path, text: str, option: str = "--html") -> None:

@@ -233,7 +233,7 @@ def picture(title: str, planner: Planner, sides: Sides, shard: str | None) -> Gr
     """A row for each layer, a column for each rank, and there the part of the layer that the rank has, in percent."""
     kind = {None: "parameters", "parameters": "parameters", "gradients": "gradients and state", "optimiser": "state"}
     parts = {own: _held(planner, sides, *own) for own in product(range(sides.expert), range(sides.tensor))}
-    columns = [parts[expert, sharing][stage] for _, stage, expert, _, sharing in product(*map(range, sides))]
+    columns = [parts[expert, sharing][stage] for _, stage, expert, _, sharing, _ in product(*map(range, sides))]
     found, share = Table(), 100 / (sides.size(REPLICAS) if shard else 1)
     found.add_column("rank", no_wrap=True)
     for rank in range(len(columns)):

@@ -19,15 +19,22 @@ from mpitrain.nn.layers.batch_norm import NORMALISATIONS
 from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.pooling import GlobalAveragePool
+from mpitrain.nn.layers.shape import AxisWindow, Windowed
 
 STAGES = (16, 32, 64)
 
 
-class Subsample(Layer):
+class Subsample(Windowed):
     """(batch, height, width, inputs) to every second pixel of it, with zeros for channels up to `outputs`."""
 
     def __init__(self, outputs: int):
         self.outputs = outputs
+
+    def _first_axis(self) -> AxisWindow:
+        return AxisWindow(reach=1, stride=2, padding=0)
+
+    def _unpadded_first(self) -> "Subsample":
+        return Subsample(self.outputs)
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 0

@@ -17,7 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.world import World
 
-SIDES = ("data", "pipeline", "expert", "sequence", "tensor")
+SIDES = ("data", "pipeline", "expert", "sequence", "tensor", "space")
 """From the outermost, whose ranks may be far from each other, to the innermost, whose ranks talk most."""
 
 OWN_SAMPLES = ("data", "expert", "tensor")
@@ -26,7 +26,7 @@ OWN_SAMPLES = ("data", "expert", "tensor")
 OWN_PARAMETERS = ("pipeline", "expert", "tensor")
 """The sides along which ranks have different parts of the network."""
 
-REPLICAS = ("data", "sequence")
+REPLICAS = ("data", "sequence", "space")
 """The other sides: these ranks have the same parameters, and the strategy works between them."""
 
 SHORT = {"dp": "data", "pp": "pipeline", "ep": "expert", "cp": "sequence", "tp": "tensor"}
@@ -66,13 +66,13 @@ def nearest(
 ) -> str:
     """Return the mesh that `fits` and differs least from the one `asked` for, as --mesh takes it.
 
-    It has expert or sequence ranks only if those were asked for.
+    It has expert, sequence or space ranks only if those were asked for.
     """
 
     def distance(found: Mapping[str, int]) -> float:
         return sum(abs(log(found[side] / asked.get(side, 1))) * (1 if side == "data" else 2) for side in SIDES)
 
-    unasked = [side for side in ("expert", "sequence") if asked.get(side, 1) == 1]
+    unasked = [side for side in ("expert", "sequence", "space") if asked.get(side, 1) == 1]
     near = sorted((sides for sides in possible if all(sides[side] == 1 for side in unasked)), key=distance)
     return shown(next(filter(fits, near)))
 
@@ -110,8 +110,8 @@ class Mesh:
 
     Args:
         world: All ranks.
-        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence` and `tensor`. An omitted side has size 1,
-            except `data`, which gets the ranks that are left.
+        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence`, `tensor` and `space`. An omitted side has
+            size 1, except `data`, which gets the ranks that are left.
 
     Raises:
         UsageError: If the product of the sizes is not the number of ranks.

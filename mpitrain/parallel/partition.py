@@ -23,6 +23,7 @@ from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.parallel.sequence import check_divisible
+from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.world import Event, World
 
@@ -76,6 +77,7 @@ class ModelPartition:
         self.layout, self.frozen = held.only(held.parameters.keys() - frozen), held.only(frozen)
         self.unpadded = self.layout  # the trainer pads `layout` for a device
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
+        self.slabs = Slabs(mesh["space"], self.stage.wait) if mesh.sides["space"] > 1 else None
         # Whose gradients of a parameter are summed, by whether it is cut, and whether it is an expert's.
         summing = {(False, False): mesh["expert", "tensor"], (True, False): mesh["expert"], (False, True): self.group}
         self._summing = [

@@ -69,6 +69,7 @@ class Sides(NamedTuple):
     expert: int = 1
     sequence: int = 1
     tensor: int = 1
+    space: int = 1
 
     def size(self, sides: tuple[str, ...] = SIDES) -> int:
         """Return the number of ranks that differ only along these `sides`."""

@@ -75,7 +75,7 @@ class Gauge:
         activations = self._all_activations(sides._replace(data=1), pipeline, microbatches, keeping)
         sums = microbatches if self.cuts.job.parts else min(2, microbatches)
         vectors = self._all_vectors(
-            sides._replace(data=sides.size(REPLICAS), sequence=1), named(pipeline).parts, shard, sums
+            sides._replace(data=sides.size(REPLICAS), sequence=1, space=1), named(pipeline).parts, shard, sums
         )
         frozen = self._all_frozen(sides, named(pipeline).parts, keeping.gathers)
         stages = zip(vectors, frozen, activations, strict=True)

@@ -1,10 +1,12 @@
 """A network as a mesh cuts it: the layers and parameters of each stage. The cuts are those that a trainer makes."""
 
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import groupby
 from types import SimpleNamespace
 from typing import NamedTuple
+
+import numpy as np
 
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined, leaves, owners_of
@@ -21,8 +23,9 @@ from mpitrain.parallel.frozen_shards import Division, frozen_blocks
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline import PipelineSplit
 from mpitrain.planning.job import Job, Sides
-from mpitrain.planning.survey import survey
-from mpitrain.planning.work import BUSIEST, Gradients, Work, work_of
+from mpitrain.planning.survey import survey, takes_slabs
+from mpitrain.planning.work import BUSIEST, Gradients, Work, slab_share, work_of
+from mpitrain.tape.traced import flattened
 
 
 class Row(NamedTuple):
@@ -103,10 +106,13 @@ class Cuts:
         self._length = next((seen.y_shape[1] for seen in self.surveyed if len(seen.y_shape) > 1), 0)
         self._inner, self._rows, self._stages = cache(self._cut), cache(self._make_rows), cache(self._make_stages)
         self._divisible, self._divisions = cache(self._takes_sequence), cache(self._divide)
+        self._takes_slabs = cache(partial(takes_slabs, job.network, job.inputs))
 
     def suits(self, sides: Sides, parts: int = 1) -> bool:
         """Return whether the network can be cut for a mesh whose stages have so many `parts`."""
         if sides.sequence > 1 and not (self._divisible() and 2 * sides.sequence <= self._length):
+            return False
+        if sides.space > 1 and not (sides.size(("data", "space")) == sides.size() and self._has_slabs_for(sides.space)):
             return False
         return bool(self.stages(sides, parts))
 
@@ -131,6 +137,11 @@ class Cuts:
         assert inner is not None
         frozen = inner[1].only(self.job.frozen)
         return division_of(frozen_blocks(inner[0], frozen), frozen, self.types, self.job.dtype, nodes)
+
+    def _has_slabs_for(self, ranks: int) -> bool:
+        """Return whether the network takes split fields, and its input has a row for each of so many space ranks."""
+        field = max(flattened(self.job.inputs)[0], key=np.ndim)
+        return self._takes_slabs() and ranks <= field.shape[1]
 
     def _takes_sequence(self) -> bool:
         if self.surveyed[-1].y_shape[1:-1] != (self._length,):  # it predicts nothing for each position
@@ -172,7 +183,9 @@ class Cuts:
             weights = [layer for path in paths if isinstance(layer := self._layers[path], Weight)]
             copied = (name in inner[1].inner_blocks) * sum(one.size for one in weights) * job.dtype.itemsize
             first = inside[-1] if paths[-1] == name else inside[0]  # a module comes after its layers
-            sizes = first.taken / sides.sequence, inside[-1].given / sides.sequence
+            taken = first.taken * slab_share(first.x_shape or first.y_shape, sides.space)
+            given = inside[-1].given * slab_share(inside[-1].y_shape, sides.space)
+            sizes = taken / sides.sequence, given / sides.sequence
             rows.append(Row(name, paths, tuple(works), name in self._recomputed, learns, reached, *sizes, copied))
         return rows
 

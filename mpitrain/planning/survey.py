@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
 from mpitrain.nn.container import copied, descendants, leaves, mark_frozen
 from mpitrain.nn.cost import (
     arrays_of,
@@ -27,6 +29,8 @@ from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
+from mpitrain.parallel.space.layers import on_slabs, split_fields
+from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.tape.tape import Step
 from mpitrain.tape.traced import flattened, is_array, mapped, plain
 
@@ -70,16 +74,8 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
     Raises:
         InputMismatch: A layer does not take what it gets.
     """
-    network = copied(network)
-    layout = Layout.of(network)
-    zeros = {slot.name: np.broadcast_to(np.float32(0), slot.shape) for slot in layout.slots}
-    network.bind(zeros, zeros, layout.named_buffers(np.ones(layout.buffer_count, np.float32)))
-    for _, layer in leaves(network):
-        # A lookup would first copy the whole table, to have it without gaps. Small tables may get computed ids.
-        if isinstance(layer, Embedding) and layer.count * layer.width > 1 << 24:
-            layer.values = {"weight": layer.values["weight"][:1]}
-    mark_frozen(network, frozen)
-    if any(isinstance(layer, Inlined) for _, layer in descendants(network)):
+    network = _bound_to_zeros(network, frozen)
+    if _has_modules(network):
         return _with_modules(network, inputs, itemsize)
     by_path = dict(leaves(network))
     seen: list[tuple[str, Any, np.ndarray, Any]] = []  # holds all arrays, so that no two have the same id
@@ -107,6 +103,38 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
         taken, flops = sum(map(size, arrays_of(x))), by_path[path].flops(*shapes)
         layers.append(Surveyed(path, *shapes, taken, size(y), fresh, kept, flops))
     return layers
+
+
+def takes_slabs(network: Layer, inputs: Any) -> bool:
+    """Return whether space ranks can share a network: it takes fields, and nothing in it refuses split arrays."""
+    if max(one.ndim for one in flattened(inputs)[0]) < 3:
+        return False
+    network, slabs, samples = _bound_to_zeros(network), Slabs(SoloWorld()), int(_has_modules(network))
+    call = Call(False, samples=np.arange(samples), forgetting=True)
+    try:
+        with np.errstate(all="ignore"):
+            on_slabs(network, slabs).forward(split_fields(_zeros(inputs, samples), slabs), call)
+    except UsageError:
+        return False
+    return True
+
+
+def _has_modules(network: Layer) -> bool:
+    return any(isinstance(layer, Inlined) for _, layer in descendants(network))
+
+
+def _bound_to_zeros(network: Layer, frozen: Collection[str] = ()) -> Layer:
+    """Return a copy of a network whose parameters are all zero, and take no memory."""
+    network = copied(network)
+    layout = Layout.of(network)
+    zeros = {slot.name: np.broadcast_to(np.float32(0), slot.shape) for slot in layout.slots}
+    network.bind(zeros, zeros, layout.named_buffers(np.ones(layout.buffer_count, np.float32)))
+    for _, layer in leaves(network):
+        # A lookup would first copy the whole table, to have it without gaps. Small tables may get computed ids.
+        if isinstance(layer, Embedding) and layer.count * layer.width > 1 << 24:
+            layer.values = {"weight": layer.values["weight"][:1]}
+    mark_frozen(network, frozen)
+    return network
 
 
 def _with_modules(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:

@@ -23,8 +23,8 @@ from mpitrain.parallel.strategies.sharded import rooms, staying
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.machine import Group, Machine, Price
 from mpitrain.planning.stages import Cuts, Row, Stage
-from mpitrain.planning.work import Work
-from mpitrain.scaling.step import Clock
+from mpitrain.planning.work import HALOS, Work
+from mpitrain.scaling.step import Clock, Duration
 
 UPDATE_FLOPS = 6
 """Operations of the update for each parameter, as the trainer counts them."""
@@ -205,7 +205,11 @@ class Timer:
 
     def _blocked(self, transfer: Transfer, sides: Sides, samples: float) -> Spent:
         along = OWN_SAMPLES if transfer.along is None else transfer.along
-        price = self._price(transfer.collective, sides, along, transfer.fixed + samples * transfer.each)
+        nbytes = transfer.fixed + samples * transfer.each
+        if transfer.collective == HALOS:
+            price = Price(Duration(self.machine.to_neighbour(self.machine.group(sides, along), nbytes)), nbytes)
+        else:
+            price = self._price(transfer.collective, sides, along, nbytes)
         calling = self.machine.seconds(0.0, 2 * price.sent, WAIT_CALLS) if price.sent else 0.0
         return Spent(0.0, price.duration.seconds + calling, price.sent, price.duration.steps * (price.sent > 0))
 

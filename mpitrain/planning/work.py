@@ -2,21 +2,28 @@
 
 Each layer states its operations and transfers itself (`Layer.flops`, `backward_flops`, `transfers`), also one that
 tensor or expert ranks share. Virtual ranks count by the same statements. On s sequence ranks, each has 1 / s of it all.
+On space ranks, the one with the thickest slab counts.
 """
 
 import math
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.layer import Layer, Transfer
 from mpitrain.nn.layers.attention import NORMS, Attention
+from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
+from mpitrain.nn.layers.shape import Flatten, Windowed
+from mpitrain.nn.layers.upsample import Upsample
 from mpitrain.nn.modules.module import Weight
 from mpitrain.parallel.pipeline_timeline import Costs
 from mpitrain.parallel.sequence import flops_beside_ring, flops_in_ring
+from mpitrain.parallel.space.windows import geometry_of, most_halo_rows
 from mpitrain.parallel.tensor import (
     ColumnParallelLinear,
     HeadParallelAttention,
@@ -29,6 +36,9 @@ from mpitrain.planning.survey import Surveyed
 
 BUSIEST = 1.25
 """The busiest expert rank is taken to get so many times the mean load: the usual capacity factor."""
+
+HALOS = "halos"
+"""Stands for the collective of a `Transfer` whose bytes go to the neighbours."""
 
 
 class Gradients(NamedTuple):
@@ -84,7 +94,8 @@ def work_of(
     is_shared = any(parameter.cut for parameter in cut.parameters())
     # Where heads or columns do not divide evenly, this rank has more than its share.
     uneven = sides.tensor * sum(held) / sum(math.prod(one.shape) for one in whole.parameters()) if is_shared else 1.0
-    own, shapes, learns = 1 / sides.sequence, (seen.x_shape, seen.y_shape), needed.input or needed.weights
+    shapes, learns = (seen.x_shape, seen.y_shape), needed.input or needed.weights
+    own = slab_share(seen.y_shape if len(seen.y_shape) > 2 else seen.x_shape, sides.space) / sides.sequence
     forward, back, weights = (flops_beside_ring if sides.sequence > 1 else pass_flops)(cut, *shapes, needed.frozen)
     load = busiest if isinstance(whole, MixtureOfExperts) and sides.expert > 1 else 1.0
     # As multiples of the surveyed forward, of which a module may do some once for all samples.
@@ -94,8 +105,11 @@ def work_of(
         attending = flops_in_ring(cut, seen.x_shape)
         keys = 2 * seen.y_shape[1] * cut.key_heads * cut.each * job.dtype.itemsize * (sides.tensor if is_shared else 1)
     transfers = cut.transfers(seen.taken * own, seen.given * own)
+    transfers += _between_slabs(whole, seen, sides.space) if sides.space > 1 else ()
     in_backward = {"forward": False, "backward": learns, "input": needed.input}
     kept, deferred, scratch = _memory(whole, cut, seen, sides, uneven)
+    if any(one.collective == HALOS for one in transfers):  # the slab joined with its halos, and the gradient of that
+        scratch += 2 * seen.taken
     is_widened = job.on_host and job.dtype.itemsize < 4 and isinstance(whole, Linear | Attention | Conv2d)
     if is_widened:
         scratch += 2 * (scratch if isinstance(whole, Attention) else seen.taken + seen.given)
@@ -115,13 +129,35 @@ def work_of(
     )
 
 
+def slab_share(shape: Any, ranks: int) -> float:
+    """Return the share of an array that the busiest of some space `ranks` has: all of one that is no field."""
+    is_field = len(shape) > 2 and isinstance(shape[1], int) and shape[1] > 0
+    return math.ceil(shape[1] / ranks) / shape[1] if is_field else 1.0
+
+
+def _between_slabs(layer: Layer, seen: Surveyed, ranks: int) -> tuple[Transfer, ...]:
+    """Return what a layer exchanges with the other space ranks, as parallel/space/layers.py does it."""
+    shape, along = seen.x_shape, ("space",)
+    if len(shape) < 3:
+        return ()
+    if isinstance(layer, Windowed | Upsample):
+        rows = most_halo_rows(geometry_of(layer), shape[1], ranks)
+        collective, each, fixed = HALOS, rows * seen.taken / shape[1], 0
+    elif isinstance(layer, Flatten):
+        return Transfer("forward", "allgather", along, seen.taken), Transfer("input", "allreduce", along, seen.taken)
+    else:
+        collective, fixed = "allreduce", 16 * shape[-1] * isinstance(layer, BatchNorm)
+        each = shape[-1] * (16 * isinstance(layer, GroupNorm) + 8 * isinstance(layer, GlobalAveragePool))
+    return tuple(Transfer(when, collective, along, each, fixed) for when in ("forward", "input") if each or fixed)
+
+
 def _work_of_code(layer: Layer, seen: Surveyed, job: Job, sides: Sides, needed: Gradients) -> Work:
     """Return the work of a module's own code; or of parameters that no forward of a layer uses, which have none.
 
     A product has a gradient for both factors. A rule gets one array, and makes about two, of which one is summed. The
     gradient of a `Weight` is an array of its own before it is stored.
     """
-    own, times = 1 / sides.sequence, (1.0, 2 * needed.input, 0.0)
+    own, times = 1 / sides.size(("sequence", "space")), (1.0, 2 * needed.input, 0.0)
     return Work(
         flops=Costs(*(count * seen.flops * own for count in times)),
         weight_bytes=0,

@@ -346,13 +346,14 @@ class StreamBatches(Batches):
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         batch = self._masked(self.samples.next_batch(step))
-        count, together = len(batch.targets), self.mesh["pipeline", "sequence", "tensor"]
+        count, together = len(batch.targets), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts = [count]
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
             if (stages != stages[0]).any():
-                who = "the stages of a pipeline" if self.mesh.sides["sequence"] == 1 else "sequence ranks"
+                sides = (f"{side} ranks" for side in ("sequence", "space") if self.mesh.sides[side] > 1)
+                who = next(sides, "the stages of a pipeline")
                 raise UsageError(
                     f"{self.name}: {who} have different batches in step {step + 1}, expected the "
                     f'same; seed them by mesh.at["data"], not by the rank'

@@ -13,6 +13,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Reduce, Transfer
+from mpitrain.nn.positions import Positions
 from mpitrain.ops import batch_norm as ops
 
 
@@ -54,7 +55,7 @@ class BatchNorm(Layer):
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         rows, running = ops.as_taken(x), ops.Running(self.running["mean"], self.running["variance"])
-        count, reduce = None, self._reduce(call)
+        count, reduce = None, _over_positions(self._reduce(call), call.positions)
         if call.training:
             sums = ops.column_sums(rows)
             if reduce is not None:
@@ -88,6 +89,13 @@ class BatchNorm(Layer):
         rows = ops.as_taken(context.x), ops.as_taken(dy)
         dx = ops.gradient(*rows, context.by, self.values["gain"], sums, context.rows)
         return dx if rows[0].shape == dy.shape else dx.reshape(dy.shape)
+
+
+def _over_positions(reduce: Reduce | None, positions: Positions | None) -> Reduce | None:
+    """Return a sum that also takes in the ranks with other `positions` of the same samples, if there are any."""
+    if positions is None:
+        return reduce
+    return positions.sum if reduce is None else lambda sums: reduce(positions.sum(sums))
 
 
 class SyncBatchNorm(BatchNorm):

@@ -5,6 +5,7 @@ arithmetic is that of ops/batch_norm.py, one sample at a time.
 """
 
 import math
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.notes import notes_on
+from mpitrain.nn.positions import Positions
 from mpitrain.ops import batch_norm as ops
 from mpitrain.ops.matmul import as_rows
 
@@ -23,6 +25,7 @@ class GroupNormContext(NamedTuple):
 
     x: Array  # (batch, positions, channels)
     moments: list[ops.Moments]  # of each sample
+    positions: Positions | None = None  # if other ranks have the other positions
     sums: Array | None = None  # (batch, 2, channels) from `ops.slope_sums`, once the backward has begun
 
 
@@ -58,12 +61,14 @@ class GroupNorm(Layer):
         samples = _by_sample(x)
         y = empty(samples.shape, x.dtype, namespace(x))
         moments = []
-        for sample, out in zip(samples, y, strict=True):
-            sums = ops.column_sums(sample)
+        every: Iterable[Array] = map(ops.column_sums, samples)  # one by one, while each sample is in the cache
+        if call.positions is not None and len(x):
+            every = call.positions.sum(namespace(x).stack(list(every)))
+        for sample, sums, out in zip(samples, every, y, strict=True):
             sums[1:] = self._group_means(sums[1:])
             moments.append(ops.moments(sums, self.eps, None, 0))
             ops.normalise(sample, moments[-1], self.values["gain"], self.values["bias"], out)
-        return y.reshape(x.shape), GroupNormContext(samples, moments)
+        return y.reshape(x.shape), GroupNormContext(samples, moments, call.positions)
 
     def prepare_backward(self, context: GroupNormContext, dy: Array) -> tuple[Any, Array]:
         """Sum the gradient over the positions of each sample."""
@@ -84,9 +89,12 @@ class GroupNorm(Layer):
     def backward_input(self, context: GroupNormContext, dy: Array) -> Array:
         xp, gain = namespace(dy), self.values["gain"]
         sums, given = self.prepare_backward(context, dy)[0].sums, _by_sample(dy)
+        count = xp.full(1, given.shape[1], np.float64)
+        if context.positions is not None and len(dy):
+            total = context.positions.sum(xp.concatenate([sums.reshape(-1), count]))
+            sums, count = total[:-1].reshape(sums.shape), total[-1:]
         if self.groups < self.channels:  # the gains of a group differ, so they must come before its sums
             sums, given, gain = self._group_means(sums * gain.astype(np.float64)), given * gain, xp.ones_like(gain)
-        count = xp.full(1, given.shape[1], np.float64)
         dx = empty(given.shape, dy.dtype, xp)
         for number, moments in enumerate(context.moments):
             ops.gradient(context.x[number], given[number], moments, gain, sums[number], count, dx[number])

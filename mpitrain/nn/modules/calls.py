@@ -67,6 +67,8 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         is_nested = any(tape is not recording.tape for tape in tapes_in([resolved(one) for one in flattened(x)[0]]))
         if is_nested and (y := definition(layer, x)) is not None:
             return y
+    if (adapt := recording.conditions.adapt) is not None:
+        member = member._replace(layer=adapt(layer))
     if layer.path in recording.conditions.recomputed:
         return _call_block(recording, member, lambda given: call_explicit(RECORDING.get(), member, given, False), x)
     return call_explicit(recording, member, x, is_private)

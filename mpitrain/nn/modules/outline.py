@@ -53,6 +53,7 @@ class Conditions(NamedTuple):
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
         watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
+        adapt: Takes a layer that the code calls, and returns the one that computes in its place: for split arrays.
     """
 
     input_gradient: bool = True
@@ -67,6 +68,7 @@ class Conditions(NamedTuple):
     beside: tuple[Layer, ...] = ()
     resting: frozenset[str] = frozenset()
     watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
+    adapt: Callable[[Layer], Layer] | None = None
 
     @property
     def concern_calls(self) -> bool:

@@ -95,6 +95,11 @@ class Route(NamedTuple):
     received: tuple[Move, ...]
     filled: tuple[slice, ...]
 
+    def is_own(self, rank: int) -> bool:
+        """Return whether the rows that a `rank` wants are exactly its slab."""
+        whole = Move(rank, slice(0, self.held, 1), self.held)
+        return len(self.wanted) == self.held and len(self.received) == 1 and whole in self.sent
+
 
 def borders(length: int, size: int) -> np.ndarray:
     """Return where the slab of each rank begins, and at last `length`."""
@@ -148,10 +153,15 @@ def with_length(shape: tuple[int, ...], axis: int, length: int) -> tuple[int, ..
 
 
 class Slabs:
-    """The ranks of a `world` that share each field. `wait` waits for a message."""
+    """The ranks of a `world` that share each field. `wait` waits for a message.
+
+    Attributes:
+        computed: Is told the operations of each layer.
+    """
 
     def __init__(self, world: World, wait: Callable[[Work], Array] = lambda work: work.wait()):
         self.world, self.rank, self.size, self._wait = world, world.rank, world.size, wait
+        self.computed: Callable[[float], None] = lambda flops: None
 
     def own(self, length: int) -> range:
         """Return the rows of an axis that this rank holds."""
@@ -188,6 +198,8 @@ class Slabs:
 
     def add_to_owners(self, dy: Array, axis: int, route: Route) -> Array:
         """Return the gradient of this rank's slab, given that of the rows which it has fetched. Collective."""
+        if route.is_own(self.rank) and len(route.sent) == 1:
+            return dy
         arrived = iter(self._exchange(dy, axis, route.received, route.sent))
         own = (dy[along(axis, move.place)] for move in route.received if move.peer == self.rank)
         parts = [(move, next(own if move.peer == self.rank else arrived)) for move in route.sent]

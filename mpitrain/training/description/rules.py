@@ -16,7 +16,7 @@ from mpitrain.models.published.hub import TESTED
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import misfit, shown
+from mpitrain.parallel.mesh import SIDES, misfit, shown
 from mpitrain.training.description.options import AUTO, OPTIONS, Options
 from mpitrain.training.description.run import Description
 
@@ -283,10 +283,12 @@ NO_PIPELINE = Trait(
     "a mesh without a pipeline", "mesh", lambda run: run.options.stages == 1 and run.options.mesh != AUTO
 )
 TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ranks", "sequence")
-INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence", "expert")
-LAYER_SIDES = with_sides("pipeline, tensor or sequence ranks", "pipeline", "tensor", "sequence")
+SPACE = with_sides("space ranks", "space")
+INNER_SIDES = with_sides("tensor, sequence, space or expert ranks", "tensor", "sequence", "space", "expert")
+LAYER_SIDES = with_sides("pipeline, tensor, sequence or space ranks", "pipeline", "tensor", "sequence", "space")
+BESIDE_SPACE = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 EXPERT_SIDE = with_sides("expert ranks", "expert")
-MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
+MODEL_SIDES = with_sides("a mesh with other sides than `data`", *SIDES[1:])
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
@@ -334,6 +336,7 @@ OF_SIDES = (
     EXPERT_SIDE,
     TENSOR,
     SEQUENCE,
+    SPACE,
     INNER_SIDES,
     MODEL_SIDES,
     MORE_RANKS_THAN_PARTS,
@@ -444,6 +447,10 @@ RULES = (
         "a loss that is a sum over single positions with {it}, since a rank has only a part of each sequence; if yours "
         "is, say so by Task(..., positionwise=True)",
     ),
+    excludes(SPACE, BESIDE_SPACE, "only data ranks beside space; to divide the parameters, shard them"),
+    excludes(SPACE, OWN_MODELS, "sync with {it}, since the slabs of a field need one model"),
+    needs(SPACE, WHOLE_BATCH, "a mesh without space with {it}, since a rank has only a slab of each sample"),
+    needs(SPACE, OWN_COLLECTIVES, "a mesh without space with {it}; such a module divides its fields itself"),
     needs(
         MESH,
         OTHER_RANKS,

@@ -15,6 +15,7 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_rank_0, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.parallel.mesh import REPLICAS, sides_of
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
@@ -255,7 +256,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     flops = None if network else summary["flops_per_second"]  # virtual ranks compute as fast as their model says
     speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
     frozen = f" ({summary['frozen_parameters']:,} frozen)" if summary["frozen_parameters"] else ""
-    alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1" or "sequence" in summary["mesh"]
+    alone, replicas = summary["ranks"] == 1, any(sides_of(summary["mesh"]).get(side, 1) > 1 for side in REPLICAS)
     for name, value in result_rows(summary, task).items():
         if value:
             table.add_row(name, styled(value, "bold yellow" if name == "warning" else ""))

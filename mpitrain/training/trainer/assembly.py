@@ -51,7 +51,7 @@ from mpitrain.training.description.run import (
     TaskTraits,
 )
 from mpitrain.training.trainer.balance import BalancedPasses
-from mpitrain.training.trainer.capacity import check_memory
+from mpitrain.training.trainer.capacity import Activations, activations_of, check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
@@ -62,6 +62,7 @@ from mpitrain.training.trainer.purity import is_pure
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
 from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
+from mpitrain.training.trainer.slab_replica import SlabReplica
 from mpitrain.world import World
 
 
@@ -145,12 +146,14 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
             making = partial(making, **algorithm_for(making, mesh, learning))
         dtype = np.dtype(PRECISIONS[options.precision].dtype)
         types = frozen_types(partition.whole.only(set(run.learners[0].frozen)), start.weights, dtype)
-        strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types)
+        fields = activations_of(model, first.inputs, mesh, options, 0 if types else run.task.global_batch)
+        strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types, fields)
         run = _with_made(run, making, strategy)
         agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
         sharded = not run.exchange.keeps_values
         frozen = FrozenWeights(mesh, partition, types, device, strategy.values.dtype, options.seed, sharded)
-        replica = Replica(partition, task_for(given.task, samples), strategy.values, device, frozen)
+        kind = Replica if partition.slabs is None else SlabReplica
+        replica = kind(partition, task_for(given.task, samples), strategy.values, device, frozen)
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
@@ -283,7 +286,13 @@ def _partition(
 
 
 def _strategy(
-    options: Options, given: Ingredients, mesh: Mesh, device: Device, partition: ModelPartition, frozen: Types
+    options: Options,
+    given: Ingredients,
+    mesh: Mesh,
+    device: Device,
+    partition: ModelPartition,
+    frozen: Types,
+    fields: Activations,
 ) -> Strategy:
     """Make the strategy, which makes the vectors and the optimiser."""
     precision = PRECISIONS[options.precision]
@@ -300,7 +309,9 @@ def _strategy(
         reproducible=bool(options.reproducible),
     )
     if device.on_host:
-        check_memory(mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0, frozen)
+        check_memory(
+            mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0, frozen, fields
+        )
     strategy = given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
     if not device.on_host and isinstance(strategy.values, np.ndarray):
         raise UsageError(
@@ -328,6 +339,7 @@ def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample
         replica.recompute()
     replica.forget_below_lowest()
     partition.stage.parts = [replica.frozen.asking(strategy.asking(part)) for part in partition.stage.parts]
+    replica.prepare_parts()
 
 
 def checked_group(group: ParameterGroup) -> tuple[Any, ...]:

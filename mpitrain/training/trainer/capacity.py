@@ -1,7 +1,8 @@
-"""Whether the vectors of a network fit into memory. A trainer asks before it allocates them.
+"""Whether the vectors and the fields of a network fit into memory. A trainer asks before it allocates them.
 
 Each rank finds its limits. Rank 0 adds up the needs of those that are under the same one, such as those of a node.
-Activations are not counted, and neither is memory that the system can take back: so nothing is refused that would fit.
+Of activations only those count that built-in layers keep of large fields. Scratch memory does not count, and neither
+does memory that the system can take back: so nothing is refused that would fit.
 """
 
 import gc
@@ -21,6 +22,10 @@ from mpitrain.engines.agreement import from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.modules.outline import Inlined
+from mpitrain.nn.notes import is_built_in
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint, snapshot_bytes, state_numbers, unwrapped
@@ -29,11 +34,18 @@ from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.planning.survey import survey
 from mpitrain.sizes import format_size
+from mpitrain.tape.traced import flattened
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.world import World
 
 CHECKED_FROM = 1 << 21
 """Parameters. A smaller network needs less memory than the interpreter."""
+
+LARGE_FIELDS = 1 << 20
+"""Numbers in the inputs of a microbatch, from which its activations count."""
 
 HEADROOM = 1.25
 """A remedy is named only if so many times its vectors would fit."""
@@ -49,6 +61,31 @@ class Need(NamedTuple):
     def under(self, limit: Limit) -> int:
         """Return the bytes that count for a limit."""
         return self.private * limit.private + self.shared * limit.shared + self.snapshots * limit.others
+
+
+class Activations(NamedTuple):
+    """The bytes that layers keep of `each` whole sample, the `samples` of a rank in a step, and its `microbatches`."""
+
+    each: int = 0
+    samples: int = 0
+    microbatches: int = 1
+
+    def of_rank(self, slabs: int) -> int:
+        """Return the bytes of a microbatch on one of so many space ranks."""
+        return self.each * (self.samples // self.microbatches) // slabs
+
+
+def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, samples: int) -> Activations:
+    """Return what a step of so many `samples` keeps of large fields; nothing where that is not known for sure."""
+    found = Activations(0, samples // mesh.sides["data"], options.parts or options.microbatches or 1)
+    numbers = sum(math.prod(one.shape) for one in flattened(sample)[0] if one.ndim > 2)
+    is_plain = mesh.size(("data", "space")) == mesh.world.size and not (options.recompute or options.balance)
+    if not is_plain or found._replace(each=numbers).of_rank(1) < LARGE_FIELDS:
+        return found._replace(samples=0)
+    if not all(is_built_in(layer) and not isinstance(layer, Inlined) for _, layer in descendants(network)):
+        return found._replace(samples=0)
+    itemsize = np.dtype(PRECISIONS[options.precision].dtype).itemsize
+    return found._replace(each=sum(layer.kept for layer in survey(network, sample, itemsize)))
 
 
 def limits() -> list[Limit]:
@@ -110,19 +147,21 @@ def check_memory(
     dtype: Any,
     average: bool,
     frozen: Types,
+    fields: Activations = Activations(),  # noqa: B008
 ) -> None:
-    """Raise `UsageError` on all ranks if their vectors cannot fit into the memory of their hosts. Collective."""
-    if partition.whole.size < CHECKED_FROM:
+    """Raise `UsageError` on all ranks if vectors and `fields` cannot fit into the memory of their hosts. Collective."""
+    if partition.whole.size < CHECKED_FROM and not fields.each:
         return
     state = state_numbers(optimiser) + average
 
     def refusal() -> str:
-        own = Account(limits(), _needs(mesh, partition, strategy, state, np.dtype(dtype), frozen))
+        needs = _needs(mesh, partition, strategy, state, np.dtype(dtype), frozen)
+        own = Account(limits(), _with_fields(needs, fields, mesh))
         accounts = [
             Account([Limit(*one) for one in found], {option: Need(*need) for option, need in needs.items()})
             for found, needs in gathered_values(mesh.world, own)
         ]
-        return text_of(mesh.world, _refusal(accounts, partition.whole.size))
+        return text_of(mesh.world, _refusal(accounts, partition.whole.size, fields.of_rank(mesh.sides["space"])))
 
     if refusal():
         gc.collect()  # an earlier trainer may be left in a cycle
@@ -130,8 +169,8 @@ def check_memory(
             raise UsageError(text, agreed=True)
 
 
-def _refusal(accounts: Sequence[Account], parameters: int) -> str:
-    """Return the message for ranks that exceed a limit; "" if they exceed none."""
+def _refusal(accounts: Sequence[Account], parameters: int, kept: int = 0) -> str:
+    """Return the message for ranks that exceed a limit; "" if they exceed none. Each has `kept` bytes of fields."""
     if (short := shortage(accounts)) is None:
         return ""
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
@@ -141,11 +180,26 @@ def _refusal(accounts: Sequence[Account], parameters: int) -> str:
         if has_snapshots
         else "gradients and the optimiser's state"
     )
+    free = f"{format_size(max(0, short.limit.free))} are free {short.limit.what}; {_remedy(accounts, short.ranks)}"
+    if 2 * kept * short.ranks > short.needed:
+        return f"too little memory for these fields: {who} at least {format_size(short.needed)} in a step, and {free}"
+    held += ", with the activations" * (kept > 0)
     return (
-        f"too little memory for {parameters:,} parameters: {who} {format_size(short.needed)} for them, their "
-        f"{held}, and {format_size(max(0, short.limit.free))} are free "
-        f"{short.limit.what}; {_remedy(accounts, short.ranks)}"
+        f"too little memory for {parameters:,} parameters: {who} {format_size(short.needed)} for them, their {held}, "
+        f"and {free}"
     )
+
+
+def _with_fields(needs: dict[str, Need], fields: Activations, mesh: Mesh) -> dict[str, Need]:
+    """Return the `needs` of the vectors with the activations added, and the remedies that save those."""
+    slabs = mesh.sides["space"]
+    kept = dict.fromkeys(needs, fields.of_rank(slabs))
+    if fields.each:
+        kept[f"--microbatches {fields.samples}"] = fields._replace(microbatches=fields.samples).of_rank(slabs)
+        for times in (2**power for power in range(1, 11)):
+            kept[f"-n {mesh.world.size * times} --mesh space={slabs * times}"] = fields.of_rank(slabs * times)
+    found = {option: needs.get(option, needs[""]) for option in kept}
+    return {option: need._replace(private=need.private + kept[option]) for option, need in found.items()}
 
 
 def _needs(
@@ -196,7 +250,7 @@ def _frozen_need(
 def _remedy(accounts: Sequence[Account], ranks: int) -> str:
     """Name the first options with which the vectors would fit. So many `ranks` share the exceeded limit."""
     fitting = [option for option in accounts[0].needs if option and shortage(accounts, option, HEADROOM) is None]
-    remedies = [f"use {option}" for option in fitting if option.startswith("--shard")]
+    remedies = [f"use {option}" for option in fitting if option.startswith("--")]
     more = (option for option in fitting if option.startswith("-n"))
     remedies += [f"use {option} on enough nodes to give each rank as much memory as now" for option in more]
     if not remedies:

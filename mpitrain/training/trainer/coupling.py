@@ -185,7 +185,8 @@ class CouplingProbe(Pieces):
         """Keep samples of a microbatch, until there are enough."""
         arrays = flattened(output)[0]
         if all(array.shape[:1] == batch.targets.shape[:1] for array in arrays) and len(batch.targets):
-            numbers = sum(array[0].size for array in arrays)
+            # Slabs differ in size, and their ranks must keep the same samples.
+            numbers = PROBED_NUMBERS if self._replica.partition.slabs else sum(array[0].size for array in arrays)
             self._most = min(PROBED_SAMPLES, max(2, PROBED_NUMBERS // max(1, numbers)))
             self.keep(place, output, batch, max(0, self._most - sum(piece.samples for piece in self.own.values())))
         else:

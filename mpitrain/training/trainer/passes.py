@@ -162,7 +162,7 @@ class Passes:
             mask=mask,
             counts=counts,
             positions=positions,
-            sample_weight=scale / (counted.samples or 1),
+            sample_weight=scale / (counted.samples or 1) / self.mesh.sides["space"],
         )
         microbatch = Microbatch(
             len(samples),

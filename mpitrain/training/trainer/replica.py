@@ -18,7 +18,7 @@ from mpitrain.engines.agreement import rows as rows_of_ranks
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
-from mpitrain.nn.cost import cost
+from mpitrain.nn.cost import Cost, cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
@@ -187,8 +187,7 @@ class Replica:
             stage.find_lowest()
             call = Call(False, samples=np.arange(1), forgetting=True, counts=(1,) * ranks)
             comes = stage.learn_shapes(comes[0], call)
-        flops_of = None if self.partition.ring is None else flops_beside_ring
-        self.costs = [cost(part, x, ranks, flops_of) for part, x in zip(stage.parts, comes, strict=True)]
+        self.costs = [self._cost(part, x) for part, x in zip(stage.parts, comes, strict=True)]
         self.unit_flops, self.input_flops = dict[str, float](), [0.0] * len(self.costs)
         for number, found in enumerate(self.costs):
             units = dict(found.backward)
@@ -198,6 +197,13 @@ class Replica:
                 self.input_flops[number] = sum(units.values()) - sum(found.weights.values())
                 units = dict(found.weights)
             self.unit_flops |= units
+
+    def _cost(self, part: Layer, x: Any) -> Cost:
+        """Pass a sample through a part of the stage, and count its operations. Collective."""
+        return cost(part, x, self.partition.group.size, None if self.partition.ring is None else flops_beside_ring)
+
+    def prepare_parts(self) -> None:
+        """Give the parts of the stage their last form, once all wrappers are in place. By default they have it."""
 
     def own(self, whole: Layer, scaling: Scaling) -> None:
         """Remember the arrays that the layers are bound to, for `resume`.

@@ -1,0 +1,316 @@
+"""What each layer does with a split array. It computes on its slab with its usual kernels, and a wrapper does the rest.
+
+    a window            convolutions, pooling, upsampling: derive the slab of the result, and fetch the rows it needs
+    statistics          batch and group norm: sum them over the slabs, through `Call.positions`
+    single positions    `Linear`, activations, layer norm, dropout: nothing travels
+    the whole field     `GlobalAveragePool` sums over the slabs, and `Flatten` gathers them; the result is not split
+
+Any other layer is refused. Gradients are this rank's slab of the gradient, split or plain.
+"""
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
+from mpitrain.nn.container import Branches, Container, Identity, Sequential, Wrapper, with_layers
+from mpitrain.nn.cost import pass_flops
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layers.activation import Activation, LeakyReLU, SwiGLU
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.batch_norm import BatchNorm
+from mpitrain.nn.layers.convolution import Convolution
+from mpitrain.nn.layers.embedding import Embedding
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.group_norm import GroupNorm
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
+from mpitrain.nn.layers.shape import Flatten, Windowed
+from mpitrain.nn.layers.skip import Skip
+from mpitrain.nn.layers.upsample import Upsample
+from mpitrain.nn.modules.outline import Inlined, with_conditions
+from mpitrain.nn.modules.recording import named
+from mpitrain.nn.notes import notes_on
+from mpitrain.nn.packing import is_divisible
+from mpitrain.nn.positions import Positions
+from mpitrain.ops.cast import widened
+from mpitrain.parallel.space.array import Split
+from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined
+from mpitrain.parallel.space.windows import Geometry, geometry_of
+from mpitrain.tape.primitive import copied, zeros
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.traced import flattened, is_array, mapped
+
+Backward = Callable[[Layer, Any, Array], Any]
+"""Runs the backward of a layer with a context and a gradient. It returns the gradient of the input, or None."""
+
+WITHOUT_SPACE = "or use a mesh without space"
+
+
+def on_slabs(layer: Layer, slabs: Slabs) -> Layer:
+    """Return a layer or a network that takes split arrays. It works with the arrays that `layer` is bound to."""
+    kind = type(layer)
+    if isinstance(layer, Inlined):
+        return with_conditions(layer, adapt=lambda called: on_slabs(called, slabs))
+    if isinstance(layer, Container) and kind.forward is Sequential.forward:
+        return with_layers(layer, {name: on_slabs(child, slabs) for name, child in layer.children().items()})
+    if isinstance(layer, Wrapper):
+        outer = copy.copy(layer)
+        outer.layer = on_slabs(layer.layer, slabs)
+        return outer
+    if isinstance(layer, Container) and (kind.forward in (Branches.forward, Skip.forward) or layer.positionwise):
+        return BranchesOnSlabs(layer, slabs)
+    if isinstance(layer, Windowed | Upsample) and kind.forward.__module__.startswith("mpitrain."):
+        return WindowOnSlabs(layer, slabs)
+    return WHOLE_FIELDS.get(kind.forward, OnSlabs)(layer, slabs)
+
+
+def local(x: Any) -> Any:
+    """Return this rank's slab of a split array, and anything else as it is."""
+    return x.local if isinstance(x, Split) else x
+
+
+def has_split(x: Any) -> bool:
+    """Return whether some nested arrays include a split one."""
+    parts = x.values() if isinstance(x, dict) else x if isinstance(x, tuple | list) else ()
+    return isinstance(x, Split) or any(map(has_split, parts))
+
+
+def split_fields(inputs: Any, slabs: Slabs) -> Any:
+    """Return a network's inputs with each field split along axis 1. Other inputs, such as parameters, stay whole.
+
+    The fields are the first array with most axes, and those with channels that are as long.
+    """
+    if has_split(inputs) or (main := max(flattened(inputs)[0], key=np.ndim)).ndim < 2:
+        return inputs
+    own = slabs.own(length := main.shape[1])
+
+    def split(x: np.ndarray) -> Any:
+        is_field = x.ndim >= min(3, main.ndim) and x.shape[1] == length
+        return Split(np.ascontiguousarray(x[:, own.start : own.stop]), 1, length, slabs) if is_field else x
+
+    return mapped(split, inputs)
+
+
+class SlabPositions(Positions):
+    """This rank's rows along axis 1 of a split array."""
+
+    def __init__(self, x: Split):
+        super().__init__(x.length, (x.slabs.own(x.length),))
+        self._world = x.slabs.world
+
+    def sum(self, own: Array) -> Array:
+        return self._world.allreduce(own)
+
+
+class OnSlabs(Wrapper):
+    """A layer that computes each position alone, or sums its statistics through `Call.positions`.
+
+    Subclasses define `_forward` and `_backward`. An array that is not split goes to the layer as it is.
+    """
+
+    def __init__(self, layer: Layer, slabs: Slabs):
+        super().__init__(layer)
+        self.slabs, self.path = slabs, layer.path
+
+    def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
+        if not (is_split := has_split(x)):
+            y, context = self.layer.forward(x, call)
+        elif isinstance(x, Split):
+            y, context = self._forward(x, call)
+        else:
+            raise refusal(f"space: {named(self.layer)} gets several arrays, expected one; join them, {WITHOUT_SPACE}")
+        flops = (0.0, 0.0, 0.0)
+        if is_array(local(x)) and is_array(local(y)) and not self.layer.children():
+            flops = pass_flops(self.layer, local(x).shape, local(y).shape, notes_on(self.layer).frozen)
+        self.slabs.computed(flops[0])
+        return y, (is_split, flops, context)
+
+    def backward(self, context: Any, dy: Any, *how: Any, **options: Any) -> Any:
+        return self._run_back(context, dy, lambda layer, own, dy: layer.backward(own, dy, *how, **options))
+
+    def backward_input(self, context: Any, dy: Any) -> Any:
+        return self._run_back(
+            context, dy, lambda layer, own, dy: layer.backward_input(*layer.prepare_backward(own, dy))
+        )
+
+    def _run_back(self, context: Any, dy: Any, backward: Backward) -> Any:
+        is_split, (_, of_input, of_weights), own = context
+        dx = self._backward(own, local(dy), backward) if is_split else backward(self.layer, own, dy)
+        self.slabs.computed(of_weights + of_input * (dx is not None))
+        return dx
+
+    def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
+        layer = self.layer
+        is_norm = type(layer).forward in (BatchNorm.forward, GroupNorm.forward)
+        if not (is_norm or is_divisible(layer)) or isinstance(layer, Attention | MixtureOfExperts):
+            remedy = "if it mixes none, give its class positionwise = True; else write it as a Module"
+            remedy = "pool the field before it" if type(layer).__module__.startswith("mpitrain.") else remedy
+            raise refusal(
+                f"space: {named(layer)} may mix positions, expected convolutions, pooling, norms, and layers that take "
+                f"each position alone; {remedy}, {WITHOUT_SPACE}"
+            )
+        if not (type(layer).forward in ANY_AXIS and 0 < x.axis < x.local.ndim - 1) and not isinstance(layer, Embedding):
+            self._check_axis(x)
+        y, context = layer.forward(x.local, call._replace(positions=SlabPositions(x)))
+        return Split(y, x.axis, x.length, x.slabs), context
+
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        return backward(self.layer, context, dy)
+
+    def _check_axis(self, x: Split) -> None:
+        if x.axis != 1 or x.local.ndim < 3:
+            raise refusal(
+                f"space: {named(self.layer)} gets an array of shape {x.shape} that is split along axis {x.axis}, "
+                f"expected (batch, split axis, ..., channels); transpose it, {WITHOUT_SPACE}"
+            )
+
+
+class WindowOnSlabs(OnSlabs):
+    """A layer with a window. It runs without padding along the split axis, on its slab with the halos."""
+
+    layer: Windowed | Upsample
+
+    def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
+        self._check_axis(x)
+        geometry, slabs = geometry_of(self.layer), self.slabs
+        if (length := geometry.results(x.length)) < 1:
+            raise ValueError(f"{named(self.layer)}: its window does not fit a field of {x.shape[1:-1]}")
+        route = geometry.route(slabs.rank, slabs.size, x.length)
+        halos = slabs.halos(x.local, 1, route)
+        rows = self._rows(x.local, halos, route, geometry)
+        y, context = self._unpadded().forward(rows, call)
+        # The layer before may keep the slab, too. To keep the joined rows would double that memory.
+        is_input = isinstance(self.layer, Convolution) and is_array(context) and context.size == rows.size
+        kept = (x.local, halos, context.shape) if is_input else None
+        own, place = geometry.place(slabs.own(length), route.wanted), y.shape
+        y = namespace(y).ascontiguousarray(y[:, own]).reshape(len(x.local), own.stop - own.start, *y.shape[2:])
+        return Split(y, 1, length, slabs), (route, place, own, kept, None if is_input else context)
+
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        route, shape, own, kept, inner = context
+        if kept is not None:
+            inner = self._rows(kept[0], kept[1], route, geometry_of(self.layer)).reshape(kept[2])
+        whole = dy
+        if dy.shape != shape:
+            whole = zeros(shape, dy.dtype, namespace(dy))
+            if dy.size:
+                whole[:, own] = dy
+        if (dx := backward(self._unpadded(), inner, whole)) is None:
+            return None
+        del inner, whole
+        return self.slabs.add_to_owners(dx.reshape(len(dy), len(route.wanted), *dx.shape[2:]), 1, route)
+
+    def _rows(self, x: Array, halos: list[Array], route: Route, geometry: Geometry) -> Array:
+        """Return the rows on which this rank computes. If its result has no rows, a batch without samples."""
+        if not route.wanted:
+            return empty((0, geometry.reach, *x.shape[2:]), x.dtype, namespace(x))
+        return x if route.is_own(self.slabs.rank) else joined(x, halos, 1, route, self.slabs.rank, geometry.fill)
+
+    def _unpadded(self) -> Layer:
+        if isinstance(self.layer, Upsample):
+            return self.layer
+        layer = self.layer._unpadded_first()
+        vars(layer).pop("forward", None)  # that of `watching`, which would run the padded layer
+        return layer
+
+
+class MeanOnSlabs(OnSlabs):
+    """`GlobalAveragePool`: the sum over all slabs, divided by the positions of the whole field."""
+
+    def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
+        self._check_axis(x)
+        own, count = x.local, int(np.prod(x.shape[1:-1]))
+        sums = widened(own).sum(axis=tuple(range(1, own.ndim - 1)), dtype=np.float64)
+        return (self.slabs.world.allreduce(sums) / count).astype(own.dtype), (own.shape, count)
+
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        shape, count = context
+        dx = empty(shape, dy.dtype, namespace(dy))
+        dx[...] = (self.slabs.world.allreduce(copied(widened(dy))) / count).reshape(
+            len(dy), *[1] * len(shape[2:]), shape[-1]
+        )
+        return dx
+
+
+class FlattenOnSlabs(OnSlabs):
+    """`Flatten`, which gathers the field. The `Linear` that follows has a weight for each of its numbers anyway."""
+
+    def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
+        y, context = self.layer.forward(namespace(x.local).ascontiguousarray(x.whole()), call)
+        own = self.slabs.own(x.length)
+        return y, (context, along(x.axis, slice(own.start, own.stop)))
+
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        shape, own = context
+        return copied(self.slabs.world.allreduce(copied(dy)).reshape(shape)[own])
+
+
+class BranchesOnSlabs(OnSlabs):
+    """A container that joins the results of its layers position by position. Its own code gets plain slabs."""
+
+    layer: Container
+
+    def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
+        if type(self.layer).forward is not Branches.forward or x.axis == x.local.ndim - 1:
+            self._check_axis(x)
+        splits: list[tuple[int, int] | None] = []
+        trims = type(self.layer).forward is Skip.forward
+        layers = {
+            name: Branch(on_slabs(child, self.slabs), self.slabs, (x.axis, x.length), trims, splits)
+            for name, child in self.layer.children().items()
+        }
+        container = with_layers(self.layer, layers)
+        y, context = container.forward(x.local, call)
+        split = splits[0] if splits else (x.axis, x.length)
+        return y if split is None else Split(y, *split, self.slabs), (container, context)
+
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        return backward(*context, dy)
+
+
+class Branch(OnSlabs):
+    """A layer of such a container. It takes and returns plain slabs.
+
+    Args:
+        layer: The layer, which takes split arrays.
+        slabs: The ranks.
+        split: The split axis of the input, and its length.
+        trims: Cut a longer result to that length, as `Skip` does.
+        splits: How the results of the container's layers are split; None for one that is not. This one adds its own.
+    """
+
+    def __init__(
+        self, layer: Layer, slabs: Slabs, split: tuple[int, int], trims: bool, splits: list[tuple[int, int] | None]
+    ):
+        super().__init__(layer, slabs)
+        self._split, self._trims, self._splits = split, trims, splits
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        y, context = self.layer.forward(Split(x, *self._split, self.slabs), call)
+        split, route = (y.axis, y.length) if isinstance(y, Split) else None, None
+        if self._trims and split is not None and split[0] == 1 and split > self._split:
+            route, split = self.slabs.route(y.length, (Segment(self._split[1]),)), self._split
+            y = self.slabs.fetch(y.local, 1, route)
+        self._splits.append(split)
+        if split != (expected := self._split if self._trims else self._splits[0]):
+            found, wanted = ("no field" if one is None else f"{one[1]} rows" for one in (split, expected))
+            raise ValueError(f"{self.path}: its result has {found}, expected {wanted} as the branch beside it")
+        return local(y), (route, context)
+
+    def _run_back(self, context: Any, dy: Array, backward: Backward) -> Any:
+        route, own = context
+        return local(backward(self.layer, own, dy if route is None else self.slabs.add_to_owners(dy, 1, route)))
+
+
+WHOLE_FIELDS: dict[Any, type[OnSlabs]] = {GlobalAveragePool.forward: MeanOnSlabs, Flatten.forward: FlattenOnSlabs}
+"""By the `forward` that they stand for."""
+
+ANY_AXIS = frozenset(
+    kind.forward for kind in (Activation, BatchNorm, GroupNorm, Identity, LayerNorm, LeakyReLU, Linear, SwiGLU)
+)
+"""These work along any split axis between the samples and the channels."""

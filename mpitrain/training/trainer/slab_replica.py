@@ -1,0 +1,124 @@
+"""The replica of a rank that has a slab of each field: its inputs are split arrays, and its loss is a part of the sum.
+
+Where the loss is the same on all slabs, as after a mean over the field, each of the n ranks counts 1 / n of it.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.protocols import Inputs
+from mpitrain.errors import UsageError
+from mpitrain.nn.cost import Cost, cost
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.loss import Scored
+from mpitrain.nn.positions import Positions
+from mpitrain.parallel.space.array import Split
+from mpitrain.parallel.space.layers import has_split, on_slabs, split_fields
+from mpitrain.parallel.space.slabs import Slabs
+from mpitrain.tape.traced import mapped
+from mpitrain.training.trainer.replica import Replica, placed
+
+
+class SlabReplica(Replica):
+    """A `Replica` on one of the space ranks.
+
+    Attributes:
+        target_length: The length of the whole axis, if batches have only this rank's slab of the targets. Else None.
+    """
+
+    target_length: int | None = None
+
+    @property
+    def slabs(self) -> Slabs:
+        """The ranks that share each field."""
+        assert self.partition.slabs is not None
+        return self.partition.slabs
+
+    def place(self, inputs: Inputs) -> Any:
+        return mapped(lambda x: placed(self.device, x, self.values.dtype), split_fields(inputs, self.slabs))
+
+    def place_mask(self, mask: np.ndarray | None, samples: int) -> Array | None:
+        if mask is not None:
+            raise UsageError(
+                "space: a batch has a padding mask, expected fields of one size; for padded sequences, use a mesh "
+                "with sequence"
+            )
+        return None
+
+    def _cost(self, part: Layer, x: Any) -> Cost:
+        """Count only the code of modules. Layers count their operations as they run, between their messages."""
+        return cost(on_slabs(part, self.slabs), x, flops_of=lambda *layer: (0.0, 0.0, 0.0))
+
+    def prepare_parts(self) -> None:
+        stage, size = self.partition.stage, self.slabs.size
+        if self.terms.has_modules:
+            self.supervise(log=lambda name, total: self.terms.log(name, total / size))
+        stage.parts = [on_slabs(part, self.slabs) for part in stage.parts]
+
+    def skip_unused(self, whole: Layer, is_padded: bool) -> None:
+        """Skip nothing: no slab has padding, and a loss needs no chunks of it."""
+
+    def own_positions(
+        self, read: Callable[[], Batch], computed: Callable[[float], None], targets: bool = True
+    ) -> tuple[Positions | None, Callable[[], Batch]]:
+        self.slabs.computed = computed
+        return None, read
+
+    def loss(
+        self, output: Any, batch: Batch, scale: Any, training: bool = True, predictions: int | None = None
+    ) -> Scored:
+        objective, size = self.objective, self.slabs.size
+        if not objective.is_taped and (objective.is_built_in or self.task.positionwise):
+            if (own := self.by_position(output, batch)) is not None:
+                return super().loss(*own, scale, training)
+            if has_split(output):
+                found = f"shape {output.shape}" if isinstance(output, Split) else "several arrays"
+                raise UsageError(
+                    f"space: the output has {found} and the targets shape {self._whole_shape(batch)}, expected a "
+                    f"target for each position along axis 1; or write the loss with Task.from_function"
+                )
+        if self.target_length is not None:
+            targets, counted = (self._split(one) for one in (batch.targets, batch.target_mask))
+            # A loss decides by the mask which samples count, and all ranks must decide alike.
+            batch = Batch(None, targets, None, counted.whole() if isinstance(counted, Split) else counted)
+        if objective.is_taped:
+            loss_sum, score_sum, gradient = super().loss(output, batch, scale / size, training, predictions)
+        else:
+            loss_sum, score_sum, gradient = super().loss(output, batch, scale, training, predictions)
+            gradient = _parts_of(gradient, size)
+        return Scored(loss_sum / size, score_sum / size, gradient)
+
+    def by_position(self, output: Any, batch: Batch) -> tuple[Array, Batch] | None:
+        """Return this rank's slab of the output and of the batch, if both have the same positions. Else None."""
+        if not (isinstance(output, Split) and output.axis == 1 and (output.length,) == self._whole_shape(batch)[1:2]):
+            return None
+        if self.target_length is not None:
+            return output.local, batch
+        own = self.slabs.own(output.length)
+        targets, counted = (
+            one if one is None or one.ndim < 2 else np.ascontiguousarray(one[:, own.start : own.stop])
+            for one in (batch.targets, batch.target_mask)
+        )
+        return output.local, Batch(None, targets, None, counted)  # type: ignore[arg-type]
+
+    def _whole_shape(self, batch: Batch) -> tuple[int, ...]:
+        return tuple(self._split(batch.targets).shape)
+
+    def _split(self, array: np.ndarray | None) -> Any:
+        """Return the targets of a batch or their mask as a split array, if the batch has only a slab of them."""
+        if array is None or array.ndim < 2 or self.target_length is None:
+            return array
+        return Split(array, 1, self.target_length, self.slabs)
+
+
+def _parts_of(gradient: Any, size: int) -> Any:
+    """Return this rank's part of a gradient: its slab of a split array, and 1 / `size` of any other."""
+    if isinstance(gradient, dict):
+        return {key: _parts_of(one, size) for key, one in gradient.items()}
+    if isinstance(gradient, tuple | list):
+        return tuple(_parts_of(one, size) for one in gradient)
+    return gradient if gradient is None or isinstance(gradient, Split) else (gradient / size).astype(gradient.dtype)
