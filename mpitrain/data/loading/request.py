@@ -41,6 +41,9 @@ class Options:
     dates: str | None = None
     sheet: str | None = None
     keep_rows: bool = False
+    lead: int | None = None
+    history: int | None = None
+    rollout: int | None = None
     kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
     per_step: bool = False  # the model can give a target for each step, so (n, length) is no row of numbers
     preprocessing: Preprocessing | None = None  # that a published model expects

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from mpitrain.compat.editions import EDITION
+from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import Form, SampleKind
 from mpitrain.data.samples.roles import Role
@@ -61,6 +62,7 @@ class Schema:
         task: "tags", "embeddings", "preferences" or "transcription"; empty if the `kind` says what is learnt.
         roles: for each column or key of the data, whether it is an input, a target or unused, and why.
         options: those that the reader was given, each as "name=value"; None if they were not stored.
+        forecast: the variables with their units, and the steps, of data that were read with `lead`; None for others.
     """
 
     kind: SampleKind
@@ -88,6 +90,7 @@ class Schema:
     task: str = ""
     roles: tuple[Role, ...] = ()
     options: tuple[str, ...] | None = field(default=None, compare=False)
+    forecast: Forecast | None = None
 
     @property
     def _task(self) -> DataTask | None:
@@ -129,6 +132,8 @@ class Schema:
             content["columns"] = [column._asdict() for column in self.columns]
         if self.preprocessing is not None:
             content["preprocessing"] = self.preprocessing.to_dict()
+        if self.forecast is not None:
+            content["forecast"] = self.forecast.to_dict()
         return json.dumps(content | {"edition": self.edition}) + "\n"
 
     @classmethod
@@ -139,6 +144,8 @@ class Schema:
         content["roles"] = tuple(Role(*role) for role in content.get("roles", ()))
         if "preprocessing" in content:
             content["preprocessing"] = Preprocessing.from_dict(dict(content["preprocessing"]))
+        if "forecast" in content:
+            content["forecast"] = Forecast.from_dict(content["forecast"])
         content.setdefault("edition", 1 if content.pop("old_rules", False) else 2)  # before format 9
         return cls(**content)
 
