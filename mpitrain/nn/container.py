@@ -316,7 +316,7 @@ def own_lists(context: Any) -> Any:
 
 def _below(name: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
     """The arrays of the layer of this name, by the names it gave them itself."""
-    prefix = f"{name}."
+    prefix = f"{name}." if name else ""
     return {key[len(prefix) :]: array for key, array in arrays.items() if key.startswith(prefix) or key == name}
 
 

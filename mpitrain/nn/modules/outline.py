@@ -270,7 +270,8 @@ def blocks_of(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
     """Yield the blocks of a module with their paths: each item of its outermost lists, and each of its other layers."""
     for name, child in layer.children().items():
         is_item = not isinstance(layer, Inlined)
-        if isinstance(child, Group) or (not is_item and (is_chain(child) or has_blocks(child))):
+        is_whole = not name and isinstance(child, Inlined)  # a layer without a name stands for the module around it
+        if isinstance(child, Group) or is_whole or (not is_item and (is_chain(child) or has_blocks(child))):
             yield from blocks_of(child, joined(path, name))
         else:
             yield joined(path, name), child

@@ -487,6 +487,7 @@ def _outer_paths(path: str) -> Iterator[str]:
     while path:
         yield path
         path = path.rpartition(".")[0]
+    yield path
 
 
 def _working_layers(layer: Layer) -> Iterator[Layer]:
