@@ -1,5 +1,6 @@
 """Inference in one process: from a user's arrays, through the network, to outputs on the host."""
 
+import math
 from typing import Any
 
 import numpy as np
@@ -15,13 +16,41 @@ from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.tape.traced import flattened, mapped
 
+SAMPLES_AT_ONCE = 256
 
-def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
+SMALL_FIELD = 32 * 32
+"""Pixels. The size of such samples does not limit how many are computed at once."""
+
+PIXELS_AT_ONCE = 256 * 256
+"""Of larger samples. A layer of 64 channels makes 16 MiB of them."""
+
+MORE_ON_DEVICES = 16
+"""A device takes so many times the pixels, to keep busy."""
+
+
+def pixels_in(arrays: Any) -> int:
+    """Return the pixels, steps or cells of one sample, in the largest of some batches. 1 for rows of features."""
+    shapes = (array.shape[1:] for array in flattened(arrays)[0] if array.ndim > 2)
+    # A long last axis may be a side of the field as well as its channels.
+    return max((math.prod(shape) // min(shape[-1] or 1, 4) for shape in shapes), default=1)
+
+
+def samples_at_once(most: int, pixels: int, on_host: bool = True, in_step: int = 0) -> int:
+    """Return how many samples of so many `pixels` a forward takes: `most`, or fewer if they are large.
+
+    `in_step` are the pixels that a training step computes at once, if that is known. So many fit into memory.
+    """
+    limit = max(in_step, PIXELS_AT_ONCE * (1 if on_host else MORE_ON_DEVICES))
+    return most if pixels <= SMALL_FIELD else max(1, min(most, limit // pixels))
+
+
+def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:
     """Do the work of `Layer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
-    if batch < 1:
+    if batch is not None and batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
     like, outputs = some_parameter(model), []
+    batch = batch or samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs), namespace(like) is np)
     scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)

@@ -21,7 +21,7 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.predict import widened_copy
+from mpitrain.nn.predict import pixels_in, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
@@ -178,6 +178,8 @@ class Trained:
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
         at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
+        if samples.test_count:
+            at_once = samples_at_once(at_once, pixels_in(samples.test_batch(slice(0, 1))[0]), self.device.on_host)
         task = self.model._task if isinstance(self.model, Pretrained) else None
         at_once = (task and task.predicted_at_once) or at_once
         for start in range(0, samples.test_count, at_once):
