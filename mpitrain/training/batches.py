@@ -29,6 +29,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
+from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.world import World
@@ -141,13 +142,14 @@ class Batches:
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
         self.predictions: int | None = getattr(samples, "predictions", None)
+        self._held_out = [self._masked(self.samples.test_batch(slice(0, 1)))] if samples.test_count else []
+        self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
         self._trims = getattr(type(samples), "trimmable", False) and sides["pipeline"] == sides["tensor"] == 1
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._of_step: list[Batch] = []
-        self._held_out = [self._masked(self.samples.test_batch(slice(0, 1)))] if samples.test_count else []
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -158,8 +160,10 @@ class Batches:
         return global_batch, math.ceil(self.samples.count / global_batch)
 
     def _begins_with_masks(self) -> bool:
-        batch = self._masked(self.samples.test_batch(slice(0, min(8, self.samples.test_count))))
-        return batch.mask is not None or batch.target_mask is not None
+        count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
+        parts = (slice(start, min(start + at_once, count)) for start in range(0, max(1, count), at_once))
+        batches = (self._masked(self.samples.test_batch(part)) for part in parts)
+        return any(batch.mask is not None or batch.target_mask is not None for batch in batches)
 
     def numbers_in_prediction(self) -> float:
         """Return how many numbers of the targets count as one prediction; 1 until a batch has been seen."""
