@@ -13,7 +13,7 @@ from mpitrain.data.samples.entities import entities, marks_entities
 from mpitrain.data.samples.letters import text_of_letters, transcribed
 from mpitrain.data.samples.preprocessing import BLANK
 from mpitrain.errors import UsageError
-from mpitrain.models.task import CLASSES, JudgingMetric, SequenceMetric, Task
+from mpitrain.models.task import CLASSES, JudgingMetric, Task
 from mpitrain.ops.ctc import ctc
 from mpitrain.tape.functions import custom_gradient, log_softmax
 
@@ -27,7 +27,8 @@ def tagging(tags: Sequence[str]) -> Task:
     """
     if not marks_entities(tags):
         return CLASSES
-    f1 = SequenceMetric("f1", partial(_count_entities, tuple(tags)), lambda total: 2 * total[0] / max(1, total[1]))
+    count = partial(_count_entities, tuple(tags))
+    f1 = JudgingMetric("f1", count, lambda total: 2 * total[0] / max(1, total[1]), whole=True)
     return CLASSES.with_metrics(f1)
 
 

@@ -5,7 +5,7 @@ import math
 import reprlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
@@ -51,7 +51,14 @@ LOSS = Score("loss", "loss", lambda loss, score: loss, ".4g", higher_is_better=F
 """The score of a task that has nothing but its loss."""
 
 
-class Metric(NamedTuple):
+class _MetricFields(NamedTuple):
+    name: str
+    sums: Callable[[Any, Any], Any]
+    value: Callable[[np.ndarray], float]
+    higher_is_better: bool = True
+
+
+class Metric(_MetricFields):
     """A result on the held-out data, such as F1, that is computed from sums over the samples.
 
     The sums of all batches and ranks are added in float64 before `value` sees them. So counts are exact, and the result
@@ -59,24 +66,42 @@ class Metric(NamedTuple):
 
     Attributes:
         name: What files and callbacks call it.
-        sums: Called with the network's outputs and the targets of one batch, as NumPy arrays. It returns a number or
-            an array, always of one shape. Ignored targets are left out, and each prediction of a sequence is one row.
+        sums: Called with the network's outputs and the targets of one batch, as NumPy arrays in the unit of the data.
+            It returns a number or an array, always of one shape. Ignored targets are left out, and each pixel of a
+            field or position of a sequence is one row.
         value: Computes the metric from the total of all those sums.
         higher_is_better: Which way is better, for callbacks.
+        whole: Give `sums` whole fields or sequences instead of rows, with the samples on the first axis. A target that
+            does not count is then NaN, or as a label `IGNORED`.
     """
 
-    name: str
-    sums: Callable[[np.ndarray, np.ndarray], Any]
-    value: Callable[[np.ndarray], float]
-    higher_is_better: bool = True
+    whole = False
+    _reads_batch = (
+        False  # `sums` gets the output and the `Batch` as the network has them, or a rank's positions of both
+    )
+    _judges_as = ""  # the format of its value, if runs are compared by it in the place of their task's score
+
+    def __new__(
+        cls,
+        name: str,
+        sums: Callable[[Any, Any], Any],
+        value: Callable[[np.ndarray], float],
+        higher_is_better: bool = True,
+        *,
+        whole: bool = False,
+    ) -> Self:
+        metric = super().__new__(cls, name, sums, value, higher_is_better)
+        metric.whole = whole
+        return metric
+
+    def _replace(self, **changes: Any) -> Self:  # type: ignore[override, misc]
+        return type(self)(**{**self._asdict(), "whole": self.whole, **changes})
 
 
 class JudgingMetric(Metric):
     """A share, such as an F1, by which runs are compared in the place of their task's score."""
 
-
-class SequenceMetric(JudgingMetric):
-    """A metric whose `sums` get whole sequences, with the targets that do not count: outputs are not cut into rows."""
+    _judges_as = ".2%"
 
 
 def _right_of_each_class(logits: np.ndarray, labels: np.ndarray) -> list[np.ndarray]:
@@ -226,9 +251,9 @@ class Task(NamedTuple):
     def _judged_by(self) -> Score:
         """The result that decides which evaluation or which run is the best. Its `of` is that of the `score`."""
         for metric in reversed(self.metrics):
-            if isinstance(metric, JudgingMetric):
+            if text := metric._judges_as:
                 label = metric.name.replace("_", " ")
-                return Score(metric.name, label, self.score.of, ".2%", higher_is_better=metric.higher_is_better)
+                return Score(metric.name, label, self.score.of, text, higher_is_better=metric.higher_is_better)
         return self.score
 
     def with_metrics(self, *metrics: Metric) -> "Task":

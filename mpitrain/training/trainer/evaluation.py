@@ -13,15 +13,16 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
-from mpitrain.models.task import Metric, SequenceMetric
+from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
-from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
+from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
@@ -110,12 +111,12 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     samples, batches, task = trainer.samples, trainer.batches, trainer.task
     if not samples.test_count:
         raise UsageError(f"{batches.name}: nothing is held out, expected a held_out batch to evaluate", agreed=True)
-    if trainer.mesh.sides["sequence"] > 1 and any(isinstance(metric, SequenceMetric) for metric in task.metrics):
+    if trainer.mesh.sides["sequence"] > 1 and any(metric.whole for metric in task.metrics):
         raise UsageError("sequence: a metric needs whole sequences, expected a mesh without sequence", agreed=True)
     parts = 1 if trainer.parts is None else trainer.parts.turns.parts
     totals: defaultdict[int, np.ndarray] = defaultdict(lambda: np.zeros(3))
-    sums, loads = MetricSums(task.metrics, parts), dict[str, Array]()
-    tallies, unscaled = Tallies(task), trainer.scaling.outputs
+    sums, loads = MetricSums(task.metrics, trainer.scaling, parts), dict[str, Array]()
+    tallies = Tallies(task, trainer.scaling)
 
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
@@ -123,13 +124,8 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
         totals[part][2] += count_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
-        if task.metrics and batch.targets.size:  # before the loss, which may overwrite the output
-            whole = widened_copy(output)
-            sums.add(*_counted_rows(trainer, whole, batch), part, (whole, _with_ignored(batch)))
-        if tallies.reads_outputs and batch.targets.size:
-            tallies.add(unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets)), call, part)
-        else:
-            tallies.add(output, batch, call, part)
+        sums.add(output, batch, part)  # before the loss, which may overwrite the output
+        tallies.add(output, batch, call, part)
         return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
 
     def read(part: slice) -> Batch:
@@ -168,14 +164,6 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     return evaluation
 
 
-def _with_ignored(batch: Batch) -> np.ndarray:
-    """Return the targets; if they are labels, with `IGNORED` for all that do not count."""
-    targets, counted = batch.targets, batch.target_mask
-    if counted is None or counted.shape != targets.shape or targets.dtype.kind not in "iu":
-        return targets
-    return np.where(counted, targets.astype(np.int64), IGNORED)
-
-
 def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, output: Any) -> Scored:
     assert call.samples is not None
     return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
@@ -204,7 +192,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
         return Scored(0.0, 0.0, None)
 
     with trainer.replica.computing_all():
-        _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None))
+        _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None, pixels=pixels_in(inputs)))
     trainer.replica.terms.begin()
     outputs = concatenated(own) if own else None  # only last stages have any
     arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
@@ -279,7 +267,9 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
-    return " ".join(f"{one.shape} {np.nansum(np.abs(one[:: len(one) // 64 + 1], dtype=float)):.4g}" for one in arrays)
+    some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]
+    sums = (np.nansum(np.abs(rows, dtype=float)) for rows in some)
+    return " ".join(f"{one.shape} {total:.4g}" for one, total in zip(arrays, sums, strict=True))
 
 
 def _microbatches(
@@ -289,11 +279,13 @@ def _microbatches(
     finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
     masked: bool,
     loads: dict[str, Array] | None = None,
+    pixels: int = 0,
 ) -> Dealt:
     """Deal a `window` of samples to the ranks, and yield this rank's microbatches with their parts; as many on all.
 
     `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
-    count the tokens of experts; without them, the batches have no targets.
+    count the tokens of experts; without them, the batches have no targets. `pixels` are those of a sample, if it may be
+    larger than the held-out ones.
     """
     batches, replica, count = trainer.batches, trainer.replica, len(window)
 
@@ -323,9 +315,7 @@ def _microbatches(
         shares, turns, dealing = trainer.parts.turns.parts, 1, Dealing(trainer.parts.turns.parts)
         rows = [[part] for part in share(shares, batches.place, batches.ranks)]
         rows += [[shares]] * (math.ceil(shares / batches.ranks) - len(rows))  # beyond the samples
-    at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
-    if trainer.partition.whole.size > LARGE and batches.global_batch:
-        at_once = min(at_once, math.ceil(dealing.largest(batches.global_batch) / turns))
+    at_once = _at_once(trainer, math.ceil(dealing.largest(batches.global_batch) / turns), max(pixels, batches.pixels))
     largest = max(1, dealing.largest(count))
     for row in rows:
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
@@ -337,9 +327,29 @@ def _microbatches(
     replica.check_bound()
 
 
-def _counted_rows(trainer: "BaseTrainer", output: Any, batch: Batch) -> tuple[Any, Any]:
-    """Return outputs and targets as metrics get them: in their own unit, and only the predictions that count."""
-    output, targets = map(trainer.scaling.outputs, (output, batch.targets))
+def _at_once(trainer: "BaseTrainer", in_step: int, pixels: int) -> int:
+    """Return how many samples of so many `pixels` a rank takes at once. A microbatch has `in_step`; 0 if unknown."""
+    most = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
+    if trainer.partition.whole.size > LARGE and in_step:
+        most = min(most, in_step)
+    trained = trainer.batches.pixels if trainer.form is None else pixels_in(np.empty((0, *trainer.form.shape)))
+    return samples_at_once(most, pixels, trainer.device.on_host, in_step * trained)
+
+
+def _with_gaps(batch: Batch) -> Any:
+    """Return the targets with `IGNORED` for each label that does not count, and NaN for each such number."""
+    targets, counted = batch.targets, batch.target_mask
+    if counted is None or targets.dtype.kind not in "iuf":
+        return unpacked_targets(targets)
+    counted = counted.reshape(counted.shape + (1,) * (targets.ndim - counted.ndim))
+    if targets.dtype.kind == "f":
+        return np.where(counted, targets, np.nan)
+    return np.where(counted, targets.astype(np.int64), IGNORED)
+
+
+def _counted_rows(output: Any, batch: Batch) -> tuple[Any, Any]:
+    """Return outputs and targets with a row for each prediction that counts."""
+    targets = batch.targets
     if not isinstance(output, np.ndarray):  # one without a row for each prediction keeps a row for each sample
         rows = [_rows_of_output(one, targets, batch.target_mask, strict=False) for one in flattened(output)[0]]
         return flattened(output)[1](one for one, _ in rows), min((own for _, own in rows), key=np.ndim)
@@ -364,15 +374,30 @@ def _rows_of_output(
 class MetricSums:
     """This rank's sums of each metric so far, for each of some `parts` of the samples."""
 
-    def __init__(self, metrics: Sequence[Metric], parts: int = 1):
-        self.metrics, self.parts = metrics, parts
+    def __init__(self, metrics: Sequence[Metric], scaling: Scaling, parts: int = 1):
+        self.metrics, self.scaling, self.parts = metrics, scaling, parts
         self.sums: defaultdict[str, dict[int, np.ndarray]] = defaultdict(dict)
         self.shapes: set[tuple[str, tuple[int, ...]]] = set()
 
-    def add(self, output: Any, targets: np.ndarray, part: int, sequences: tuple[Any, np.ndarray]) -> None:
-        """Add the sums of one batch: of the rows that count, or for a `SequenceMetric` of the whole `sequences`."""
-        for metric in self.metrics if len(targets) else ():
-            given = sequences if isinstance(metric, SequenceMetric) else (output, unpacked_targets(targets))
+    def add(self, output: Any, batch: Batch, part: int) -> None:
+        """Add the sums of one batch, given the network's output. Only what some metric takes is made of these."""
+        if not (self.metrics and batch.targets.size) or not (batch.target_mask is None or batch.target_mask.any()):
+            return
+
+        @cache
+        def in_units() -> tuple[Any, Batch]:
+            unscaled = self.scaling.outputs
+            return unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets))
+
+        @cache
+        def taken(whole: bool) -> tuple[Any, Any]:
+            if whole:
+                return in_units()[0], _with_gaps(in_units()[1])
+            outputs, targets = _counted_rows(*in_units())
+            return outputs, unpacked_targets(targets)
+
+        for metric in self.metrics:
+            given = (output, batch) if metric._reads_batch else taken(metric.whole)
             sums = np.array(metric.sums(*given), np.float64)
             self.shapes.add((metric.name, sums.shape))
             if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:

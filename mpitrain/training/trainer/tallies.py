@@ -5,14 +5,17 @@ predictions, so the total does not depend on how the samples were dealt to ranks
 """
 
 import math
+from collections.abc import Iterator
 from functools import reduce
 from typing import Any, NamedTuple, Self
 
 import numpy as np
 
 from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Call
+from mpitrain.nn.predict import widened_copy
 from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.world import World
 
@@ -32,7 +35,8 @@ NO_FIELD, MIXED = 0, -1
 """The layout of samples with one position, and that of fields which differ in shape or are too large."""
 
 AT_ONCE = 1 << 17
-"""Numbers that are collected before they are counted: small batches would cost more time than their network."""
+"""Numbers that are counted together. Small batches would cost more time than their network, and large fields more
+memory: each number takes over 100 bytes meanwhile."""
 
 TAG = 30_055
 """Of the messages that carry tallies."""
@@ -41,13 +45,35 @@ Rows = tuple[np.ndarray, ...]
 """Arrays with one row for each prediction that counts."""
 
 
+class Origin(NamedTuple):
+    """Where some targets lie in the held-out data.
+
+    Attributes:
+        samples: The number of the sample in each row.
+        length: The whole length of axis 1, if they are a part of that; else 0.
+        along: Then, their places on that axis.
+    """
+
+    samples: np.ndarray
+    length: int = 0
+    along: np.ndarray = np.arange(0)
+
+    @classmethod
+    def of(cls, call: Call) -> Self:
+        """Return the origin of the targets of a forward."""
+        assert call.samples is not None
+        if (positions := call.positions) is None:
+            return cls(call.samples)
+        return cls(call.samples, positions.length, positions.take(np.arange(positions.length)[np.newaxis])[0])
+
+
 class Tokens(NamedTuple):
     """How often each token is the target. The outputs are not read: they are the largest array of a language model."""
 
     targets: np.ndarray
 
     @staticmethod
-    def rows(output: Any, batch: Batch, call: Call) -> Rows | None:
+    def rows(output: Any, batch: Batch, origin: Origin) -> Rows | None:
         """Return the targets that count; None unless the output has a number for each token."""
         if batch.targets.dtype.kind not in "iu" or output.shape[:-1] != batch.targets.shape:
             return None
@@ -82,7 +108,7 @@ class Classes(NamedTuple):
     lost_bits: np.ndarray
 
     @staticmethod
-    def rows(output: np.ndarray, batch: Batch, call: Call) -> Rows | None:
+    def rows(output: np.ndarray, batch: Batch, origin: Origin) -> Rows | None:
         """Return label, predicted class, margin and number of classes of each prediction; None for other outputs."""
         targets, counted = batch.targets, _counted(batch)
         if output.shape == targets.shape:  # one logit for yes or no
@@ -138,8 +164,9 @@ class Numbers(NamedTuple):
         errors: (2, targets): the sums of the absolute and of the squared errors.
         lots: A hash of the place of each of the `points`. Those with the lowest are kept, which is a random sample.
         points: (points, 3): target, truth and prediction.
-        layout: One number: a positive hash of the shape that all fields have; else `NO_FIELD` or `MIXED`.
-        cells: (3, positions, targets): counts, means and spreads at each position; empty unless `layout` is positive.
+        layout: Two numbers. A positive hash of the shape that all fields have, else `NO_FIELD` or `MIXED`; and the
+            first position in `cells`.
+        cells: (3, positions, targets): counts, means and spreads at each position; empty unless there is such a hash.
     """
 
     counts: np.ndarray
@@ -152,21 +179,21 @@ class Numbers(NamedTuple):
     cells: np.ndarray
 
     @staticmethod
-    def rows(output: np.ndarray, batch: Batch, call: Call) -> Rows | None:
+    def rows(output: np.ndarray, batch: Batch, origin: Origin) -> Rows | None:
         """Return truth, prediction, target, place, position and layout of each number; None for other outputs."""
         truth, counted = batch.targets, _counted(batch)
-        if output.shape != truth.shape or call.samples is None:
+        if output.shape != truth.shape:
             return None
-        shape = truth.shape[1:] if call.positions is None else (call.positions.length, *truth.shape[2:])
-        places = np.arange(np.prod(shape, dtype=int)).reshape(1, *shape)
-        places = places if call.positions is None else call.positions.take(places)
-        by_position = truth.ndim == 2 and (
-            call.positions is not None or getattr(batch.mask, "shape", None) == truth.shape
-        )
+        shape, places = truth.shape[1:], np.arange(truth[0].size)
+        if origin.length:
+            shape, inner = (origin.length, *shape[1:]), math.prod(shape[1:])
+            places = origin.along[:, np.newaxis] * inner + np.arange(inner)
+        places = places.reshape(1, *truth.shape[1:])
+        by_position = truth.ndim == 2 and (origin.length > 0 or getattr(batch.mask, "shape", None) == truth.shape)
         width, size = 1 if by_position or not shape else shape[-1], math.prod(shape)
         layout = NO_FIELD if size == width else MIXED if size > MOST_CELLS else hash(shape) % (1 << 62) + 1
         positions, targets = (np.broadcast_to(one, truth.shape)[counted] for one in np.divmod(places, width))
-        places = places + (call.samples.astype(np.int64) << 32).reshape(-1, *(1,) * len(shape))
+        places = places + (origin.samples.astype(np.int64) << 32).reshape(-1, *(1,) * len(shape))
         numbers = truth[counted].astype(float), output[counted].astype(float)
         return *numbers, targets, places[counted], positions, np.full(len(targets), layout)
 
@@ -179,18 +206,31 @@ class Numbers(NamedTuple):
         sums = np.array([np.bincount(targets, abs(errors)), np.bincount(targets, errors**2)])
         lots, points = _drawn(_hashed(places), np.stack([targets, truth, predicted], 1))
         layout, cells = layouts[0] if (layouts == layouts[0]).all() else MIXED, np.zeros((3, 0, 0))
+        first = positions.min()
         if layout > 0:
-            cells = _moments(truth, positions * width + targets, (positions.max() + 1) * width).reshape(3, -1, width)
-        return cls(counts.astype(np.int64), means, spreads, sums, lots, points, np.array([layout]), cells)
+            size = (positions.max() + 1 - first) * width
+            cells = _moments(truth, (positions - first) * width + targets, size).reshape(3, -1, width)
+        return cls(counts.astype(np.int64), means, spreads, sums, lots, points, np.array([layout, first]), cells)
 
     def plus(self, other: Self) -> "Numbers":
         """Return the tally of the predictions of both."""
         counts, means, spreads = _pooled(*(np.array([one.counts, one.means, one.spreads]) for one in (self, other)))
         errors = _added(self.errors, other.errors)
         lots, points = _drawn(np.concatenate([self.lots, other.lots]), np.concatenate([self.points, other.points]))
-        layout = self.layout if self.layout[0] == other.layout[0] else np.array([MIXED])
-        cells = _pooled(self.cells, other.cells) if layout[0] > 0 else np.zeros((3, 0, 0))
+        layout = np.minimum(self.layout, other.layout) if self.layout[0] == other.layout[0] else np.array([MIXED, 0])
+        cells = self._cells_with(other, layout[1]) if layout[0] > 0 else np.zeros((3, 0, 0))
         return Numbers(counts.astype(np.int64), means, spreads, errors, lots, points, layout, cells)
+
+    def _cells_with(self, other: Self, first: int) -> np.ndarray:
+        """Return the cells of both tallies, from the position `first`. Only those of the `other` are computed anew."""
+        own, theirs = (
+            np.s_[:, one.layout[1] - first : one.layout[1] - first + one.cells.shape[1], : one.cells.shape[2]]
+            for one in (self, other)
+        )
+        cells = np.zeros((3, max(own[1].stop, theirs[1].stop), max(own[2].stop, theirs[2].stop)))
+        cells[own] = self.cells
+        cells[theirs] = _pooled(cells[theirs], other.cells)
+        return cells
 
 
 def _moments(values: np.ndarray, groups: np.ndarray, size: int) -> np.ndarray:
@@ -238,6 +278,21 @@ def _added(one: np.ndarray, other: np.ndarray) -> np.ndarray:
     return total
 
 
+def _pieces(output: Any, batch: Batch, origin: Origin) -> Iterator[tuple[Any, Batch, Origin]]:
+    """Cut fields into views of about `AT_ONCE` outputs: some samples, or a range of one sample's axis 1."""
+    if output.ndim < 3 or output.size <= AT_ONCE or output.shape[:2] != batch.targets.shape[:2]:
+        yield output, batch, origin
+        return
+    (count, length), counted = output.shape[:2], _counted(batch)
+    rows = max(1, AT_ONCE // math.prod(output.shape[2:]))
+    samples, along = max(1, rows // length), origin.along if origin.length else np.arange(length)
+    for sample in range(0, count, samples):
+        for row in range(0, length, rows):
+            at = np.s_[sample : sample + samples, row : row + rows]
+            own = Origin(origin.samples[at[0]], origin.length or length, along[at[1]])
+            yield output[at], Batch(None, batch.targets[at], None, counted[at]), own
+
+
 Tally = Tokens | Classes | Numbers
 
 KINDS: dict[str, Any] = {"accuracy": Classes, "rmse": Numbers, "bits_per_byte": Tokens, "perplexity": Tokens}
@@ -247,7 +302,8 @@ KINDS: dict[str, Any] = {"accuracy": Classes, "rmse": Numbers, "bits_per_byte": 
 class Tallies:
     """Collects one rank's predictions during an evaluation. It sends nothing until the `total` is asked for."""
 
-    def __init__(self, task: Task):
+    def __init__(self, task: Task, scaling: Scaling):
+        self._scaling = scaling
         self.kind: Any = KINDS.get(task.score.key)
         if task._loss.is_taped and self.kind is not Classes:  # its score has only the name of a function
             self.kind = None
@@ -257,15 +313,27 @@ class Tallies:
         self._part, self._size = 0, 0
 
     def add(self, output: Any, batch: Batch, call: Call, part: int) -> None:
-        """Add a batch of one `part` of a reproducible run. Outputs and targets are in the unit of the data."""
-        if isinstance(output, tuple | list | dict) or batch.targets.dtype.names:
+        """Add a batch of one `part` of a reproducible run, given the network's output."""
+        if (
+            isinstance(output, tuple | list | dict)
+            or batch.targets.dtype.names
+            or not (self.kind and batch.targets.size)
+        ):
             return
+        if not self.reads_outputs:
+            self._collect(output, batch, Origin.of(call), part)
+            return
+        unscaled = self._scaling.outputs
+        for piece, own, origin in _pieces(output, batch, Origin.of(call)):
+            self._collect(unscaled(widened_copy(piece)), own._replace(targets=unscaled(own.targets)), origin, part)
+
+    def _collect(self, output: Any, batch: Batch, origin: Origin, part: int) -> None:
         with np.errstate(all="ignore"):
-            rows = self.kind.rows(output, batch, call) if self.kind and batch.targets.size else None
+            rows = self.kind.rows(output, batch, origin)
         if rows is None or not len(rows[0]):
             return
         part = part if self.kind is Numbers else 0  # the order of a sum of integers does not matter
-        if part != self._part or self._size >= AT_ONCE:
+        if part != self._part or self._size + len(rows[0]) > AT_ONCE:
             self._count()
         self._waiting.append(rows)
         self._part, self._size = part, self._size + len(rows[0])
