@@ -32,6 +32,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
+from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
 
 
@@ -142,7 +143,10 @@ class Batches:
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
         self.predictions: int | None = getattr(samples, "predictions", None)
-        self._held_out = [self._masked(self.samples.test_batch(slice(0, 1)))] if samples.test_count else []
+        self.slab = SlabSamples.of(samples, self.mesh)
+        self._source = samples if self.slab is None else self.slab.samples
+        self._held_out = [self._masked(self._source.test_batch(slice(0, 1)))] if samples.test_count else []
+        self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
@@ -162,12 +166,30 @@ class Batches:
     def _begins_with_masks(self) -> bool:
         count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
         parts = (slice(start, min(start + at_once, count)) for start in range(0, max(1, count), at_once))
-        batches = (self._masked(self.samples.test_batch(part)) for part in parts)
-        return any(batch.mask is not None or batch.target_mask is not None for batch in batches)
+        batches = (self._masked(self._source.test_batch(part)) for part in parts)
+        found = any(batch.mask is not None or batch.target_mask is not None for batch in batches)
+        return found if self.slab is None else bool(self.mesh["space"].allreduce(np.array([int(found)]), "max")[0])
+
+    def held_out(self, part: slice) -> Batch:
+        """Read some held-out samples; of fields that are split, this rank's slab."""
+        return self._marked(self.checked(self._source.test_batch(part)))
+
+    def example(self) -> Batch:
+        """Return the first held-out sample, with the shapes that it has on one rank."""
+        return self.held_out(slice(0, 1)) if self.slab is None else self._held_out[0]
+
+    def _marked(self, batch: Batch) -> Batch:
+        return batch if self.slab is None else self.slab.marked(batch)
+
+    def own_targets(self, batch: Batch, predictions: int | None) -> float:
+        """Return how many targets of a batch count on this rank. The numbers of the space ranks add up to all."""
+        if self.slab is not None and self.slab.cuts_targets and not self.counts_whole_fields:
+            return count_targets(batch, None)
+        return 0 if self.mesh.at["space"] else count_targets(batch, predictions)
 
     def numbers_in_prediction(self) -> float:
         """Return how many numbers of the targets count as one prediction; 1 until a batch has been seen."""
-        seen = self._of_step or self._held_out
+        seen = self._of_step if self._of_step and self.slab is None else self._held_out
         return numbers_in_prediction(seen[0], self.predictions) if seen else 1
 
     def count_whole_fields(self) -> bool:
@@ -212,9 +234,10 @@ class Batches:
             assert self.predictions is not None
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
-        own = np.sum([(len(one.targets), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = self.mesh[OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES].allreduce(own.astype(float)).tolist()
-        return Totals(round(count), targets)
+        own = np.sum([(len(one.targets), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
+        sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
+        count, targets = sharing.allreduce(own.astype(float)).tolist()
+        return Totals(round(count) // self.mesh.sides["space"], targets)
 
     def count(self, step: int) -> int:
         """Return the samples of all ranks in a step: fewer in the last of an epoch."""
@@ -282,7 +305,7 @@ class Batches:
     def _read(self, place: int) -> Batch:
         """Read the microbatch at that place in the run."""
         step, number = divmod(place, self.microbatches)
-        own, samples = self.dealt(step, number).samples, self.samples
+        own, samples = self.dealt(step, number).samples, self._source
         epoch = step // self.steps_an_epoch
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
         batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
@@ -292,7 +315,7 @@ class Batches:
             )
         if isinstance(samples, Images) and samples.augment:
             batch = samples.augmented(batch, own, self.seed, epoch)
-        return batch
+        return self._marked(batch)
 
     def _order(self, epoch: int) -> Order:
         shuffled, samples = self._shuffled, self.samples

@@ -80,12 +80,24 @@ def has_split(x: Any) -> bool:
     return isinstance(x, Split) or any(map(has_split, parts))
 
 
+def map_splits(function: Callable[[Split], Any], tree: Any, others: Callable[[Any], Any] = lambda x: x) -> Any:
+    """Return the same nested arrays with the `function` of each split one, and `others` of all the rest."""
+    if isinstance(tree, dict):
+        return {key: map_splits(function, part, others) for key, part in tree.items()}
+    if isinstance(tree, tuple | list):
+        parts = [map_splits(function, part, others) for part in tree]
+        return tree._make(parts) if hasattr(tree, "_make") else type(tree)(parts)
+    return function(tree) if isinstance(tree, Split) else others(tree)
+
+
 def split_fields(inputs: Any, slabs: Slabs) -> Any:
     """Return a network's inputs with each field split along axis 1. Other inputs, such as parameters, stay whole.
 
     The fields are the first array with most axes, and those with channels that are as long.
     """
-    if has_split(inputs) or (main := max(flattened(inputs)[0], key=np.ndim)).ndim < 2:
+    if isinstance(inputs, Split):
+        return Split(inputs.local, 1, inputs.length, slabs)
+    if (main := max(flattened(inputs)[0], key=np.ndim)).ndim < 2:
         return inputs
     own = slabs.own(length := main.shape[1])
 

@@ -261,7 +261,7 @@ def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> Fir
     if options.parts:  # which parts this rank has does not matter here
         kind = partial(PartBatches, turns=Turns(options.parts, [None]))
     batches = batches_of(kind, samples, options, mesh, task.ignored_label)
-    first = batches.checked(samples.test_batch(slice(0, 1)))
+    first = batches.example()
     length = 0 if first.mask is None else first.mask.shape[1]
     return FirstSample(first.inputs, batches.predictions or length or 1, length)
 

@@ -70,6 +70,7 @@ class BoundLearner:
         task = self.given.task
         self.samples, self.shown = samples, shown
         self.batches = self.passes.deal(samples, task.ignored_label)
+        self.replica.slab = self.batches.slab
         if task._loss.sees_whole_batch:
             self.batches.keep_padding()
         self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
@@ -121,22 +121,22 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         predictions = batches.predictions if call.positions is None else None
-        totals[part][2] += count_targets(batch, predictions)
+        totals[part][2] += batches.own_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
-        sums.add(output, batch, part)  # before the loss, which may overwrite the output
-        tallies.add(output, batch, call, part)
+        judged = trainer.replica.judged(output, batch, call, any(metric.whole for metric in task.metrics))
+        sums.add(*judged[:2], part)  # before the loss, which may overwrite the output
+        tallies.add(*judged, part)
         return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
-
-    def read(part: slice) -> Batch:
-        return batches.checked(samples.test_batch(part))
 
     def in_whole_batches() -> Dealt:
         """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
         size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
         for start in range(0, samples.test_count, size):
             window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
-            yield from _microbatches(trainer, window, read, partial(_keep, pieces), not batches.fixed, loads)
+            yield from _microbatches(
+                trainer, window, batches.held_out, partial(_keep, pieces), not batches.fixed, loads
+            )
             if pieces.like is not None:
                 whole = joined(list(pieces.gathered(sharing).values()))
                 if sharing.rank == 0:
@@ -145,7 +145,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
                     totals[0][:2] += float(found.loss_sum), float(found.score_sum)
 
     trainer.replica.terms.begin()
-    in_shares = _microbatches(trainer, range(samples.test_count), read, score, not batches.fixed, loads)
+    in_shares = _microbatches(trainer, range(samples.test_count), batches.held_out, score, not batches.fixed, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
@@ -187,7 +187,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
         return Batch(trainer.scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        output = widened_copy(output)
+        output = widened_copy(trainer.replica.gathered(output))
         own.append(output if call.positions is None else mapped(partial(_joined, call.positions), output))
         return Scored(0.0, 0.0, None)
 
@@ -195,7 +195,9 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
         _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None, pixels=pixels_in(inputs)))
     trainer.replica.terms.begin()
     outputs = concatenated(own) if own else None  # only last stages have any
-    arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
+    arrays = [
+        array[: 0 if trainer.mesh.place(("sequence", "space")) else None] for array in flattened(outputs)[0] if own
+    ]
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
     whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]

@@ -181,7 +181,7 @@ class Comparisons:
         trainer, batches = self.trainer, self.trainer.batches
         usual = batches.global_batch // (trainer.options.parts or batches.ranks * batches.microbatches)
         count = min(max(2, min(PREDICTIONS // trainer.positions, MOST_SAMPLES, usual)), trainer.held_out_count)
-        return batches.checked(trainer.samples.test_batch(slice(0, count)))
+        return batches.held_out(slice(0, count))
 
     def _compute(self) -> dict[int, int]:
         """Pass the microbatch forward and backward, and return the hashes of the results by their places."""

@@ -69,9 +69,8 @@ class Passes:
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
-        return batches_of(
-            StreamBatches if isinstance(samples, Stream) else Batches, samples, self.options, self.mesh, ignored
-        )
+        kind = StreamBatches if isinstance(samples, Stream) else Batches
+        return batches_of(kind, samples, self.options, self.mesh, ignored)
 
     def weight(self) -> float:
         """Return how much this replica's running statistics count in the mean of all; 1 for an even share."""

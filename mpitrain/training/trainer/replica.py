@@ -36,6 +36,7 @@ from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
+from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.trainer.terms import Terms
@@ -135,6 +136,7 @@ class Replica:
     """
 
     skips_unused = False  # see `skip_unused`
+    slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, frozen: FrozenWeights):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
@@ -312,6 +314,14 @@ class Replica:
                     f"number of `predictions`; set that attribute to None"
                 ) from error
             raise UsageError(f"the last layer does not fit the data: {error}") from error
+
+    def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
+        """Return what this rank's metrics get of a forward: by default all. Some metric may need `whole` fields."""
+        return output, batch, call
+
+    def gathered(self, output: Any) -> Any:
+        """Return an output with whole fields. Collective for space ranks."""
+        return output
 
     def check_labels(self, batch: Batch, classes: int) -> None:
         """Raise `UsageError` if a batch on the host has a label that is no class: a device's kernel cannot do that."""

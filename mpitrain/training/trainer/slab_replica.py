@@ -13,30 +13,29 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.errors import UsageError
 from mpitrain.nn.cost import Cost, cost
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions
 from mpitrain.parallel.space.array import Split
-from mpitrain.parallel.space.layers import has_split, on_slabs, split_fields
+from mpitrain.parallel.space.layers import SlabPositions, has_split, local, map_splits, on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.tape.traced import mapped
 from mpitrain.training.trainer.replica import Replica, placed
 
 
 class SlabReplica(Replica):
-    """A `Replica` on one of the space ranks.
-
-    Attributes:
-        target_length: The length of the whole axis, if batches have only this rank's slab of the targets. Else None.
-    """
-
-    target_length: int | None = None
+    """A `Replica` on one of the space ranks."""
 
     @property
     def slabs(self) -> Slabs:
         """The ranks that share each field."""
         assert self.partition.slabs is not None
         return self.partition.slabs
+
+    @property
+    def target_length(self) -> int | None:
+        """The length of the whole axis, if batches have only this rank's slab of the targets."""
+        return self.slab.length if self.slab is not None and self.slab.cuts_targets else None
 
     def place(self, inputs: Inputs) -> Any:
         return mapped(lambda x: placed(self.device, x, self.values.dtype), split_fields(inputs, self.slabs))
@@ -73,7 +72,7 @@ class SlabReplica(Replica):
     ) -> Scored:
         objective, size = self.objective, self.slabs.size
         if not objective.is_taped and (objective.is_built_in or self.task.positionwise):
-            if (own := self.by_position(output, batch)) is not None:
+            if (own := self._by_position(output, batch)) is not None:
                 return super().loss(*own, scale, training)
             if has_split(output):
                 found = f"shape {output.shape}" if isinstance(output, Split) else "several arrays"
@@ -89,10 +88,25 @@ class SlabReplica(Replica):
             loss_sum, score_sum, gradient = super().loss(output, batch, scale / size, training, predictions)
         else:
             loss_sum, score_sum, gradient = super().loss(output, batch, scale, training, predictions)
-            gradient = _parts_of(gradient, size)
+            # That is the whole gradient. Of an array that is not split, each rank passes on a part.
+            gradient = map_splits(local, gradient, lambda one: one if one is None else (one / size).astype(one.dtype))
         return Scored(loss_sum / size, score_sum / size, gradient)
 
-    def by_position(self, output: Any, batch: Batch) -> tuple[Array, Batch] | None:
+    def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
+        """Return this rank's slab. Where that does not do, the first rank gets all, and the others no samples."""
+        if not whole and (own := self._by_position(output, batch)) is not None:
+            inputs = map_splits(local, split_fields(batch.inputs, self.slabs))
+            return own[0], own[1]._replace(inputs=inputs), call._replace(positions=SlabPositions(output))
+        output, inputs, targets, counted = self.gathered(
+            (output, batch.inputs, self._split(batch.targets), self._split(batch.target_mask))
+        )
+        rows = slice(0 if self.slabs.rank else None)
+        return mapped(lambda one: one[rows], output), Batch(inputs, targets, None, counted).rows(rows), call
+
+    def gathered(self, output: Any) -> Any:
+        return map_splits(Split.whole, output)
+
+    def _by_position(self, output: Any, batch: Batch) -> tuple[Array, Batch] | None:
         """Return this rank's slab of the output and of the batch, if both have the same positions. Else None."""
         if not (isinstance(output, Split) and output.axis == 1 and (output.length,) == self._whole_shape(batch)[1:2]):
             return None
@@ -113,12 +127,3 @@ class SlabReplica(Replica):
         if array is None or array.ndim < 2 or self.target_length is None:
             return array
         return Split(array, 1, self.target_length, self.slabs)
-
-
-def _parts_of(gradient: Any, size: int) -> Any:
-    """Return this rank's part of a gradient: its slab of a split array, and 1 / `size` of any other."""
-    if isinstance(gradient, dict):
-        return {key: _parts_of(one, size) for key, one in gradient.items()}
-    if isinstance(gradient, tuple | list):
-        return tuple(_parts_of(one, size) for one in gradient)
-    return gradient if gradient is None or isinstance(gradient, Split) else (gradient / size).astype(gradient.dtype)

@@ -1,0 +1,187 @@
+"""Space ranks compute what one rank does: for each kind of layer, loss and result, with any slabs."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+from fields import Fields, mixed_network, on
+
+from mpitrain import Trainer, nn, virtual
+from mpitrain.data import Stream
+from mpitrain.errors import UsageError
+from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
+from mpitrain.nn.loss import Scored
+from mpitrain.optim import AdamW
+from mpitrain.parallel import SHARDED
+from mpitrain.testing import assert_equals_serial
+from mpitrain.training.trainer.state import load_state, state_of
+
+same = partial(assert_equals_serial, steps=2, global_batch=3)
+thorough = partial(pytest.param, marks=pytest.mark.thorough)
+
+
+def drawn_layer(generator, axes):
+    """Return a layer with a window, of random settings, that takes 2 channels to 2."""
+    kind, number = generator.integers(6), lambda low, high: int(generator.integers(low, high + 1))
+    kernel, stride, dilation = number(1, 4), number(1, 3), number(1, 2)
+    if kind < 2:
+        mode = generator.choice(["zeros", "periodic", "reflect"])
+        return getattr(nn, f"Conv{axes}d")(2, 2, kernel, stride, number(0, 3), dilation, padding_mode=str(mode))
+    if kind == 2 and axes > 1:
+        transposed = getattr(nn, f"ConvTranspose{axes}d")
+        return transposed(2, 2, kernel, stride, number(0, 2), number(0, stride - 1), dilation)
+    if kind < 4:
+        return nn.Upsample(stride, str(generator.choice(["nearest", "linear"])))
+    pooling = getattr(nn, f"{'Max' if kind == 4 else 'Average'}Pool{axes}d")
+    return pooling(kernel, stride, number(0, kernel // 2))
+
+
+@pytest.mark.parametrize("seed", [*range(6), *map(thorough, range(6, 150))])
+def test_random_windows_on_any_slabs(seed):
+    generator, axes = np.random.default_rng(seed), seed % 3 + 1
+    while True:
+        shape = (int(generator.choice([1, 2, 5, 7, 13])), *[5] * (axes - 1), 2)
+        model = nn.Sequential(nn.Linear(2, 2), *(drawn_layer(generator, axes) for _ in range(3)))
+        try:
+            result = nn.init_weights(model).predict(np.zeros((1, *shape), np.float32)).shape[1:]
+            break
+        except ValueError:  # a window does not fit
+            continue
+    same(model, Fields(shape, result), NUMBERS, mesh=f"space={generator.choice([2, 3, 5, 8])}", steps=1)
+
+
+@pytest.mark.parametrize(
+    ("shape", "mesh"),
+    [((11, 6, 2), "data=2,space=3"), thorough((23, 2), "space=5"), thorough((7, 4, 5, 2), "space=8")],
+)
+def test_a_unet_with_odd_sides(shape, mesh):
+    same(unet(shape, 3, (3, 4, 4)), Fields(shape, shape[:-1], classes=3), mesh=mesh, microbatches=2, tolerance=1e-8)
+
+
+@pytest.mark.parametrize("mesh", ["space=3", *map(thorough, ["space=2", "space=8", "data=4,space=2"])])
+def test_norms_dropout_and_branches(mesh):
+    same(mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh=mesh, optimiser=AdamW, tolerance=1e-7)
+
+
+@pytest.mark.parametrize("shard", [thorough("optimiser"), thorough("gradients"), "parameters"])
+@pytest.mark.parametrize("in_module", [thorough(False), True])
+def test_beside_sharding_and_recomputation(shard, in_module):
+    model = Around(mixed_network()) if in_module else mixed_network()
+    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1}
+    same(model, Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="data=2,space=2", **options)
+
+
+class Around(nn.Module):
+    """Mixes layers with code on split arrays, a term of the loss, noise, and a constant of the whole size."""
+
+    def __init__(self, body):
+        self.body, self.height = body, nn.Weight(np.linspace(0, 1, 7).reshape(7, 1, 1))
+
+    def __call__(self, x):
+        y = self.body(np.tanh(x + self.height + 0.1 * self.random.normal(x.shape)))
+        self.add_loss("rough", (np.diff(y, axis=1) ** 2).mean(axis=(1, 2, 3)))
+        return y - np.roll(y, 2, axis=1).mean(axis=1, keepdims=True)
+
+
+@pytest.mark.parametrize("model", [thorough(partial(resnet, 8)), partial(cnn, channels=(2, 3))])
+def test_a_classifier_whose_head_sees_whole_fields(model):
+    same(model((9, 8, 2), 3), Fields((9, 8, 2), (), classes=3), mesh="space=3", tolerance=1e-8)
+
+
+def test_a_frozen_beginning():
+    same(mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=2", freeze=["0", "1"])
+
+
+def relative(output, targets):
+    return np.linalg.norm(output - targets, axis=(1, 2)).sum(axis=-1) / np.abs(targets).max(axis=(1, 2, 3))
+
+
+def by_hand(output, targets, scale):
+    errors = np.roll(output, 1, axis=1) - targets
+    return Scored(float((errors**2).sum()), 0.0, np.roll(2 * scale * errors, -1, axis=1))
+
+
+LOSSES = {
+    "for each sample": Task.from_function(relative, relative),
+    "for each pixel": Task.from_function(lambda output, targets: np.gradient(output - targets, axis=1)[..., 0] ** 2),
+    "with its gradient": Task(by_hand, targets="numbers"),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("kind", ["own class", "arrays"])
+def test_a_loss_gets_split_arrays(loss, kind):
+    samples = Fields((3, 4, 2), (3, 4, 2))
+    model = nn.Conv2d(2, 2, 3, padding=1)
+    same(model, samples.as_arrays() if kind == "arrays" else samples, LOSSES[loss], mesh="data=2,space=4")
+
+
+@pytest.mark.parametrize("kind", ["own class", "arrays"])
+@pytest.mark.parametrize("task", [CLASSES, Task.from_function(lambda output, labels: (output[..., 0] - labels) ** 2)])
+def test_labels_that_are_ignored_in_whole_slabs(task, kind):
+    samples = Fields((6, 4, 2), (6, 4), classes=3)
+    samples.targets[:, :3] = samples.targets[1] = -100
+    same(nn.Conv2d(2, 3, 3, padding=1), samples.as_arrays() if kind == "arrays" else samples, task, mesh="space=3")
+
+
+def results_of(trainer):
+    trainer.step()
+    found = trainer.evaluate()
+    return found.metrics, found.details(trainer), trainer.predict(np.linspace(0, 1, 360).reshape(4, 9, 5, 2))
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("kind", ["own class", "arrays"])
+def test_metrics_details_and_predictions(whole, kind):
+    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole)
+    samples = Fields((7, 5, 2), (7, 5, 2))
+    setting = mixed_network, NUMBERS.with_metrics(worst), samples.as_arrays() if kind == "arrays" else samples
+    (expected,) = on("data=1", results_of, *setting).results
+    for metrics, details, predicted in on("data=2,space=3", results_of, *setting).results:
+        assert metrics == pytest.approx(expected[0])
+        assert details["baseline"] == pytest.approx(expected[1]["baseline"])
+        np.testing.assert_allclose(predicted, expected[2], atol=1e-10)
+
+
+def test_the_network_itself_predicts_afterwards():
+    def both(trainer):
+        trainer.step()
+        inputs = np.linspace(0, 1, 70).reshape(1, 7, 5, 2)
+        return trainer.predict(inputs), trainer.model.predict(inputs)
+
+    for together, alone in on("space=2", both, mixed_network, NUMBERS, Fields((7, 5, 2), (7, 5, 2))).results:
+        np.testing.assert_allclose(together, alone, atol=1e-10)
+
+
+def test_a_rank_sends_one_row_to_each_neighbour_forward_and_backward():
+    def sent(trainer):
+        events = []
+        trainer.world.observe(events.append)
+        trainer.step()
+        return sorted((event.peer, event.nbytes) for event in events if event.collective == "send")
+
+    def model():
+        return nn.Sequential(nn.Linear(2, 2), nn.Conv2d(2, 2, 3, padding=1))
+
+    row = 3 * 5 * 2 * 8  # samples, columns, channels, bytes
+    found = on("space=3", sent, model, NUMBERS, Fields((9, 5, 2), (9, 5, 2))).results
+    assert found == [2 * [(1, row)], [(0, row), (0, row), (2, row), (2, row)], 2 * [(1, row)]]
+
+
+class Smooth(nn.Layer):
+    def forward(self, x, call):
+        return x + np.roll(x, 1, axis=1), None
+
+
+@pytest.mark.parametrize(
+    ("layer", "words"),
+    [
+        (Smooth, r"space: 0 \(Smooth\) may mix positions, .* positionwise = True; else write it as a Module"),
+        (partial(nn.GRU, 2, 2), r"space: 0 \(GRU\) may mix positions, .* or use a mesh without space"),
+        (partial(nn.Attention, 2, 1), r"space: 0 \(Attention\) may mix positions"),
+        (partial(nn.Conv1d, 2, 2, 3), r"space: the output has shape \(3, 5, 2\) and the targets shape \(3, 7, 2\)"),
+    ],
+)
+def test_what_would_see_a_slab_alone_is_refused(layer, words):
+    with pytest.raises(Exception, match=words):
+        on("space=2", Trainer.step, lambda: nn.Sequential(layer()), NUMBERS, Fields((7, 2), (7, 2)))
