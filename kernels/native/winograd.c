@@ -15,7 +15,13 @@ enum { PATCHES = 8 * TILE_ROWS }; /* at a time */
 typedef struct {
     const Argument *images;
     Size top, left;
+    int64_t mode_down, mode_across;
 } Grid;
+
+INLINE Grid grid_of(const Argument *images, const Border *border) {
+    return (Grid){images, border->top.integer, border->left.integer, border->mode_down.integer,
+                  border->mode_across.integer};
+}
 
 /* A patch: its image, and its number down and across, of `rows` and `columns`. */
 typedef struct {
@@ -39,16 +45,22 @@ INLINE void next_patch(Patch *patch) {
     patch->image++;
 }
 
-/* Find `side` x `side` pixels of a patch, from a channel on. Those beyond the edge are at `outside`. */
+/* Find `side` x `side` pixels of a patch, from a channel on. Those in a padding of zeros are at `outside`. */
 INLINE void find_pixels(Grid grid, Patch patch, int side, Size channel, float *outside, float **pixels) {
-    size_t height = grid.images->shape[1], width = grid.images->shape[2], channels = grid.images->shape[3];
-    size_t top = 2 * patch.y - grid.top, left = 2 * patch.x - grid.left; /* negative ones wrap, and compare as large */
-    size_t corner = ((patch.image * height + top) * width + left) * channels + channel;
-    float *numbers = grid.images->floats;
+    Size height = grid.images->shape[1], width = grid.images->shape[2], channels = grid.images->shape[3];
+    Size top = 2 * patch.y - grid.top, left = 2 * patch.x - grid.left, rows[4], columns[4];
+    float *image = grid.images->floats + patch.image * height * width * channels + channel;
+    if (top >= 0 && top + side <= height && left >= 0 && left + side <= width) {
+        for (int i = 0; i < side; i++)
+            for (int j = 0; j < side; j++) *pixels++ = image + ((top + i) * width + left + j) * channels;
+        return;
+    }
+    for (int i = 0; i < side; i++) {
+        rows[i] = source_of(top + i, height, grid.mode_down) * width * channels;
+        columns[i] = source_of(left + i, width, grid.mode_across) * channels;
+    }
     for (int i = 0; i < side; i++)
-        for (int j = 0; j < side; j++)
-            *pixels++ =
-                top + i < height && left + j < width ? numbers + (corner + (i * width + j) * channels) : outside;
+        for (int j = 0; j < side; j++) *pixels++ = (rows[i] | columns[j]) < 0 ? outside : image + rows[i] + columns[j];
 }
 
 /* Look ahead to the pixels that the patches from `first` on add to those before them. */
@@ -114,7 +126,8 @@ INLINE void gather_weights(Vector *u, int step) {
 }
 
 typedef struct {
-    Argument x, weight, bias, y, top, left;
+    Argument x, weight, bias, y;
+    Border border;
 } Winograd;
 
 typedef struct {
@@ -173,7 +186,7 @@ static void winograd_work(const void *job, Size start, Size stop, void *scratch)
         float *pixels[16];
         Patch patch = patch_at(&given->y, start);
         for (Size i = 0; i < count; i++, next_patch(&patch)) {
-            find_pixels((Grid){&given->x, given->top.integer, given->left.integer}, patch, 4, 0, zeros, pixels);
+            find_pixels(grid_of(&given->x, &given->border), patch, 4, 0, zeros, pixels);
             transform_input(pixels, inputs, v + i * v_step, p->inputs);
         }
         ahead->next = ahead->count = 0;
@@ -214,15 +227,16 @@ static const Kernel WINOGRAD = {"winograd",
                                  {"weight", FLOAT32 | STRIDED, "iick"},
                                  {"bias", FLOAT32 | OPTIONAL, "k"},
                                  {"y", FLOAT32 | WRITTEN, "byxk"},
-                                 {"top", INTEGER},
-                                 {"left", INTEGER}}};
+                                 BORDER_PARAMETERS}};
 
 /* The gradient of the weight. A task sums over a part of the patches, for a block of inputs and one of outputs. */
 
 enum { CHANNELS = 64, LEAST_PATCHES = 256, WANTED_TASKS = 8, SUMMED = 48 /* patches at a time */ };
 
 typedef struct {
-    Argument x, dy, gradient, top, left, add;
+    Argument x, dy, gradient;
+    Border border;
+    Argument add;
 } WinogradGradient;
 
 typedef struct {
@@ -287,7 +301,7 @@ static void winograd_gradient_work(const void *job, Size task, Size next_task, v
     for (Size first = start; first < stop; first += SUMMED) {
         Size count = smaller(SUMMED, stop - first);
         for (Size i = 0; i < count; i++, next_patch(&patch)) {
-            find_pixels((Grid){&given->x, given->top.integer, given->left.integer}, patch, 4, input, scratch->zeros,
+            find_pixels(grid_of(&given->x, &given->border), patch, 4, input, scratch->zeros,
                         pixels);
             transform_input(pixels, inputs, v + i * sizes.v_step, sizes.inputs);
             find_pixels((Grid){&given->dy, 0, 0}, patch, 2, output, scratch->zeros, pixels);
@@ -353,6 +367,5 @@ static const Kernel WINOGRAD_WEIGHT_GRADIENT = {"winograd_weight_gradient",
                                                 {{"x", FLOAT32, "bhwc"},
                                                  {"dy", FLOAT32, "byxk"},
                                                  {"gradient", FLOAT32 | WRITTEN, "iick"},
-                                                 {"top", INTEGER},
-                                                 {"left", INTEGER},
+                                                 BORDER_PARAMETERS,
                                                  {"add", INTEGER}}};

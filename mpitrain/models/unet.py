@@ -1,13 +1,13 @@
-"""A U-Net, which predicts something for each pixel or step (Ronneberger et al. 2015).
+"""A U-Net, which predicts something for each pixel, voxel or step (Ronneberger et al. 2015).
 
     down ------------------------------------ up, head       all pixels, channels[0]
          down ------------------------ up                    half of each side, channels[1]
               down ------------ up
                         down                                 the coarsest grid, channels[-1]
 
-Each `down` and `up` is two 3 x 3 convolutions. A line is a `Skip`, whose body holds all that is below it. Unlike the
-paper's, the convolutions are padded and normalised, a stride halves the sides, and repetition doubles them. So inputs
-of any size give outputs of that size.
+Each `down` and `up` is two convolutions of size 3. A line is a `Skip`, whose body holds all that is below it. Unlike
+the paper's, the convolutions are padded and normalised, a stride halves the sides, and repetition doubles them. So
+inputs of any size give outputs of that size.
 """
 
 from collections.abc import Callable
@@ -18,34 +18,34 @@ from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.activation import ReLU
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
-from mpitrain.nn.layers.convolution import Conv1d, Conv2d
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d
 from mpitrain.nn.layers.skip import Skip
 from mpitrain.nn.layers.upsample import Upsample
 
-CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d}
+CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d, 4: Conv3d}
 """By the number of axes of one input."""
 
 
 def unet(
     shape: tuple[int, ...], outputs: int, channels: tuple[int, ...] = (16, 32, 64, 128), batch_norm: str = "sync"
 ) -> Sequential:
-    """Build a U-Net, which predicts a class or numbers for each pixel of an image, or for each step of a series.
+    """Build a U-Net, which predicts a class or numbers for each position of an image, a series or a volume.
 
     Args:
-        shape: (height, width, colours) of an image, or (length, channels) of a series. The network takes any sides.
-        outputs: the number of classes, or of numbers to predict for one pixel or step.
+        shape: (height, width, colours) of an image, (length, channels) of a series, or (depth, height, width, channels)
+            of a volume. The network takes any sides.
+        outputs: the number of classes, or of numbers to predict for one position.
         channels: the number of channels on each grid. Each grid has half the sides of the one before.
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
 
     Returns:
-        A network from (batch, height, width, colours) to (batch, height, width, outputs); for series, from (batch,
-        length, channels) to (batch, length, outputs).
+        A network from (batch, *sides, channels) to (batch, *sides, outputs).
 
     Raises:
-        UsageError: the shape is not that of an image or a series, or there are no channels.
+        UsageError: the shape is not that of an image, a series or a volume, or there are no channels.
     """
     if len(shape) not in CONVOLUTIONS:
-        raise UsageError(f"unet: inputs of shape {shape}, expected (height, width, colours) or (length, channels)")
+        raise UsageError(f"unet: inputs of shape {shape}, expected one, two or three sides, and then the channels")
     if not channels:
         raise UsageError("unet: no channels, expected a number for each grid, such as 16 32 64")
     convolution, norm = CONVOLUTIONS[len(shape)], NORMALISATIONS[batch_norm]

@@ -7,14 +7,22 @@ from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Runners
 from mpitrain.nn.layers.activation import GELU, ExactGELU, LeakyReLU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm, SyncBatchNorm
-from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, WeightNormConv1d
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, ConvTranspose3d, WeightNormConv1d
 from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
 from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
-from mpitrain.nn.layers.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
+from mpitrain.nn.layers.pooling import (
+    AveragePool1d,
+    AveragePool2d,
+    AveragePool3d,
+    GlobalAveragePool,
+    MaxPool1d,
+    MaxPool2d,
+    MaxPool3d,
+)
 from mpitrain.nn.layers.recurrent import GRU, LSTM
 from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.layers.skip import Skip
@@ -44,6 +52,7 @@ __all__ = [
     "Attention",
     "AveragePool1d",
     "AveragePool2d",
+    "AveragePool3d",
     "BatchNorm",
     "Branches",
     "Buffer",
@@ -53,6 +62,7 @@ __all__ = [
     "Conv2d",
     "Conv3d",
     "ConvTranspose2d",
+    "ConvTranspose3d",
     "CrossAttention",
     "Dropout",
     "Embedding",
@@ -69,6 +79,7 @@ __all__ = [
     "Linear",
     "MaxPool1d",
     "MaxPool2d",
+    "MaxPool3d",
     "MixtureOfExperts",
     "Module",
     "Parameter",

@@ -1,7 +1,8 @@
 """A network's numbers under PyTorch's names and in PyTorch's layouts, so that `load_state_dict` takes them.
 
 Weights of ours are (inputs, outputs) and pictures have their channels last; PyTorch's are (outputs, inputs), channels
-first. Layers keep their names: `conv1` of ours is `conv1` there.
+first. Layers keep their names: `conv1` of ours is `conv1` there. A `state_dict` holds no settings: build the layers
+there with the same, such as `padding_mode`, where "periodic" is called "circular".
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,7 +14,7 @@ from mpitrain.nn.container import descendants, joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
-from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d, Convolution, Transposed
 from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
 from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.nn.layers.layer_norm import LayerNorm
@@ -21,6 +22,7 @@ from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.modules.cross_attention import CrossAttention
 from mpitrain.nn.modules.module import Weight
+from mpitrain.ops.correlation import swapped
 
 Laid = Callable[[np.ndarray], np.ndarray]
 
@@ -38,6 +40,9 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
     Conv1d: {"weight": ("weight", lambda array: array[0].transpose(2, 1, 0)), "bias": ("bias", _as_it_is)},
     Conv2d: {"weight": ("weight", lambda array: array.transpose(3, 2, 0, 1)), "bias": ("bias", _as_it_is)},
     Conv3d: {"weight": ("weight", lambda array: array.transpose(4, 3, 0, 1, 2)), "bias": ("bias", _as_it_is)},
+    Transposed: {
+        "weight": ("weight", lambda array: np.moveaxis(array, (-1, -2), (0, 1))), "bias": ("bias", _as_it_is),
+    },
     Weight: {"": ("", _as_it_is)},
     Embedding: {"weight": ("weight", _as_it_is)},
     LearnedPositions: {"weight": ("weight", _as_it_is)},
@@ -106,6 +111,8 @@ def _entries(model: Layer, arrays: Mapping[str, np.ndarray], channels: int) -> I
             array = arrays[tied.get(own, own)]
             if flattened and channels > 1 and not isinstance(layer, Linear):
                 raise UsageError(f"{path}: expected a Linear layer after Flatten: PyTorch flattens in another order")
+            if isinstance(layer, Transposed) and name == "weight":
+                array = swapped(array, layer.groups)
             if isinstance(layer, Linear) and name == "weight":
                 if layer.transposed:
                     laid = _as_it_is
@@ -115,4 +122,4 @@ def _entries(model: Layer, arrays: Mapping[str, np.ndarray], channels: int) -> I
             yield joined(path, theirs), np.asarray(laid(array), order="C")
         if isinstance(layer, BatchNorm):
             yield joined(path, "num_batches_tracked"), np.array(0)
-        channels = layer.outputs if isinstance(layer, Conv2d | Conv3d) else channels
+        channels = layer.outputs if isinstance(layer, Convolution) else channels

@@ -17,7 +17,7 @@ def average_pool(x: Array, window: Window) -> Array:
     """Return the mean of each window of (batch, height, width, channels)."""
     if x.size and (kernels := compiled(x)):
         return compiled_convolution.correlate(kernels, x, _weight(window, x), window, None)
-    first, *rest = places(pad(widened(x), window.padding), window)
+    first, *rest = places(pad(widened(x), window), window)
     xp = namespace(x)
     y = xp.multiply(first, 1 / window.places, out=empty(first.shape, first.dtype, xp))
     term = empty(first.shape, first.dtype, xp)

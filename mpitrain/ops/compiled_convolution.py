@@ -1,7 +1,7 @@
 """Convolutions on the compiled kernels: products of the windows of an image, read where they lie.
 
 The windows are a view (batch, down, across | kernel down, kernel across, channels), and kernels/native/matmul.c takes
-any view for a matrix. So nothing is copied but the images into their border, a few at a time:
+any view for a matrix. So nothing is copied but the images into their border, a few images or rows at a time:
 
     result              windows of x  times  weight
     weight's gradient   windows of x, transposed,  times  dy
@@ -22,11 +22,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.memory import empty
-from mpitrain.ops.convolution import Pair, Window
+from mpitrain.ops.convolution import MODES, ZEROS, Pair, Window
 
 # Elements of the images that get their border at a time. It must not grow with the threads: the size of a part decides
 # how its sums are cut.
 BORDERED = 1 << 18
+LARGEST_WHOLE = 1 << 20  # elements of an image; a larger one gets its border in bands of rows
 
 
 def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, bias: np.ndarray | None) -> np.ndarray:
@@ -34,30 +35,34 @@ def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, b
     sides = window.sides(x.shape[1:3])
     y = empty((len(x), *sides, weight.shape[-1]), x.dtype)
     if _suits_winograd(window, weight, x.shape):
-        kernels.winograd(x, weight, bias, y, *window.padding)
+        kernels.winograd(x, weight, bias, y, *window.padding, *_numbers(window.mode))
         return y
-    for images, padded in _bordered(kernels, x, window.padding, window.padding):
-        windows = _windows(padded, (0, 0), sides, window.kernel, window.stride, window.dilation)
-        _convolve(kernels, windows, _by_group(weight, x.shape[-1] // weight.shape[2]), bias, y[images])
+    for part, windows in _padded_windows(kernels, x, window):
+        _convolve(kernels, windows, _by_group(weight, x.shape[-1] // weight.shape[2]), bias, y[part])
     return y
 
 
 def input_gradient(
     kernels: Any, dy: np.ndarray, weight: np.ndarray, window: Window, shape: tuple[int, ...]
 ) -> np.ndarray:
-    """Return the gradient of images of this shape, from the contiguous gradient of the result."""
+    """Return the gradient of images of this shape, from the contiguous gradient of the result. Padding is zeros."""
     dx = empty(shape, dy.dtype)
     if _suits_winograd(window, weight, shape):
-        kernels.winograd(dy, weight[::-1, ::-1].swapaxes(2, 3), None, dx, *(2 - side for side in window.padding))
+        top, left = (2 - side for side in window.padding)
+        kernels.winograd(dy, weight[::-1, ::-1].swapaxes(2, 3), None, dx, top, left, *_numbers(ZEROS))
         return dx
-    downs, acrosses = (_phases(shape[1 + axis], *(option[axis] for option in window)) for axis in (0, 1))
+    downs, acrosses = (_phases(shape[1 + axis], *(option[axis] for option in window[:4])) for axis in (0, 1))
     if (len(downs), len(acrosses)) != tuple(map(min, window.stride, shape[1:3])):
         dx[...] = 0  # some pixels lie in no window
     before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
     transposed = _by_group(weight, shape[-1] // weight.shape[2]).swapaxes(3, 4)
-    for images, padded in _bordered(kernels, dy, before, after):
+    rows = -(-shape[1] // window.stride[0])  # of the longest phase
+    reach = before[0] + (window.padding[0] + window.stride[0] - 1) // window.stride[0] + 1
+    for (images, band), padded in _bordered(kernels, dy, before, after, ZEROS, Rows(rows, 1, reach)):
         for down, across in product(downs, acrosses):
-            flipped, out = transposed[:, down.places, across.places], dx[images, down.pixels, across.pixels]
+            flipped, out = transposed[:, down.places, across.places], dx[images, down.pixels, across.pixels][:, band]
+            if not out.size:
+                continue
             origin = (before[0] + down.first, before[1] + across.first)
             windows = _windows(padded, origin, out.shape[1:3], flipped.shape[1:3], (1, 1), (down.apart, across.apart))
             _convolve(kernels, windows, flipped, None, out)
@@ -69,20 +74,24 @@ def add_weight_gradient(
 ) -> None:
     """Overwrite the gradient of the weight, or add to it. All arrays are contiguous."""
     if _suits_winograd(window, gradient, x.shape):
-        kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, accumulate)
+        kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, *_numbers(window.mode), accumulate)
         return
     groups = x.shape[-1] // gradient.shape[2]
-    for images, padded in _bordered(kernels, x, window.padding, window.padding):
-        windows = _windows(padded, (0, 0), dy.shape[1:3], window.kernel, window.stride, window.dilation)
-        adds = accumulate or images.start > 0
+    for number, (part, windows) in enumerate(_padded_windows(kernels, x, window)):
+        adds = accumulate or number > 0
         if groups == x.shape[-1] == dy.shape[-1] > 1:
             sums = np.empty(windows.shape[3:])
-            kernels.depthwise_weight_gradient(windows, dy[images], sums)
+            kernels.depthwise_weight_gradient(windows, dy[part], sums)
             gradient[:, :, 0] = gradient[:, :, 0] + sums if adds else sums
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
-            slopes, out = _by_group(dy[images], groups), _by_group(gradient, groups)
+            slopes, out = _by_group(dy[part], groups), _by_group(gradient, groups)
             kernels.matmul(transposed, slopes, out, None, None, 0, adds, False)
+
+
+def _numbers(modes: tuple[str, ...]) -> Iterator[int]:
+    """Yield the numbers by which kernels know these modes of padding."""
+    return map(MODES.index, modes)
 
 
 def _suits_winograd(window: Window, weight: np.ndarray, shape: tuple[int, ...]) -> bool:
@@ -129,21 +138,40 @@ def _windows(
     )
 
 
+class Rows(NamedTuple):
+    """The `count` rows of a result. Row r reads `reach` rows of the padded image, from row r * `stride` on."""
+
+    count: int
+    stride: int
+    reach: int
+
+
+def _padded_windows(kernels: Any, x: np.ndarray, window: Window) -> Iterator[tuple[tuple[slice, slice], np.ndarray]]:
+    """Yield the index of each part of the result, and its windows. They are valid until the next are asked for."""
+    down, across = window.sides(x.shape[1:3])
+    rows = Rows(down, window.stride[0], window.reach[0])
+    for (images, band), padded in _bordered(kernels, x, window.padding, window.padding, window.mode, rows):
+        sides = (band.stop - band.start, across)
+        yield (images, band), _windows(padded, (0, 0), sides, window.kernel, window.stride, window.dilation)
+
+
 def _bordered(
-    kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...]
-) -> Iterator[tuple[slice, np.ndarray]]:
-    """Yield parts of the batch, and their images with zeros around them. Each is valid until the next is asked for."""
+    kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...], modes: tuple[str, ...], rows: Rows
+) -> Iterator[tuple[tuple[slice, slice], np.ndarray]]:
+    """Yield the images and rows of each part of a result, and the padded pixels that it reads, always in one buffer."""
     if not any(before + after):
-        yield slice(0, len(x)), x
+        yield (slice(0, len(x)), slice(0, rows.count)), x
         return
-    shape = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
-    parts = math.ceil(len(x) / max(1, BORDERED // math.prod(shape)))
-    padded = empty((math.ceil(len(x) / parts), *shape), x.dtype)
-    for start in range(0, len(x), len(padded)):
-        images = slice(start, start + len(padded))
-        part = padded[: len(x) - start]
-        kernels.pad(x[images], part, *before)
-        yield images, part
+    height, *row = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
+    parts, band = math.ceil(len(x) / max(1, BORDERED // (height * math.prod(row)))), rows.count
+    if height * math.prod(row) > LARGEST_WHOLE:
+        band = min(band, max(BORDERED // math.prod(row), 4 * rows.reach) // rows.stride + 1)
+        height = (band - 1) * rows.stride + rows.reach
+    padded = empty((math.ceil(len(x) / parts), height, *row), x.dtype)
+    for start, first in product(range(0, len(x), len(padded)), range(0, rows.count, band)):
+        images, part = slice(start, start + len(padded)), padded[: len(x) - start]
+        kernels.pad(x[images], part, before[0] - first * rows.stride, before[1], *_numbers(modes))
+        yield (images, slice(first, min(first + band, rows.count))), part
 
 
 class Phase(NamedTuple):

@@ -1,7 +1,7 @@
 """Convolutions: as matrix products of windows laid out in rows (im2col), or directly where groups have few channels."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -16,29 +16,52 @@ from mpitrain.ops.launch import blocks, in_packs, int32s, launch, over_rows, typ
 
 Pair = tuple[int, int]
 
+MODES = ("zeros", "periodic", "reflect")
+"""What padding may hold. Kernels take the index."""
+ZEROS = ("zeros", "zeros")
+
 
 class Window(NamedTuple):
     """Pairs (down, across), in pixels.
 
     A window has `kernel` places, `dilation` apart; windows start every `stride` pixels, the first `padding` before
-    the edge. Those that would reach over the far edge and its padding are left out.
+    the edge. Those that would reach over the far edge and its padding are left out. `mode` says what the padding holds.
     """
 
     kernel: Pair
     stride: Pair = (1, 1)
     padding: Pair = (0, 0)
     dilation: Pair = (1, 1)
+    mode: tuple[str, ...] = ZEROS
 
     @classmethod
     def of(
-        cls, kernel: int | Pair, stride: int | Pair = 1, padding: int | Pair = 0, dilation: int | Pair = 1
+        cls,
+        kernel: int | Pair,
+        stride: int | Pair = 1,
+        padding: int | Pair = 0,
+        dilation: int | Pair = 1,
+        mode: str | Sequence[str] = "zeros",
     ) -> "Window":
         """From numbers that count for both sides, or pairs; ValueError for a window that cannot be."""
-        window = cls(*(pair(name, value) for name, value in locals().items() if name != "cls"))
+        window = cls(
+            pair("kernel", kernel), pair("stride", stride), pair("padding", padding), pair("dilation", dilation)
+        )
         for name, least in (("kernel", 1), ("stride", 1), ("padding", 0), ("dilation", 1)):
             if min(getattr(window, name)) < least:
                 raise ValueError(f"{name} must be at least {least} down and across, found {getattr(window, name)}")
-        return window
+        return window._replace(mode=padding_modes(mode, window.padding))
+
+    def __repr__(self) -> str:
+        """Omit the default mode: stored runs know their layers by this text."""
+        shown = zip(self._fields, self[:4] if self.mode == ZEROS else self, strict=False)
+        return f"Window({', '.join(f'{name}={value}' for name, value in shown)})"
+
+    def with_padding(self, axis: int, padding: int) -> "Window":
+        """Return this window with so many zeros as the padding of one axis."""
+        if axis:
+            return self._replace(padding=(self.padding[0], padding), mode=(self.mode[0], "zeros"))
+        return self._replace(padding=(padding, self.padding[1]), mode=("zeros", self.mode[1]))
 
     @property
     def places(self) -> int:
@@ -54,7 +77,7 @@ class Window(NamedTuple):
     @property
     def is_point(self) -> bool:
         """Whether windows are the pixels themselves."""
-        return self == ((1, 1), (1, 1), (0, 0), (1, 1))
+        return self[:4] == ((1, 1), (1, 1), (0, 0), (1, 1))
 
     def sides(self, image: Pair) -> Pair:
         """How many windows fit an image of (height, width); ValueError if none does."""
@@ -69,6 +92,8 @@ def _sides(window: Window, image: Pair) -> Pair:
             f"a window of {window.reach[0]} x {window.reach[1]} does not fit an image of {padded[0]} x {padded[1]} "
             "pixels, padding included"
         )
+    if any(side == 0 and mode != "zeros" for side, mode in zip(image, window.mode, strict=True)):
+        raise ValueError(f"an image of {image[0]} x {image[1]} has no pixels to fill a padding of {window.mode} with")
     down, across = (
         (side - reach) // stride + 1 for side, reach, stride in zip(padded, window.reach, window.stride, strict=True)
     )
@@ -76,10 +101,20 @@ def _sides(window: Window, image: Pair) -> Pair:
 
 
 @lru_cache(maxsize=1024)
+def turned(window: Window) -> Window | None:
+    """Return the window whose correlation with the flipped kernel gives the input's gradient; None if there is none."""
+    down, across = (reach - 1 - padding for reach, padding in zip(window.reach, window.padding, strict=True))
+    for mode, padding, rest in zip(window.mode, window.padding, (down, across), strict=True):
+        if rest < 0 or mode == "reflect" or (mode == "periodic" and rest != padding):
+            return None
+    return window._replace(padding=(down, across)) if window.stride == (1, 1) else None
+
+
+@lru_cache(maxsize=1024)
 def window_numbers(window: Window, images: tuple[int, ...]) -> tuple[Any, ...]:
     """What kernels take as WINDOW_NUMBERS, for images of shape (batch, height, width, channels)."""
     _, height, width, channels = images
-    options = [side for pair in window for side in pair]
+    options = [side for pair in window[:4] for side in pair] + [*map(MODES.index, window.mode)]
     return tuple(map(np.int32, (height, width, channels, *window.sides((height, width)), *options)))
 
 
@@ -91,6 +126,31 @@ def pair(name: str, value: int | Pair) -> Pair:
         raise ValueError(f"{name} must be a number or a pair (down, across), found {value!r}")
     down, across = value
     return down, across
+
+
+def padding_modes(words: str | Sequence[str], padding: tuple[int, ...]) -> tuple[str, ...]:
+    """Return one of `MODES` for each axis, "zeros" for one without padding. Raise ValueError for other words."""
+    each = words if isinstance(words, tuple | list) else [words] * len(padding)
+    modes = ["periodic" if word == "circular" else word for word in each]
+    if len(modes) != len(padding) or any(mode not in MODES for mode in modes):
+        several = f", or {len(padding)} of these, one for each axis" if len(padding) > 1 else ""
+        raise ValueError(f"padding_mode must be 'zeros', 'periodic' or 'reflect'{several}, found {words!r}")
+    return tuple(str(mode) if width else "zeros" for mode, width in zip(modes, padding, strict=True))
+
+
+def source_of(position: int, side: int, mode: str) -> int:
+    """Return the pixel that a position shows, on an axis of `side` pixels and its padding; -1 for a zero."""
+    if mode == "periodic":
+        return position % side
+    if mode == "reflect":
+        period = max(1, 2 * side - 2)
+        return min(position % period, -position % period)
+    return position if 0 <= position < side else -1
+
+
+def along(images: Array, axis: int, index: int | slice) -> Array:
+    """Return the view of images at an index down (axis 0) or across (axis 1)."""
+    return images[:, :, index] if axis else images[:, index]
 
 
 def bordered(shape: tuple[int, ...], dtype: Any, padding: Pair, fill: float, xp: Any) -> tuple[Array, Array]:
@@ -110,13 +170,23 @@ def inside(padded: Array, padding: Pair) -> Array:
     return padded[:, down : padded.shape[1] - down, across : padded.shape[2] - across]
 
 
-def pad(x: Array, padding: Pair, fill: float = 0) -> Array:
-    """(batch, height, width, channels) with a border; x itself if there is none."""
-    if padding == (0, 0):
+def pad(x: Array, window: Window, fill: float = 0) -> Array:
+    """(batch, height, width, channels) with the window's border; x itself if there is none."""
+    if window.padding == (0, 0):
         return x
-    padded, within = bordered(x.shape, x.dtype, padding, fill, namespace(x))
+    padded, within = bordered(x.shape, x.dtype, window.padding, fill, namespace(x))
     within[...] = x
+    _fill_border(padded, window)
     return padded
+
+
+def _fill_border(padded: Array, window: Window) -> None:
+    """Copy pixels of the images into their border, along the axes whose padding is not zeros."""
+    for axis, (padding, mode) in enumerate(zip(window.padding, window.mode, strict=True)):
+        side = padded.shape[1 + axis] - 2 * padding
+        for position in (*range(-padding, 0), *range(side, side + padding)) if mode != "zeros" else ():
+            source = source_of(position, side, mode)
+            along(padded, axis, padding + position)[...] = along(padded, axis, padding + source)
 
 
 def parts(images: Array, elements: int) -> Iterator[slice]:
@@ -175,13 +245,14 @@ def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, 
         count = images.stop - images.start
         if surrounded:
             within[:count] = x[images]
+            _fill_border(padded[:count], window)
         part = windows[:, :count] if surrounded else windows[:, images]
         numbers = scratch[: part.size]
         # NumPy copies run by run. With one channel a row of a window is a run of `kernel` elements, and turning the
         # matrix makes runs of the image's width out of it: five times faster for 3 x 3 on 28 x 28.
-        turned = x.shape[-1] == 1
+        transposed = x.shape[-1] == 1
         shape = (groups, count * windows_of_one, inner)
-        matrix = numbers.reshape(inner, shape[1]).T[None] if turned else numbers.reshape(shape)
+        matrix = numbers.reshape(inner, shape[1]).T[None] if transposed else numbers.reshape(shape)
         matrix.reshape(part.shape)[...] = part
         yield images, matrix[0] if groups == 1 else matrix
 
@@ -271,7 +342,7 @@ def direct(x: Array, weight: Array, window: Window) -> Array:
         _launch_direct("direct", (x, weight, y), y, window, x.shape, (inputs, outputs))
         return y
     for images in parts(y, TILE):
-        padded = pad(np.ascontiguousarray(x[images], wide_type(x.dtype)), window.padding)
+        padded = pad(np.ascontiguousarray(x[images], wide_type(x.dtype)), window)
         sums = y[images] if y.dtype == padded.dtype else empty(y[images].shape, padded.dtype)
         for channel in range(inputs):
             seen = _places(_seen(padded, channel, inputs, outputs), window)
@@ -286,16 +357,15 @@ def direct(x: Array, weight: Array, window: Window) -> Array:
 
 
 def direct_input_gradient(dy: Array, weight: Array, window: Window, shape: tuple[int, ...]) -> Array:
-    """The gradient of the images, of this shape, from that of the result."""
+    """The gradient of the images, of this shape, from that of the result. The padding must be zeros."""
     *_, inputs, outputs = weight.shape
     dx = empty(shape, dy.dtype, namespace(dy))
     if namespace(dy) is not np:
         _launch_direct("direct_input_gradient", (dy, weight, dx), dx, window, shape, (inputs, outputs))
         return dx
     groups = shape[-1] // inputs
-    down, across = (reach - 1 - padding for reach, padding in zip(window.reach, window.padding, strict=True))
-    if window.stride == (1, 1) and min(down, across) >= 0 and groups == outputs == shape[-1]:
-        return direct(dy, weight[::-1, ::-1], window._replace(padding=(down, across)))
+    if groups == outputs == shape[-1] and (back := turned(window)):
+        return direct(dy, weight[::-1, ::-1], back)
     for images in parts(dy, TILE):
         part = dy[images].astype(wide_type(dy.dtype), copy=False)
         padded, within = bordered((len(part), *shape[1:3], outputs), part.dtype, window.padding, 0, np)
@@ -318,7 +388,7 @@ def direct_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window,
         total = np.zeros(gradient.shape, wide_type(dy.dtype))
         for images in parts(dy, TILE):
             part = dy[images].astype(total.dtype, copy=False)
-            padded = pad(np.ascontiguousarray(x[images], total.dtype), window.padding)
+            padded = pad(np.ascontiguousarray(x[images], total.dtype), window)
             for channel in range(inputs):
                 seen = _places(_seen(padded, channel, inputs, outputs), window)
                 found = np.einsum("abnhrc,nhrc->abc", seen, part.reshape(seen.shape[2:]))

@@ -14,14 +14,18 @@ from mpitrain.native import compiled
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.convolution import (
+    ZEROS,
     Window,
     add_columns,
+    along,
     columns,
     direct,
     direct_input_gradient,
     direct_weight_gradient,
     images_at_once,
     part_of,
+    source_of,
+    turned,
 )
 from mpitrain.ops.matmul import matmul, rows_product
 
@@ -58,26 +62,52 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
 
 def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
     """The gradient of x, of this shape, from that of the result; linear in dy, so also a transposed convolution."""
+    back = turned(window)
+    if window.mode != ZEROS:
+        if back is None:
+            return _gradient_with_border(dy, weight, window, groups, shape)
+        return correlate(dy, swapped(weight, groups)[::-1, ::-1], back, groups)
     if dy.size and (kernels := compiled(dy, weight, strided=True)):
         return compiled_convolution.input_gradient(kernels, np.ascontiguousarray(dy), weight, window, shape)
     if _goes_direct(dy, weight, groups):
         return direct_input_gradient(dy, weight, window, shape)
-    down, across = window.reach[0] - 1 - window.padding[0], window.reach[1] - 1 - window.padding[1]
-    if window.stride == (1, 1) and min(down, across) >= 0:
+    if back is not None:
         # Itself a correlation, with the kernel turned round: quicker, as it adds up in the product.
-        turned = swapped(weight, groups)[::-1, ::-1]
-        return correlate(dy, turned, Window(window.kernel, (1, 1), (down, across), window.dilation), groups)
+        return correlate(dy, swapped(weight, groups)[::-1, ::-1], back, groups)
     xp = namespace(dy)
     dx = empty(shape, dy.dtype, xp)
-    turned = _matrices(weight, groups).swapaxes(-1, -2)
-    windows, inner = dy.shape[1] * dy.shape[2], turned.shape[-1]
+    transposed = _matrices(weight, groups).swapaxes(-1, -2)
+    windows, inner = dy.shape[1] * dy.shape[2], transposed.shape[-1]
     step = images_at_once(dy, groups * windows * inner)
     scratch = empty((groups * step * windows * inner,), dy.dtype, xp)
     for start in range(0, len(dy), step):
         part = dy[start : start + step]
         product = scratch[: groups * len(part) * windows * inner].reshape(groups, -1, inner)
-        matmul(_matrices(part, groups), turned, product[0] if groups == 1 else product)
+        matmul(_matrices(part, groups), transposed, product[0] if groups == 1 else product)
         add_columns(product, dx[start : start + step], window)
+    return dx
+
+
+def _gradient_with_border(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
+    """Return the input's gradient as if one axis were padded with zeros, plus that of the pixels in this padding.
+
+    The gradient of the padding comes from the few windows that reach into it, so nothing has the padded size.
+    """
+    axis = 0 if window.mode[0] != "zeros" else 1
+    side, padding, stride, reach = shape[1 + axis], window.padding[axis], window.stride[axis], window.reach[axis]
+    dx = input_gradient(dy, weight, window.with_padding(axis, padding), groups, shape)
+    for border in (range(-padding, 0), range(side, side + padding)):
+        first = max(0, (border.start + padding - reach) // stride + 1)
+        last = min(dy.shape[1 + axis] - 1, (border.stop - 1 + padding) // stride)
+        if first > last:
+            continue
+        seen = range(first * stride - padding, last * stride - padding + reach)
+        of_strip = (*shape[: 1 + axis], len(seen), *shape[2 + axis :])
+        results = namespace(dy).ascontiguousarray(along(dy, axis, slice(first, last + 1)))
+        strip = input_gradient(results, weight, window.with_padding(axis, 0), groups, of_strip)
+        for position in range(max(seen.start, border.start), min(seen.stop, border.stop)):
+            total = along(dx, axis, source_of(position, side, window.mode[axis]))
+            total += along(strip, axis, position - seen.start)
     return dx
 
 
@@ -101,10 +131,10 @@ def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, gr
 def swapped(weight: Array, groups: int) -> Array:
     """The weight of the transpose: (..., inputs of a group, outputs) to (..., outputs of a group, inputs)."""
     if groups == 1:
-        return weight.swapaxes(2, 3)
+        return weight.swapaxes(-2, -1)
     *kernel, inputs, outputs = weight.shape
     by_group = weight.reshape(*kernel, inputs, groups, outputs // groups)
-    return by_group.transpose(0, 1, 4, 3, 2).reshape(*kernel, outputs // groups, groups * inputs)
+    return by_group.swapaxes(-3, -1).reshape(*kernel, outputs // groups, groups * inputs)
 
 
 def _goes_direct(images: Array, weight: Array, groups: int) -> bool:

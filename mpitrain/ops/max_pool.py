@@ -30,7 +30,7 @@ def max_pool(x: Array, window: Window) -> tuple[Array, Array]:
         return y, winner
     with np.errstate(invalid="ignore"):  # Of all types only bfloat16 complains of comparing what is not a number.
         for images in parts(x, TILE):
-            first, *rest = places(pad(x[images], window.padding, -np.inf), window)
+            first, *rest = places(pad(x[images], window, -np.inf), window)
             largest, number, mark = y[images], winner[images], empty(first.shape, np.bool_)
             scratch = mark.view(np.uint8)
             largest[...], number[...] = first, 0

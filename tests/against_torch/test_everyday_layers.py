@@ -1,4 +1,4 @@
-"""Upsample, LeakyReLU, CrossAttention and Conv3d against PyTorch's, in float64 and on random shapes."""
+"""Upsample, LeakyReLU, CrossAttention and the layers of volumes against PyTorch's, in float64."""
 
 import numpy as np
 import pytest
@@ -110,6 +110,43 @@ def test_conv3d(sides, kernel, stride, padding, dilation, channels, bias):
     options = (groups * inputs, groups * outputs, kernel, stride, padding, dilation, groups, bias)
     x = generator.standard_normal((2, *sides, groups * inputs))
     compare(nn.Conv3d(*options), torch.nn.Conv3d(*options), (x,), generator)
+
+
+@given(
+    axes=st.integers(1, 3), sides=triples(3, 7), kernel=triples(1, 3), stride=triples(1, 3), padding=triples(0, 2),
+    dilation=triples(1, 2), channels=triples(1, 3), mode=st.sampled_from(["circular", "reflect"]),
+)  # fmt: skip
+@settings(max_examples=60, deadline=None)
+def test_padding_modes(axes, sides, kernel, stride, padding, dilation, channels, mode):
+    assume((np.add(sides, np.multiply(2, padding)) > np.multiply(dilation, np.subtract(kernel, 1))).all())
+    generator, (inputs, outputs, groups) = np.random.default_rng(0), channels
+    sizes = [size[:axes] if axes > 1 else size[0] for size in (kernel, stride, padding, dilation)]
+    kinds = (getattr(library, f"Conv{axes}d") for library in (nn, torch.nn))
+    ours, theirs = (kind(groups * inputs, groups * outputs, *sizes, groups, padding_mode=mode) for kind in kinds)
+    compare(ours, theirs, (generator.standard_normal((2, *sides[:axes], groups * inputs)),), generator)
+
+
+@given(sides=triples(4, 7), window=triples(1, 4), stride=triples(1, 3), padding=triples(0, 2), largest=st.booleans())
+@settings(max_examples=40, deadline=None)
+def test_pooling_of_volumes(sides, window, stride, padding, largest):
+    options = (window, stride, tuple(min(one, size // 2) for one, size in zip(padding, window, strict=True)))
+    ours, theirs = (nn.MaxPool3d, torch.nn.MaxPool3d) if largest else (nn.AveragePool3d, torch.nn.AvgPool3d)
+    generator = np.random.default_rng(0)
+    with_ties = generator.integers(-4, 2, (2, *sides, 3)).astype(float)
+    compare(ours(*options), theirs(*options), (with_ties,), generator)
+
+
+@given(
+    sides=triples(3, 5), kernel=triples(1, 3), stride=triples(1, 3), padding=triples(0, 1), more=triples(0, 2),
+    dilation=triples(1, 2), channels=triples(1, 3),
+)  # fmt: skip
+@settings(max_examples=40, deadline=None)
+def test_conv_transpose3d(sides, kernel, stride, padding, more, dilation, channels):
+    generator, (inputs, outputs, groups) = np.random.default_rng(0), channels
+    options = (groups * inputs, groups * outputs, kernel, stride, padding, tuple(np.mod(more, stride).tolist()))
+    ours = nn.ConvTranspose3d(*options, dilation, groups)
+    theirs = torch.nn.ConvTranspose3d(*options, groups, dilation=dilation)
+    compare(ours, theirs, (generator.standard_normal((2, *sides, groups * inputs)),), generator)
 
 
 def test_export_reorders_a_linear_layer_after_flattened_volumes():

@@ -7,6 +7,7 @@ from results import guarded_results
 
 from mpitrain.ops import convolution as columns
 from mpitrain.ops.convolution import Window
+from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient
 
 pytestmark = pytest.mark.kernels
 
@@ -71,3 +72,19 @@ def test_parts_of_a_batch(monkeypatch):
     parts = [(images, matrix.get()) for images, matrix in columns.columns(guarded(x).array, window)]
     assert [images for images, _ in parts] == [slice(0, 2), slice(2, 4), slice(4, 5)]
     np.testing.assert_array_equal(np.concatenate([matrix for _, matrix in parts], axis=0), expected)
+
+
+@pytest.mark.parametrize("mode", ["periodic", "reflect", ("reflect", "periodic"), ("zeros", "reflect")])
+@pytest.mark.parametrize(("stride", "padding", "groups"), [(1, 1, 1), (2, 4, 1), (1, 1, 4), ((1, 2), 2, 2)])
+def test_periodic_and_reflected_padding(mode, stride, padding, groups):
+    window = Window.of(3, stride, padding, mode=mode)
+    shapes = (2, 3, 4, 4), (3, 3, 4 // groups, 4), (2, *window.sides((3, 4)), 4)
+
+    def passes(x, weight, dy):
+        gradient = weight.copy()
+        add_weight_gradient(x, dy, gradient, window, groups, accumulate=False)
+        return correlate(x, weight, window, groups), input_gradient(dy, weight, window, groups, x.shape), gradient
+
+    arrays = [drawn(shape, "float32") for shape in shapes]
+    for found, expected in zip(passes(*(guarded(one).array for one in arrays)), passes(*arrays), strict=True):
+        np.testing.assert_array_equal(found.get(), expected)

@@ -35,7 +35,7 @@ def test_the_numpy_twin_is_the_sum_over_places(case):
     """By definition, number by number, in a group's channels."""
     window, _, inputs, outputs, _ = CASES[case]
     x, weight, dy = drawn(case, "float64")
-    padded = pad(x, window.padding)
+    padded = pad(x, window)
     y, gradient, dx = np.zeros_like(dy), np.zeros_like(weight), np.zeros_like(padded)
     for n, i, j, o, a, b in np.ndindex(*dy.shape, *window.kernel):
         down, across = (

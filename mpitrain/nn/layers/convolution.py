@@ -1,26 +1,23 @@
 """Convolutions, channels last. As everywhere in this field the kernel is not flipped (a cross-correlation).
 
 What they keep for the backward is their input as it came, which the layer before often keeps anyway: its windows
-would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correlation.py.
+would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correlation.py and ops/volumes.py.
 """
 
-import copy
 import math
-from collections.abc import Callable, Iterator
-from numbers import Integral
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
-from mpitrain.nn.layers.shape import AsImage, AxisWindow, Windowed
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
 from mpitrain.nn.notes import kept_for_weight, notes_on
-from mpitrain.ops.cast import wide_type, widened
-from mpitrain.ops.convolution import Pair, Window, pair
+from mpitrain.ops import volumes
+from mpitrain.ops.cast import widened
+from mpitrain.ops.convolution import Pair, Window, padding_modes, pair
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient, swapped
-
-Triple = tuple[int, int, int]
 
 
 class Convolution(Windowed):
@@ -35,7 +32,8 @@ class Convolution(Windowed):
         self.window = window
 
     def parameters(self) -> tuple[Parameter, ...]:
-        weight = Parameter("weight", (*self.window.kernel, self.inputs // self.groups, self.outputs), self.initialise)
+        kernel = self.kernel if isinstance(self, OnVolumes) else self.window.kernel
+        weight = Parameter("weight", (*kernel, self.inputs // self.groups, self.outputs), self.initialise)
         return (weight, Parameter("bias", (self.outputs,), zeros)) if self.bias else (weight,)
 
     def take_bias(self, dy: Array, accumulate: bool) -> None:
@@ -55,12 +53,14 @@ class Conv2d(Convolution):
         outputs: Channels of the result.
         kernel: The size of the kernel.
         stride: The distance between two places where the kernel is applied.
-        padding: Zeros on each side of the image.
+        padding: Pixels added on each side of the image.
         dilation: The distance between the elements of the kernel.
         groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
             depthwise convolution.
         bias: Add a parameter `bias` (outputs,).
         initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+        padding_mode: What the padding holds: "zeros"; "periodic" (or "circular"), the pixels at the opposite edge; or
+            "reflect", the mirror image, without the edge itself. One word, or one for each axis.
 
     Raises:
         ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
@@ -77,8 +77,9 @@ class Conv2d(Convolution):
         groups: int = 1,
         bias: bool = True,
         initialise: Callable[..., Array] = he_normal,
+        padding_mode: str | Sequence[str] = "zeros",
     ):
-        window = Window.of(kernel, stride, padding, dilation)
+        window = Window.of(kernel, stride, padding, dilation, padding_mode)
         super().__init__(inputs, outputs, window, groups, bias, initialise)
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
@@ -109,12 +110,14 @@ class Conv1d(AsImage, Conv2d):
         outputs: Channels of the result.
         kernel: The length of the kernel.
         stride: The distance between two places where the kernel is applied.
-        padding: Zeros at each end of the series.
+        padding: Positions added at each end of the series.
         dilation: The distance between the elements of the kernel.
         groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
             depthwise convolution.
         bias: Add a parameter `bias` (outputs,).
         initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+        padding_mode: What the padding holds: "zeros"; "periodic" (or "circular"), the positions at the other end; or
+            "reflect", the mirror image, without the end itself.
 
     Raises:
         ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
@@ -131,33 +134,33 @@ class Conv1d(AsImage, Conv2d):
         groups: int = 1,
         bias: bool = True,
         initialise: Callable[..., Array] = he_normal,
+        padding_mode: str | Sequence[str] = "zeros",
     ):
         across = (1, kernel), (1, stride), (0, padding), (1, dilation)
-        super().__init__(inputs, outputs, *across, groups, bias, initialise)
+        (mode,) = padding_modes(padding_mode, (padding,))
+        super().__init__(inputs, outputs, *across, groups, bias, initialise, mode)
 
 
-# Convolution of volumes: the slices under the kernel become the channels of one image, and the rest is a convolution of
-# images. So it has all their kernels, Winograd's too. Those images live only during a pass.
-
-
-class Conv3d(Convolution):
+class Conv3d(Convolution, OnVolumes):
     """A convolution of volumes, from (batch, depth, height, width, inputs) to (batch, three sides, outputs).
 
     A side of the result has (side + 2 padding - dilation (kernel - 1) - 1) // stride + 1 voxels. `weight` is (kernel
     deep, kernel down, kernel across, inputs / groups, outputs). Each size in voxels is a number or a triple (deep,
-    down, across). During a pass it needs about kernel deep / stride deep times the memory of its input.
+    down, across).
 
     Args:
         inputs: Channels of the input.
         outputs: Channels of the result.
         kernel: The size of the kernel.
         stride: The distance between two places where the kernel is applied.
-        padding: Zeros on each side of the volume.
+        padding: Voxels added on each side of the volume.
         dilation: The distance between the elements of the kernel.
         groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
             depthwise convolution.
         bias: Add a parameter `bias` (outputs,).
         initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+        padding_mode: What the padding holds: "zeros"; "periodic" (or "circular"), the voxels at the opposite edge; or
+            "reflect", the mirror image, without the edge itself. One word, or one for each axis.
 
     Raises:
         ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
@@ -174,102 +177,27 @@ class Conv3d(Convolution):
         groups: int = 1,
         bias: bool = True,
         initialise: Callable[..., Array] = he_normal,
+        padding_mode: str | Sequence[str] = "zeros",
     ):
-        self.kernel, self.stride = _triple("kernel", kernel, 1), _triple("stride", stride, 1)
-        self.padding, self.dilation = _triple("padding", padding, 0), _triple("dilation", dilation, 1)
-        window = Window(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:])
-        super().__init__(inputs, outputs, window, groups, bias, initialise)
-
-    def parameters(self) -> tuple[Parameter, ...]:
-        weight, *bias = super().parameters()
-        return weight._replace(shape=(self.kernel[0], *weight.shape)), *bias
+        OnVolumes.__init__(self, kernel, stride, padding, dilation, padding_mode)
+        super().__init__(inputs, outputs, self.window, groups, bias, initialise)
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 2 * math.prod(self.kernel) * self.inputs // self.groups * math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        name = self.path or "Conv3d"
-        if x.shape[4:] != (self.inputs,):
-            raise ValueError(f"{name}: expected (batch, depth, height, width, {self.inputs}), found {x.shape}")
-        if min(sides := self._sides(x.shape)) < 1:
-            raise ValueError(
-                f"{name}: a kernel of {self.kernel} with dilation {self.dilation} does not fit a volume of "
-                f"{x.shape[1:4]} with padding {self.padding}"
-            )
+        self._check_axes(x, self.inputs)
+        self._check_fit(x)
         bias = self.values["bias"] if self.bias else None
-        y = correlate(self._images(x), self._image_weight(), self.window, self.groups, bias)
-        return y.reshape(len(x), *sides, self.outputs), x
+        return volumes.correlate(x, self.values["weight"], self._volume_window, self.groups, bias), x
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        stacked, dy = self._stacked_shape(context.shape), _by_slice(dy)
-        shape = (len(dy), *stacked[2:4], self.kernel[0] * self.inputs)
-        parts = widened(input_gradient(dy, self._image_weight(), self.window, self.groups, shape)).reshape(stacked)
-        dx = empty((*context.shape[:4], self.groups, stacked[-1]), wide_type(dy.dtype), namespace(dy))
-        dx[...] = 0
-        for place, results, slices in self._places(context.shape):
-            total = dx[:, slices]
-            total += parts[:, results, :, :, :, place]
-        return dx.reshape(context.shape).astype(dy.dtype, copy=False)
+        return volumes.input_gradient(dy, self.values["weight"], self._volume_window, self.groups, context.shape)
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        deep, down, across, inputs, outputs = self.gradients["weight"].shape
-        gradient = empty((down, across, deep * inputs, outputs), dy.dtype, namespace(dy))
-        add_weight_gradient(self._images(context), _by_slice(dy), gradient, self.window, self.groups, accumulate=False)
-        by_place = gradient.reshape(down, across, deep, inputs, outputs).transpose(2, 0, 1, 3, 4)
-        self.store_gradient("weight", by_place, accumulate)
+        adds = self.adds("weight", accumulate)
+        volumes.add_weight_gradient(context, dy, self.gradients["weight"], self._volume_window, self.groups, adds)
         self.take_bias(dy, accumulate)
-
-    def _first_axis(self) -> AxisWindow:
-        return AxisWindow(self.dilation[0] * (self.kernel[0] - 1) + 1, self.stride[0], self.padding[0])
-
-    def _unpadded_first(self) -> Windowed:
-        unpadded = copy.copy(self)
-        unpadded.padding = (0, *self.padding[1:])
-        return unpadded
-
-    def _sides(self, shape: tuple[int, ...]) -> list[int]:
-        """Return the sides of the result for an input of this shape."""
-        sizes = zip(shape[1:4], self.kernel, self.stride, self.padding, self.dilation, strict=True)
-        return [(side + 2 * zeros - apart * (kernel - 1) - 1) // step + 1 for side, kernel, step, zeros, apart in sizes]
-
-    def _places(self, shape: tuple[int, ...]) -> Iterator[tuple[int, slice, slice]]:
-        """Yield each place of the kernel's depth, the results that see no padding there, and the slices they see."""
-        stride, depth = self.stride[0], self._sides(shape)[0]
-        for place in range(self.kernel[0]):
-            origin = place * self.dilation[0] - self.padding[0]  # result r sees slice origin + r stride
-            first = max(0, -(origin // stride))
-            stop = max(first, min(depth, (shape[1] - 1 - origin) // stride + 1))
-            yield place, slice(first, stop), slice(origin + first * stride, origin + stop * stride, stride)
-
-    def _stacked_shape(self, shape: tuple[int, ...]) -> tuple[int, ...]:
-        """Return (batch, depth of the result, height, width, groups, kernel deep, inputs of a group)."""
-        return shape[0], self._sides(shape)[0], *shape[2:4], self.groups, self.kernel[0], self.inputs // self.groups
-
-    def _images(self, x: Array) -> Array:
-        """Return an image for each slice of the result. Its channels are those of all slices under the kernel."""
-        stacked = empty(self._stacked_shape(x.shape), x.dtype, namespace(x))
-        by_group = x.reshape(*x.shape[:4], self.groups, self.inputs // self.groups)
-        for place, results, slices in self._places(x.shape):
-            seen = stacked[..., place, :]
-            seen[:, : results.start] = seen[:, results.stop :] = 0
-            seen[:, results] = by_group[:, slices]
-        return _by_slice(stacked.reshape(*stacked.shape[:4], self.kernel[0] * self.inputs))
-
-    def _image_weight(self) -> Array:
-        """Return the weight for the channels of those images."""
-        return self.values["weight"].transpose(1, 2, 0, 3, 4).reshape(*self.window.kernel, -1, self.outputs)
-
-
-def _by_slice(volumes: Array) -> Array:
-    """Return the slices of all volumes as one batch of images."""
-    return volumes.reshape(len(volumes) * volumes.shape[1], *volumes.shape[2:])
-
-
-def _triple(name: str, value: Any, least: int) -> Triple:
-    sizes = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
-    if len(sizes) != 3 or not all(isinstance(size, Integral) and int(size) >= least for size in sizes):
-        raise ValueError(f"{name} must be a whole number of at least {least}, or three of them, found {value!r}")
-    return int(sizes[0]), int(sizes[1]), int(sizes[2])
 
 
 class WeightNormConv1d(Layer):
@@ -372,7 +300,43 @@ def _norm_by_place(direction: Array) -> Array:
 # its weight's gradient that convolution's with image and result in each other's place. It keeps its input.
 
 
-class ConvTranspose2d(Convolution):
+class Transposed(Convolution):
+    """What transposed convolutions of images and of volumes have in common."""
+
+    output_padding: tuple[int, ...]
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return 2 * math.prod(self.parameters()[0].shape[:-2]) * self.outputs // self.groups * math.prod(x_shape)
+
+    def _set_output_padding(self, output_padding: tuple[int, ...], strides: tuple[int, ...]) -> None:
+        if not all(0 <= more < stride for more, stride in zip(output_padding, strides, strict=True)):
+            raise ValueError(
+                f"output_padding must be at least 0 and less than the stride {strides}, found {output_padding}"
+            )
+        self.output_padding = output_padding
+
+    def _with_bias(self, y: Array) -> Array:
+        """Add the bias to a contiguous result in place, a row of pixels at a time, and return it."""
+        if self.bias:
+            rows = y.reshape(-1, y.shape[-2] * self.outputs)
+            rows += namespace(y).tile(self.values["bias"], y.shape[-2])
+        return y
+
+    def _empty_swapped(self, dy: Array) -> Array:
+        """Return an array for the weight's gradient of the convolution whose transpose this is."""
+        kernel = self.gradients["weight"].shape[:-2]
+        return empty((*kernel, self.outputs // self.groups, self.inputs), dy.dtype, namespace(dy))
+
+    def _first_axis(self) -> AxisWindow:
+        return super()._first_axis()._replace(is_transposed=True, output_padding=self.output_padding[0])
+
+    def _unpadded_first(self) -> Windowed:
+        unpadded: Any = super()._unpadded_first()
+        unpadded.output_padding = (0, *self.output_padding[1:])
+        return unpadded
+
+
+class ConvTranspose2d(Transposed):
     """A transposed convolution, which enlarges images (Zeiler et al. 2010).
 
     It takes (batch, height, width, inputs) to (batch, out height, out width, outputs). A side of the result has (side -
@@ -412,46 +376,21 @@ class ConvTranspose2d(Convolution):
     ):
         window = Window.of(kernel, stride, padding, dilation)
         super().__init__(inputs, outputs, window, groups, bias, initialise)
-        self.output_padding = pair("output_padding", output_padding)
-        if not all(0 <= more < stride for more, stride in zip(self.output_padding, self.window.stride, strict=True)):
-            raise ValueError(
-                f"output_padding must be at least 0 and less than the stride {self.window.stride}, found "
-                f"{self.output_padding}"
-            )
-
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 2 * self.window.places * self.outputs // self.groups * math.prod(x_shape)
+        self._set_output_padding(pair("output_padding", output_padding), window.stride)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         shape = (len(x), *self._sides(x.shape[1:3]), self.outputs)
         y = input_gradient(x, swapped(self.values["weight"], self.groups), self.window, self.groups, shape)
-        if self.bias:
-            rows = y.reshape(-1, y.shape[2] * self.outputs)
-            rows += namespace(y).tile(self.values["bias"], y.shape[2])
-        return y, x
+        return self._with_bias(y), x
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         return correlate(dy, swapped(self.values["weight"], self.groups), self.window, self.groups)
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        gradient = self.gradients["weight"]
-        shape = (*self.window.kernel, self.outputs // self.groups, self.inputs)
-        turned = empty(shape, dy.dtype, namespace(dy))
-        add_weight_gradient(dy, context, turned, self.window, self.groups, accumulate=False)
-        product = swapped(turned, self.groups)
-        if self.adds("weight", accumulate):
-            gradient += product
-        else:
-            gradient[...] = product
+        gradient = self._empty_swapped(dy)
+        add_weight_gradient(dy, context, gradient, self.window, self.groups, accumulate=False)
+        self.store_gradient("weight", swapped(gradient, self.groups), accumulate)
         self.take_bias(dy, accumulate)
-
-    def _first_axis(self) -> AxisWindow:
-        return super()._first_axis()._replace(is_transposed=True, output_padding=self.output_padding[0])
-
-    def _unpadded_first(self) -> Windowed:
-        unpadded: Any = super()._unpadded_first()
-        unpadded.output_padding = (0, *self.output_padding[1:])
-        return unpadded
 
     def _sides(self, image: Pair) -> Pair:
         """Of the result; ValueError if nothing is left."""
@@ -468,3 +407,73 @@ class ConvTranspose2d(Convolution):
                 f"{across}; use more padding"
             )
         return down, across
+
+
+class ConvTranspose3d(Transposed, OnVolumes):
+    """A transposed convolution, which enlarges volumes.
+
+    It takes (batch, depth, height, width, inputs) to (batch, three sides, outputs). A side of the result has (side - 1)
+    stride - 2 padding + dilation (kernel - 1) + 1 + output_padding voxels. `weight` is (kernel deep, kernel down,
+    kernel across, inputs / groups, outputs), as in `Conv3d`. Each size in voxels is a number or a triple.
+
+    Args:
+        inputs: Channels of the input.
+        outputs: Channels of the result.
+        kernel: The size of the kernel.
+        stride: The distance in the result between neighbouring voxels of the input.
+        padding: Voxels removed from each side of the result.
+        output_padding: Voxels added at the far edge, fewer than the stride. With a stride, a convolution takes several
+            sizes to the same one; this chooses among them.
+        dilation: The distance between the elements of the kernel.
+        groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs.
+        bias: Add a parameter `bias` (outputs,).
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+
+    Raises:
+        ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
+    """
+
+    def __init__(
+        self,
+        inputs: int,
+        outputs: int,
+        kernel: int | Triple,
+        stride: int | Triple = 1,
+        padding: int | Triple = 0,
+        output_padding: int | Triple = 0,
+        dilation: int | Triple = 1,
+        groups: int = 1,
+        bias: bool = True,
+        initialise: Callable[..., Array] = he_normal,
+    ):
+        OnVolumes.__init__(self, kernel, stride, padding, dilation)
+        super().__init__(inputs, outputs, self.window, groups, bias, initialise)
+        self._set_output_padding(triple("output_padding", output_padding, 0), self.stride)
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        self._check_axes(x, self.inputs)
+        shape, weight = (len(x), *self._sides(x.shape[1:4]), self.outputs), swapped(self.values["weight"], self.groups)
+        return self._with_bias(volumes.input_gradient(x, weight, self._volume_window, self.groups, shape)), x
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        return volumes.correlate(dy, swapped(self.values["weight"], self.groups), self._volume_window, self.groups)
+
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        gradient = self._empty_swapped(dy)
+        volumes.add_weight_gradient(dy, context, gradient, self._volume_window, self.groups, accumulate=False)
+        self.store_gradient("weight", swapped(gradient, self.groups), accumulate)
+        self.take_bias(dy, accumulate)
+
+    def _sides(self, volume: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the sides of the result. Raise ValueError if nothing is left."""
+        sizes = zip(volume, self.kernel, self.stride, self.padding, self.dilation, self.output_padding, strict=True)
+        sides = tuple(
+            (side - 1) * stride - 2 * padding + dilation * (kernel - 1) + 1 + more
+            for side, kernel, stride, padding, dilation, more in sizes
+        )
+        if min(sides) < 1:
+            raise ValueError(
+                f"{self.path or 'ConvTranspose3d'}: a volume of {volume} with padding {self.padding} gives a result of "
+                f"{sides}; use less padding"
+            )
+        return sides

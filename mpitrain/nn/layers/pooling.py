@@ -1,16 +1,18 @@
 """Pooling: the largest or the mean of each window, or the mean of the whole image."""
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.shape import AsImage, AxisWindow, Windowed
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.matmul import matmul
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
+from mpitrain.ops.volumes import as_columns, as_slices
 
 
 class MaxPool2d(Windowed):
@@ -113,6 +115,80 @@ class AveragePool1d(AsImage, AveragePool2d):
 
     def __init__(self, window: int, stride: int | None = None, padding: int = 0):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
+
+
+class VolumePool(OnVolumes):
+    """A pooling of volumes: that of each slice, and then one down the depth. Both are poolings of images."""
+
+    _of_images: Callable[..., Windowed]
+
+    def __init__(self, window: int | Triple, stride: int | Triple | None = None, padding: int | Triple = 0):
+        super().__init__(triple("window", window, 1), window if stride is None else stride, padding)
+        if any(2 * padding > kernel for padding, kernel in zip(self.padding, self.kernel, strict=True)):
+            raise ValueError(f"padding must be at most half the window {self.kernel}, found {self.padding}")
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return math.prod(self.kernel) * math.prod(y_shape)
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        self._check_axes(x)
+        self._check_fit(x)
+        slices, of_slices = self._pool(self.window).forward(as_slices(x), call)
+        y, of_depth = self._pool(self._deep).forward(as_columns(slices.reshape(*x.shape[:2], *slices.shape[1:])), call)
+        return y.reshape(*y.shape[:2], *slices.shape[1:]), (x.shape, of_slices, of_depth)
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        shape, of_slices, of_depth = context
+        columns = self._pool(self._deep).backward_input(of_depth, as_columns(dy))
+        slices = as_slices(columns.reshape(*shape[:2], *dy.shape[2:]))
+        return self._pool(self.window).backward_input(of_slices, slices).reshape(shape)
+
+    def _pool(self, window: Window) -> Windowed:
+        return self._of_images(window.kernel, window.stride, window.padding)
+
+
+class MaxPool3d(VolumePool):
+    """Max pooling of volumes: the largest element of each window, by channel.
+
+    It takes (batch, depth, height, width, channels) to (batch, three sides, channels). Each argument is a number or a
+    triple (deep, down, across). Windows that would reach over the edge are left out.
+
+    Args:
+        window: The size of a window, at most 16 x 16 x 16.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Voxels on each side of the volume that are never the largest. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
+    """
+
+    _of_images = MaxPool2d
+
+    def __init__(self, window: int | Triple, stride: int | Triple | None = None, padding: int | Triple = 0):
+        super().__init__(window, stride, padding)
+        if max(self.kernel) > 16:
+            raise ValueError(f"window must be at most 16 voxels along each axis, found {self.kernel}")
+
+    def _first_axis(self) -> AxisWindow:
+        return super()._first_axis()._replace(mode="lowest")
+
+
+class AveragePool3d(VolumePool):
+    """Average pooling of volumes: the mean of each window, by channel.
+
+    It takes (batch, depth, height, width, channels) to (batch, three sides, channels). Each argument is a number or a
+    triple (deep, down, across). Windows that would reach over the edge are left out.
+
+    Args:
+        window: The size of a window.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Zeros on each side of the volume, which count in the mean. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
+    """
+
+    _of_images = AveragePool2d
 
 
 class GlobalAveragePool(Layer):

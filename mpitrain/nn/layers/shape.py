@@ -2,11 +2,16 @@
 
 import copy
 import math
+from collections.abc import Sequence
+from numbers import Integral
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ops.convolution import Window
+from mpitrain.ops.convolution import Window, padding_modes
+from mpitrain.ops.volumes import VolumeWindow
+
+Triple = tuple[int, int, int]
 
 
 class AxisWindow(NamedTuple):
@@ -37,15 +42,74 @@ class Windowed(Layer):
 
     def _first_axis(self) -> AxisWindow:
         """Return how the window slides along axis 1 of the input."""
-        window, axis = self.window, self._axis
-        return AxisWindow(window.reach[axis], window.stride[axis], window.padding[axis])
+        return _along(self.window, self._axis)
 
     def _unpadded_first(self) -> "Windowed":
         """Return a copy without padding along axis 1 of the input. It shares the arrays that are bound now."""
         unpadded = copy.copy(self)
-        down, across = self.window.padding
-        unpadded.window = self.window._replace(padding=(down, 0) if self._axis else (0, across))
+        unpadded.window = self.window.with_padding(self._axis, 0)
         return unpadded
+
+
+def _along(window: Window, axis: int) -> AxisWindow:
+    return AxisWindow(window.reach[axis], window.stride[axis], window.padding[axis], window.mode[axis])
+
+
+class OnVolumes(Windowed):
+    """A layer whose window slides over volumes. Sizes are triples (deep, down, across); `window` has the last two."""
+
+    def __init__(
+        self,
+        kernel: int | Triple,
+        stride: int | Triple,
+        padding: int | Triple,
+        dilation: int | Triple = 1,
+        padding_mode: str | Sequence[str] = "zeros",
+    ):
+        self.kernel, self.stride = triple("kernel", kernel, 1), triple("stride", stride, 1)
+        self.padding, self.dilation = triple("padding", padding, 0), triple("dilation", dilation, 1)
+        first, *modes = padding_modes(padding_mode, self.padding)
+        self.window = Window.of(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:], modes)
+        self._deep = Window.of(
+            (self.kernel[0], 1), (self.stride[0], 1), (self.padding[0], 0), (self.dilation[0], 1), first
+        )
+        self._padding_mode = (first, *modes)
+
+    @property
+    def _volume_window(self) -> VolumeWindow:
+        return VolumeWindow(self._deep, self.window)
+
+    def _first_axis(self) -> AxisWindow:
+        return _along(self._deep, 0)
+
+    def _unpadded_first(self) -> Windowed:
+        unpadded = copy.copy(self)
+        unpadded.padding, unpadded._deep = (0, *self.padding[1:]), self._deep.with_padding(0, 0)
+        return unpadded
+
+    def _check_axes(self, x: Array, channels: int | None = None) -> None:
+        """Raise ValueError unless `x` is a batch of volumes, with so many channels if they are given."""
+        if x.ndim != 5 or channels not in (None, x.shape[4]):
+            expected = f"(batch, depth, height, width, {channels or 'channels'})"
+            raise ValueError(f"{self.path or type(self).__name__}: expected {expected}, found {x.shape}")
+
+    def _check_fit(self, x: Array) -> None:
+        """Raise ValueError unless a window fits these volumes."""
+        try:
+            self._volume_window.sides(x.shape[1:4])
+        except ValueError:
+            raise ValueError(
+                f"{self.path or type(self).__name__}: a kernel of {self.kernel} with dilation {self.dilation} does not "
+                f"fit a volume of {x.shape[1:4]} with padding {self.padding}"
+            ) from None
+
+
+def triple(name: str, value: Any, least: int) -> Triple:
+    """Return the three sides of an option. Raise ValueError unless they are whole numbers of at least `least`."""
+    sizes = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
+    if len(sizes) != 3 or not all(isinstance(size, Integral) and int(size) >= least for size in sizes):
+        raise ValueError(f"{name} must be a whole number of at least {least}, or three of them, found {value!r}")
+    return int(sizes[0]), int(sizes[1]), int(sizes[2])
 
 
 # Layers on images as layers on series: a series is an image one pixel high.

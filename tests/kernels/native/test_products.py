@@ -12,7 +12,7 @@ from kernel_paths import LAYOUTS, POSITIVE, SIZES, compare, every_path, forced, 
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.attention import PLAIN, Variant, attention, attention_backward
 from mpitrain.ops.bias_activation import keeps_slope
-from mpitrain.ops.convolution import Window
+from mpitrain.ops.convolution import MODES, Window
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient
 from mpitrain.ops.dropout import WeightDropout
 from mpitrain.ops.matmul import linear, matmul
@@ -138,11 +138,14 @@ def pairs(least, most):
     return st.tuples(st.integers(least, most), st.integers(least, most))
 
 
+modes = st.tuples(*[st.sampled_from(["zeros", *MODES])] * 2)
+
+
 @settings(max_examples=150)
 @given(
     batch=st.sampled_from([0, 1, 2, 3]),
     image=pairs(1, 11),
-    window=st.builds(Window, pairs(1, 4), pairs(1, 4), pairs(0, 3), pairs(1, 3)),
+    window=st.builds(Window.of, pairs(1, 4), pairs(1, 4), pairs(0, 3), pairs(1, 3), modes),
     groups=st.sampled_from([1, 1, 2, 19]),
     channels=st.tuples(*[st.sampled_from([1, 1, 3, 17])] * 2),
     layout=LAYOUTS,
@@ -161,16 +164,27 @@ def test_a_batch_that_gets_its_border_in_parts(path, groups, kernels, monkeypatc
     assert compare(path, convolution((7, 29, 31, 24), 24, Window.of(5, 2, 2), groups)) == {"pad", *kernels}
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("kernel", "stride", "padding", "dilation"), [(3, 1, 1, 1), (3, 2, 1, 1), (2, 3, 4, 2)])
+def test_a_large_image_gets_its_border_in_bands(path, mode, kernel, stride, padding, dilation, monkeypatch):
+    monkeypatch.setattr(compiled_convolution, "BORDERED", 100)
+    monkeypatch.setattr(compiled_convolution, "LARGEST_WHOLE", 100)
+    window = Window.of(kernel, stride, padding, dilation, mode)
+    assert "pad" in compare(path, convolution((2, 53, 5, 7), 6, window))
+
+
 def test_parts_whose_sums_are_cut_in_another_way_than_those_of_the_whole(path):
     assert compare(path, convolution((32, 8, 8, 256), 256, Window.of(3, 2, 1))) == {"pad", "matmul"}
 
 
 @settings(max_examples=25)
-@given(pairs(4, 15), pairs(0, 3), st.tuples(*[st.sampled_from([16, 17, 48, 67, 131])] * 2), st.booleans())
-def test_winograd(path, image, padding, channels, accumulate):
+@given(pairs(4, 15), pairs(0, 3), st.tuples(*[st.sampled_from([16, 17, 48, 67, 131])] * 2), st.booleans(), modes)
+def test_winograd(path, image, padding, channels, accumulate, mode):
     images = (-(-263 // (image[0] * image[1])), *image, channels[0])
-    called = compare(path, convolution(images, channels[1], Window((3, 3), padding=padding), accumulate=accumulate))
-    assert called == {"winograd", "winograd_weight_gradient"}
+    window = Window.of(3, padding=padding, mode=mode)
+    called = compare(path, convolution(images, channels[1], window, accumulate=accumulate))
+    assert called >= {"winograd", "winograd_weight_gradient"}
+    assert len(called) == 2 or window.mode != ("zeros", "zeros")
 
 
 @pytest.mark.parametrize("accumulate", [False, True])
