@@ -8,7 +8,7 @@ import math
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,8 +32,10 @@ from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph
+from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
+from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
 
 COUNTED_AT_ONCE = 64
@@ -148,8 +150,11 @@ class Batches:
         self.last = min(self.steps, most or self.steps)
         self._of_step: list[Batch] = []
         self._held_out: list[Batch] = []
-        if samples.test_count:
-            self._held_out.append(self._masked(self.samples.test_batch(slice(0, 1))))
+        self.slab = SlabSamples.of(samples, self.mesh)
+        self._source = samples if self.slab is None else self.slab.samples
+        self._held_out = [self._masked(self._source.test_batch(slice(0, 1)))] if samples.test_count else []
+        self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
+        self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
         has_graphs = any(isinstance(batch.inputs, Graph) for batch in self._held_out)
         self.predictions: int | None = None if has_graphs else getattr(samples, "predictions", None)
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
@@ -158,6 +163,7 @@ class Batches:
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
+        self._held_out_rows: np.ndarray | None = None  # the same of the held-out samples
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -168,12 +174,32 @@ class Batches:
         return global_batch, math.ceil(self.samples.count / global_batch)
 
     def _begins_with_masks(self) -> bool:
-        batch = self._masked(self.samples.test_batch(slice(0, min(8, self.samples.test_count))))
-        return batch.mask is not None or batch.target_mask is not None
+        count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
+        parts = (slice(start, min(start + at_once, count)) for start in range(0, max(1, count), at_once))
+        batches = (self._masked(self._source.test_batch(part)) for part in parts)
+        found = any(batch.mask is not None or batch.target_mask is not None for batch in batches)
+        return found if self.slab is None else bool(self.mesh["space"].allreduce(np.array([int(found)]), "max")[0])
+
+    def held_out(self, part: slice) -> Batch:
+        """Read some held-out samples; of fields that are split, this rank's slab."""
+        return _weighted(self._marked(self.checked(self._source.test_batch(part))), self._held_out_rows)
+
+    def example(self) -> Batch:
+        """Return the first held-out sample, with the shapes that it has on one rank."""
+        return self.held_out(slice(0, 1)) if self.slab is None else self._held_out[0]
+
+    def _marked(self, batch: Batch) -> Batch:
+        return batch if self.slab is None else self.slab.marked(batch)
+
+    def own_targets(self, batch: Batch, predictions: int | None) -> float:
+        """Return how many targets of a batch count on this rank. The numbers of the space ranks add up to all."""
+        if self.slab is not None and self.slab.cuts_targets and not self.counts_whole_fields:
+            return count_targets(batch, None)
+        return 0 if self.mesh.at["space"] else count_targets(batch, predictions)
 
     def numbers_in_prediction(self) -> float:
         """Return how many numbers of the targets count as one prediction; 1 until a batch has been seen."""
-        seen = self._of_step or self._held_out
+        seen = self._of_step if self._of_step and self.slab is None else self._held_out
         return numbers_in_prediction(seen[0], self.predictions) if seen else 1
 
     def count_whole_fields(self) -> bool:
@@ -211,22 +237,16 @@ class Batches:
             )
         return Batch(found[0], packed_targets(found[1], found[0], self.name))
 
-    def held_out_reader(self) -> Callable[[slice], Batch]:
-        """Return a function that reads some held-out samples, for a mean over all of them. Collective."""
-        totals = self._held_out_rows
-        return lambda part: _weighted(self.checked(self.samples.test_batch(part)), totals)
-
-    @cached_property
-    def _held_out_rows(self) -> np.ndarray | None:
-        """The sums of `count_named_rows` over the held-out graphs; None for other targets. Collective."""
-        if not is_named(self._held_out[0].targets):
-            return None
+    def count_held_out(self) -> None:
+        """Count the rows of held-out graphs with named targets, once: `held_out` weighs them by that. Collective."""
+        if self._held_out_rows is not None or not is_named(self._held_out[0].targets):
+            return
         own = share(self.samples.test_count, self.mesh.place(OWN_SAMPLES), self.ranks)
         counts = count_named_rows(self._held_out[0].targets[:0])
         for start in own[::COUNTED_AT_ONCE]:
             batch = self._masked(self.samples.test_batch(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
             counts += count_named_rows(batch.targets)
-        return np.asarray(self.mesh[OWN_SAMPLES].allreduce(counts))
+        self._held_out_rows = np.asarray(self.mesh[OWN_SAMPLES].allreduce(counts))
 
     def begin(self, step: int) -> None:
         """Read this rank's microbatches of a step, if their targets have to be counted first."""
@@ -240,12 +260,12 @@ class Batches:
             assert self.predictions is not None
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
-        together = self.mesh[OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES]
+        sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
         if is_named(self._of_step[0].targets):
-            return self._totals_of_graphs(together)
-        own = np.sum([(count_samples(one), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = together.allreduce(own.astype(float)).tolist()
-        return Totals(round(count), targets)
+            return self._totals_of_graphs(sharing)
+        own = np.sum([(count_samples(one), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
+        count, targets = sharing.allreduce(own.astype(float)).tolist()
+        return Totals(round(count) // self.mesh.sides["space"], targets)
 
     def _totals_of_graphs(self, together: World) -> Totals:
         """Count graphs with named targets, and their rows. The first count of a step is that for its gradient."""
@@ -320,7 +340,7 @@ class Batches:
     def _read(self, place: int) -> Batch:
         """Read the microbatch at that place in the run."""
         step, number = divmod(place, self.microbatches)
-        own, samples = self.dealt(step, number).samples, self.samples
+        own, samples = self.dealt(step, number).samples, self._source
         epoch = step // self.steps_an_epoch
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
         batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
@@ -330,7 +350,7 @@ class Batches:
             )
         if isinstance(samples, Images) and samples.augment:
             batch = samples.augmented(batch, own, self.seed, epoch)
-        return batch
+        return self._marked(batch)
 
     def _order(self, epoch: int) -> Order:
         shuffled, samples = self._shuffled, self.samples
@@ -388,13 +408,14 @@ class StreamBatches(Batches):
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         batch = self._masked(self.samples.next_batch(step))
-        count, together = count_samples(batch), self.mesh["pipeline", "sequence", "tensor"]
+        count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts, self._named_rows = [count], None
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
             if (stages != stages[0]).any():
-                who = "the stages of a pipeline" if self.mesh.sides["sequence"] == 1 else "sequence ranks"
+                sides = (f"{side} ranks" for side in ("sequence", "space") if self.mesh.sides[side] > 1)
+                who = next(sides, "the stages of a pipeline")
                 raise UsageError(
                     f"{self.name}: {who} have different batches in step {step + 1}, expected the "
                     f'same; seed them by mesh.at["data"], not by the rank'

@@ -21,7 +21,7 @@ from mpitrain.graph import Graph, map_arrays
 from mpitrain.models.graph_loss import sum_of_terms
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
-from mpitrain.nn.cost import cost
+from mpitrain.nn.cost import Cost, cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
@@ -40,6 +40,7 @@ from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
+from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.trainer.terms import Terms
@@ -141,6 +142,7 @@ class Replica:
     """
 
     skips_unused = False  # see `skip_unused`
+    slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, frozen: FrozenWeights):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
@@ -193,8 +195,7 @@ class Replica:
             stage.find_lowest()
             call = Call(False, samples=np.arange(1), forgetting=True, counts=(1,) * ranks)
             comes = stage.learn_shapes(comes[0], call)
-        flops_of = None if self.partition.ring is None else flops_beside_ring
-        self.costs = [cost(part, x, ranks, flops_of) for part, x in zip(stage.parts, comes, strict=True)]
+        self.costs = [self._cost(part, x) for part, x in zip(stage.parts, comes, strict=True)]
         if isinstance(inputs, Graph):
             find_kinds = partial(find_row_kinds, stage.parts[0], inputs, self.place)
             self.supervise(row_kinds=find_kinds(training=True) | find_kinds(training=False))
@@ -207,6 +208,13 @@ class Replica:
                 self.input_flops[number] = sum(units.values()) - sum(found.weights.values())
                 units = dict(found.weights)
             self.unit_flops |= units
+
+    def _cost(self, part: Layer, x: Any) -> Cost:
+        """Pass a sample through a part of the stage, and count its operations. Collective."""
+        return cost(part, x, self.partition.group.size, None if self.partition.ring is None else flops_beside_ring)
+
+    def prepare_parts(self) -> None:
+        """Give the parts of the stage their last form, once all wrappers are in place. By default they have it."""
 
     def own(self, whole: Layer, scaling: Scaling) -> None:
         """Remember the arrays that the layers are bound to, for `resume`.
@@ -318,6 +326,14 @@ class Replica:
                     f"number of `predictions`; set that attribute to None"
                 ) from error
             raise UsageError(f"the last layer does not fit the data: {error}") from error
+
+    def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
+        """Return what this rank's metrics get of a forward: by default all. Some metric may need `whole` fields."""
+        return output, batch, call
+
+    def gathered(self, output: Any) -> Any:
+        """Return an output with whole fields. Collective for space ranks."""
+        return output
 
     def check_labels(self, batch: Batch, classes: int) -> None:
         """Raise `UsageError` if a batch on the host has a label that is no class: a device's kernel cannot do that."""
