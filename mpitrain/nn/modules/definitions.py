@@ -5,7 +5,7 @@ Each definition takes a layer and its input. It returns None if the layer has a 
 
 import math
 from collections.abc import Callable
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
@@ -14,11 +14,13 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Branches, Identity
 from mpitrain.nn.layers.activation import Activation, LeakyReLU
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, ConvTranspose3d
 from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.nn.layers.layer_norm import LayerNorm
 from mpitrain.nn.layers.linear import Linear
-from mpitrain.nn.layers.shape import Flatten
+from mpitrain.nn.layers.shape import AsImage, Flatten
+from mpitrain.nn.modules.convolution_rules import convolve
 from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, bias_activation
 from mpitrain.ops.cast import wide_type
 from mpitrain.tape.functions import sigmoid
@@ -96,9 +98,15 @@ def _dropout(layer: Dropout, x: Array) -> Array:
     return x * layer(np.ones_like(x))
 
 
+def _series(layer: AsImage, x: Array) -> Array | None:
+    return convolve(Conv2d, layer, x[:, None])[:, 0] if isinstance(layer, Conv1d) else None
+
+
 DEFINITIONS: dict[Any, Callable[[Any, Array], Array | None]] = {
     Activation.forward: lambda layer, x: ACTIVATIONS[layer.function](x),
+    AsImage.forward: _series,
     Branches.forward: _branches,
+    **{kind.forward: partial(convolve, kind) for kind in (Conv2d, Conv3d, ConvTranspose2d, ConvTranspose3d)},
     Dropout.forward: _dropout,
     Flatten.forward: lambda layer, x: x.reshape(len(x), math.prod(x.shape[1:])),
     GroupNorm.forward: _group_norm,
