@@ -199,7 +199,7 @@ def test_the_code_of_the_library_page_runs(tmp_path):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("page", ["modules.md", "own-step.md", "tutorial.md"])
+@pytest.mark.parametrize("page", ["graphs.md", "modules.md", "own-step.md", "tutorial.md"])
 def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     code = "\n".join(block for kind, block in BLOCK.findall(PAGES[page]) if kind == "python")
     (tmp_path / "page.py").write_text(code)
