@@ -25,9 +25,11 @@ from mpitrain.tape.traced import (
     Operand,
     any_traced,
     constant,
+    first_distributed,
     flattened,
     is_array,
     is_inexact,
+    local_part,
     mapped,
     plain,
     read_only,
@@ -155,7 +157,7 @@ def segment_sum(x: Array, segments: Array, count: int) -> Array:
     x, ids = as_operand(x), plain(as_operand(segments))
     if ids.dtype.kind not in "iu" or ids.shape != x.shape[: ids.ndim] or not ids.ndim:
         raise ValueError(f"segment_sum: expected an integer for each row of {x.shape}, found {ids.dtype} {ids.shape}")
-    if (xp := namespace(plain(x))) is np:
+    if (xp := namespace(plain(local_part(x)))) is np:
         check_ids(ids, count, "segment_sum")
         ids = np.asarray(ids) if isinstance(segments, Operand) else np.array(ids)
     else:
@@ -193,6 +195,8 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(function, updated=())
     def own(*arguments: Any, **options: Any) -> Any:
+        if (distributed := first_distributed(*flattened((arguments, options), local=False)[0])) is not None:
+            return distributed.apply(custom_gradient)
         if any_traced((options, [x for x in arguments if not isinstance(x, Operand)])):
             raise refusal(f"{name}: an array with a gradient is given by name or in a list, expected it by position")
         inputs = [resolved(x) for x in arguments]

@@ -1,7 +1,7 @@
 """The gradient of a function of arrays, as a function. Calls may be nested, for higher derivatives."""
 
 from collections.abc import Callable, Sequence
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import numpy as np
@@ -11,8 +11,9 @@ from mpitrain.ops.indices import raise_bad_index
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.tape import OPEN, Tape
+from mpitrain.tape.tape import OPEN, Parts, Tape
 from mpitrain.tape.traced import (
+    Distributed,
     Operand,
     Traced,
     alias,
@@ -66,11 +67,14 @@ def value_and_grad(
             result = mapped(lambda x: _without(tape, x, wrapped), result)
         backward = Backward(tape)
         if type(y) is Traced and y.tape is tape:
-            backward.add(y.place, namespace(plain(y)).ones(y.shape, y.dtype))
+            seed = namespace(plain(y)).ones(y.shape, y.dtype)
+            backward.add(y.place, seed if tape.parts is None else seed * tape.parts.is_first)
         backward.run_to()
         if not OPEN.get():  # else that is left to whoever has opened the outermost tape
             raise_bad_index()
         gradients = nested(None if x is None else _finished(backward.take(x.place), x, wrapped) for x in inputs)
+        if tape.parts is not None:
+            gradients = mapped(partial(_completed, tape.parts), gradients, local=False)
         return result, gradients[0] if isinstance(argnums, int | np.integer) else tuple(gradients)
 
     return both
@@ -139,6 +143,11 @@ def _without(tape: Tape, x: Any, wrapped: bool) -> Any:
     x = alias(x.value) if type(x) is Traced and x.tape is tape else x
     x = x[()] if type(x) is np.ndarray and not x.ndim else x
     return constant(x) if wrapped and type(x) is not Traced else x
+
+
+def _completed(parts: Parts, gradient: Array | None) -> Array | None:
+    """Return the gradient of an argument. If all ranks hold that argument, add up their parts of it."""
+    return gradient if gradient is None or isinstance(gradient, Distributed) else parts.total(gradient)
 
 
 def _finished(gradient: Array | None, x: Traced, wrapped: bool) -> Array:

@@ -11,7 +11,16 @@ from mpitrain.errors import UsageError
 from mpitrain.tape.refusals import no_rule, refusal
 from mpitrain.tape.rules import determinants, elementwise, fourier, indexing, products, reductions, shapes  # noqa: F401
 from mpitrain.tape.rules.reductions import summing_method
-from mpitrain.tape.traced import FUNCTIONS, Operand, Traced, call_function, overwrite, plain
+from mpitrain.tape.traced import (
+    FUNCTIONS,
+    Distributed,
+    Operand,
+    Traced,
+    call_function,
+    first_distributed,
+    overwrite,
+    plain,
+)
 
 ARITHMETIC = {
     "add": np.add,
@@ -72,6 +81,14 @@ class _Missing:
         raise _NoAttribute(str(no_rule(f"x.{self._name}")))
 
 
+def _operator(ufunc: np.ufunc) -> Callable[..., Any]:
+    """Return the function of a binary operator. Those with a gradient find distributed operands by themselves."""
+    function = FUNCTIONS[ufunc]
+    if ufunc in (np.add, np.subtract, np.multiply, np.true_divide, np.remainder, np.power, np.matmul):
+        return function
+    return lambda a, b: function(a, b) if (x := first_distributed(a, b)) is None else x.apply(ufunc, a, b)
+
+
 def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:
     return lambda x, other: function(other, x)
 
@@ -95,8 +112,8 @@ def _kind(x: Array) -> Any:
     return np.float32 if x.dtype.name == "bfloat16" else x.dtype
 
 
-def _writable(x: Any) -> Traced:
-    if type(x) is not Traced:
+def _writable(x: Any) -> Any:
+    if not isinstance(x, Traced | Distributed):
         raise refusal(
             "a weight is changed in place, expected only its optimiser to change it; write y = weight + ..., or in the "
             'step of a StepTrainer, weight.values[""][...] = ...'
@@ -166,9 +183,10 @@ def _define() -> None:
         "imag": property(FUNCTIONS[np.imag]),
     }
     for name, ufunc in ARITHMETIC.items():
-        function = FUNCTIONS[ufunc]
+        function = _operator(ufunc)
         own |= {f"__{name}__": function, f"__r{name}__": _reflected(function), f"__i{name}__": _in_place(function)}
-    own |= {f"__{name}__": FUNCTIONS[ufunc] for name, ufunc in (COMPARISONS | UNARY).items()}
+    own |= {f"__{name}__": _operator(ufunc) for name, ufunc in COMPARISONS.items()}
+    own |= {f"__{name}__": FUNCTIONS[ufunc] for name, ufunc in UNARY.items()}
     own |= {name: _method(getattr(np, name)) for name in METHODS}
     own |= {"astype": _astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
     own |= {name: _export(name) for name in EXPORTS} | {name: _foreign(name, text) for name, text in FOREIGN.items()}

@@ -23,6 +23,7 @@ from mpitrain.tape.refusals import users_line
 from mpitrain.tape.tape import OPEN, Pull, Step, Tape
 from mpitrain.tape.traced import (
     FUNCTIONS,
+    Distributed,
     Operand,
     Traced,
     alias,
@@ -76,7 +77,11 @@ def primitive(
             if type(x) is Traced and x.tape.recording:
                 wrapped = True
             elif type(x) is not float and type(x) is not int:
-                wrapped, is_ready = wrapped or isinstance(x, Operand), False
+                is_ready = False
+                if isinstance(x, Operand):
+                    if isinstance(x, Distributed):
+                        return x.apply(run, *operands, **options)
+                    wrapped = True
         if not (wrapped or shared):
             return compute(*operands, **options)
         values = prepared(operands, keeps) if wrapped and not is_ready else operands

@@ -41,6 +41,18 @@ class Step(NamedTuple):
     pull: Callable[[list[Array], Any], Sequence[Array | None]]
 
 
+class Parts(NamedTuple):
+    """Several ranks each have a part of the gradient of an array that they all hold.
+
+    Attributes:
+        is_first: Whether this rank's part of the result's gradient is 1. That of the others is 0.
+        total: Adds up the parts. Collective.
+    """
+
+    is_first: bool
+    total: Callable[[Array], Array]
+
+
 class Tape:
     """The operations of one forward.
 
@@ -51,9 +63,10 @@ class Tape:
         is_spent: Whether it belongs to a module whose backward is over. Later tapes cannot lead back to it.
         always: The places that the backward visits even if no gradient reaches them, with their array module.
         collectives: Those of them at which ranks communicate.
+        parts: Is set once a distributed array has been made while the tape was open.
     """
 
-    __slots__ = ("always", "collectives", "entries", "is_spent", "number", "recording", "waiting")
+    __slots__ = ("always", "collectives", "entries", "is_spent", "number", "parts", "recording", "waiting")
 
     def __init__(self) -> None:
         self.entries: list[Any] = []
@@ -63,6 +76,7 @@ class Tape:
         self.is_spent = False
         self.always: dict[int, ModuleType | None] = {}
         self.collectives: list[int] = []
+        self.parts: Parts | None = None
 
     @contextmanager
     def opened(self) -> Iterator["Tape"]:

@@ -41,6 +41,8 @@ class Operand:
         raise NotImplementedError
 
     def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
+        if type(last := operands[-1]) is not Traced and isinstance(last, Distributed):
+            return NotImplemented
         if method == "__call__" and not options and (function := FUNCTIONS.get(ufunc)) is not None:
             return function(*operands)
         if method == "at":
@@ -61,6 +63,8 @@ class Operand:
         return without_rule(getattr(ufunc, method), f"{name}.{method}", operands, options)
 
     def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
+        if len(types) > 1 and any(issubclass(kind, Distributed) for kind in types):
+            return NotImplemented
         return call_function(function, arguments, options)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
@@ -149,6 +153,39 @@ class Traced(Operand):
         return np.array, (to_host(self._numbers("a pickle or a deep copy of x")),)
 
 
+class Distributed(Operand):
+    """An array of which this rank has only the part `local`, plain or traced. parallel/space/ has the one subclass.
+
+    Primitives, and a few functions here, hand such an operand to `apply`. So a rule that is composed of them serves it,
+    too. Code that asks for its numbers instead is refused by `resolved`, and never mistakes the part for the whole.
+    """
+
+    __slots__ = ("local",)
+
+    local: Array
+
+    def like(self, local: Array) -> "Distributed":
+        """Return an array that is distributed in the same way, with another local part."""
+        raise NotImplementedError
+
+    def apply(self, function: Any, /, *arguments: Any, **options: Any) -> Any:
+        """Call a function of NumPy or of the tape, among whose arguments is this array."""
+        raise NotImplementedError
+
+
+def first_distributed(*values: Any) -> Distributed | None:
+    """Return the first of some values that is a distributed array."""
+    for x in values:
+        if isinstance(x, Distributed):
+            return x
+    return None
+
+
+def local_part(x: Any) -> Any:
+    """Return this rank's part of a distributed array. Anything else stays as it is."""
+    return x.local if isinstance(x, Distributed) else x
+
+
 class Overwritten(Tape):
     """Stands for the tape of an array that is out of date: the view `by` of its memory was changed at this `line`."""
 
@@ -161,6 +198,9 @@ class Overwritten(Tape):
 
 def overwrite(x: Traced, new: Array) -> None:
     """Make `x` the array `new`, as a write in place does. Other views of its memory cannot be used from now on."""
+    if (distributed := first_distributed(x, new)) is not None:
+        distributed.apply(overwrite, x, new)
+        return
     for reference in getattr(x, "views", ()):
         if (view := reference()) is not None and view is not x and type(view.tape) is not Overwritten:
             view.tape = Overwritten(view.tape, x)
@@ -170,7 +210,11 @@ def overwrite(x: Traced, new: Array) -> None:
 
 def as_view(view: Array, of: Any) -> Array:
     """Take note that `view` shares its memory with the array `of`, and return it."""
-    of = of if type(of) is Traced else resolved(of)  # a Weight
+    if type(of) is not Traced:
+        if isinstance(of, Distributed):
+            as_view(local_part(view), of.local)
+            return view
+        of = resolved(of)  # a Weight
     if type(of) is Traced and view is not of:
         views = getattr(of, "views", None)
         if views is None:
@@ -260,10 +304,10 @@ def is_inexact(dtype: np.dtype[Any]) -> bool:
     return dtype.kind in "fc" or dtype.type.__name__ == "bfloat16"
 
 
-def flattened(tree: Any) -> tuple[list[Any], Callable[[Any], Any]]:
-    """Return all that lies in nested tuples, lists and dicts, and a function that nests as many others alike."""
+def flattened(tree: Any, local: bool = True) -> tuple[list[Any], Callable[[Any], Any]]:
+    """Return all that `mapped` finds in nested containers, and a function that nests as many others alike."""
     found: list[Any] = []
-    outline = mapped(found.append, tree)
+    outline = mapped(found.append, tree, local)
 
     def nested(others: Any) -> Any:
         rest = iter(others)
@@ -272,14 +316,22 @@ def flattened(tree: Any) -> tuple[list[Any], Callable[[Any], Any]]:
     return found, nested
 
 
-def mapped(function: Callable[[Any], Any], tree: Any) -> Any:
-    """Return the same nested tuples, lists and dicts, with the `function` of everything else in them."""
+def mapped(function: Callable[[Any], Any], tree: Any, local: bool = True) -> Any:
+    """Return the same nested tuples, lists and dicts, with the `function` of everything else in them.
+
+    A distributed array is a container of its local part, unless `local` is False: then the function gets it as it is.
+    """
+    if not isinstance(tree, _CONTAINERS):
+        return function(tree)
     if isinstance(tree, dict):
-        return {key: mapped(function, part) for key, part in tree.items()}
+        return {key: mapped(function, part, local) for key, part in tree.items()}
     if isinstance(tree, tuple | list):
-        parts = [mapped(function, part) for part in tree]
+        parts = [mapped(function, part, local) for part in tree]
         return tree._make(parts) if hasattr(tree, "_make") else tuple(parts) if isinstance(tree, tuple) else parts
-    return function(tree)
+    return tree.like(function(tree.local)) if local else function(tree)
+
+
+_CONTAINERS = (tuple, list, dict, Distributed)
 
 
 def any_traced(tree: Any) -> bool:
@@ -289,6 +341,8 @@ def any_traced(tree: Any) -> bool:
 
 def call_function(function: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
     """Call a function of NumPy, some of whose arguments are traced."""
+    if arguments and isinstance(arguments[0], Distributed):
+        return arguments[0].apply(function, *arguments, **options)
     own = FUNCTIONS.get(function)
     if own is not None and options.get("out") is None:
         try:

@@ -8,3 +8,5 @@ Parameters are the same on all slabs, and the strategy sums their gradients with
 An array that is not split, such as a mean over the field, is the same on all slabs. Its gradient is not: each rank has
 a part of it, and the parts add up.
 """
+
+from mpitrain.parallel.space import rules as rules  # fills the table

@@ -26,13 +26,18 @@ from mpitrain.tape.traced import (
     as_view,
     computed_plainly,
     constant,
+    first_distributed,
     is_array,
     is_inexact,
+    mapped,
     plain,
     recorded,
 )
 
 _SMALL = SMALLEST // 16  # elements: NumPy itself finds the memory for such a result
+
+UFUNCS: list[Function] = []
+"""The primitives of all ufuncs below."""
 
 
 def _pooled(ufunc: np.ufunc) -> Function:
@@ -61,6 +66,7 @@ def _pooled(ufunc: np.ufunc) -> Function:
 def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
     """Enter a ufunc of one operand into the table. A small array of the host takes a short way."""
     general = primitive(_pooled(ufunc), (rule,))
+    UFUNCS.append(general)
 
     def function(a: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
@@ -74,6 +80,7 @@ def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
 def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Function:
     """Enter a ufunc of two operands into the table. Small arrays of the host take a short way."""
     general = primitive(_pooled(ufunc), (left, right), keeps)
+    UFUNCS.append(general)
 
     def function(a: Any, b: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
@@ -336,6 +343,8 @@ _where: Function = primitive(
 @implements(np.where)
 def where(condition: Any, *choices: Any) -> Array:
     """Return the first choice where the `condition` holds, else the second. Without choices: where it holds."""
+    if (x := first_distributed(condition, *choices)) is not None:
+        return x.apply(np.where, condition, *choices)
     if not choices:
         return computed_plainly(np.nonzero, (condition,), {})
     mask = plain(condition)
@@ -404,7 +413,9 @@ def astype(x: Any, dtype: Any, copy: bool = True) -> Array:
     dtype = np.dtype(dtype)
     if dtype == x.dtype and not copy:
         return x
-    return _astype(x, dtype=dtype) if is_inexact(dtype) else constant(plain(x).astype(dtype))
+    if is_inexact(dtype):
+        return _astype(x, dtype=dtype)
+    return mapped(lambda one: constant(plain(one).astype(dtype)), x)
 
 
 @implements(np.copy)

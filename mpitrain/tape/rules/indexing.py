@@ -29,7 +29,9 @@ from mpitrain.tape.traced import (
     Traced,
     as_view,
     constant,
+    first_distributed,
     is_array,
+    local_part,
     overwrite,
     plain,
     recorded,
@@ -186,6 +188,8 @@ def getitem(x: Any, given: Any) -> Array:
             return view
         if index and index[0] != _WHOLE and x.value.ndim:
             report(RowOrders.taken, y, len(x.value), index[0])
+    elif (distributed := first_distributed(x, *index)) is not None:
+        return distributed.apply(getitem, x, given)
     else:
         index = _as_index(given, x)
         view = _getitem(x, index=index)
@@ -213,11 +217,19 @@ _replace: Function = primitive(
 )
 
 
-def setitem(x: Traced, given: Any, values: Any) -> None:
-    """Do `x[given] = values`. Where integers repeat, the last value stays, and gets the gradient."""
+def allow_write_back(x: Traced, given: Any, values: Any) -> None:
+    """Make `x` usable again if `values` is its changed view `x[given]`: the second half of `x[given] += ...`."""
     origin, tape = getattr(values, "origin", None), x.tape
     if type(tape) is Overwritten and tape.by is values and origin and origin[0]() is x and origin[1] is given:
-        x.tape = tape.earlier  # the second half of `x[given] += ...`
+        x.tape = tape.earlier
+
+
+def setitem(x: Traced, given: Any, values: Any) -> None:
+    """Do `x[given] = values`. Where integers repeat, the last value stays, and gets the gradient."""
+    if (distributed := first_distributed(x, values)) is not None:
+        distributed.apply(setitem, x, given, values)
+        return
+    allow_write_back(x, given, values)
     index = _as_index(given, x)
     if isinstance(values, list | tuple):
         values = FUNCTIONS[np.stack](values) if holds_operands(values) else np.array(values)
@@ -271,7 +283,7 @@ def _beside(a: Any, indices: Any) -> Any:
     """Return a plain array as a constant on the device of traced `indices`."""
     if isinstance(a, Operand) or not isinstance(indices, Operand):
         return a
-    return constant(namespace(plain(indices)).array(a))
+    return constant(namespace(plain(local_part(indices))).array(a))
 
 
 @implements(np.take_along_axis)

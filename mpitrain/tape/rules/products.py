@@ -18,7 +18,7 @@ from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import multiply, negative, passes
 from mpitrain.tape.rules.reductions import sum_
 from mpitrain.tape.rules.shapes import as_operand, diagonal, matrix_transpose, ravel, reshape, stack, transpose
-from mpitrain.tape.traced import Traced, recorded
+from mpitrain.tape.traced import Traced, first_distributed, recorded
 
 _SMALL = 512  # elements of both factors, up to which NumPy is done before our kernel has begun
 
@@ -72,6 +72,8 @@ def matmul(a: Any, b: Any) -> Array:
     a, b = as_operand(a), as_operand(b)
     if not (a.ndim and b.ndim):
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape}, expected arrays; multiply numbers with *")
+    if (distributed := first_distributed(a, b)) is not None:
+        return distributed.apply(np.matmul, a, b)
     if b.ndim == 1:
         y = matmul(a, reshape(b, (len(b), 1)))
         return reshape(y, y.shape[:-1])
@@ -104,6 +106,8 @@ def tensordot(a: Any, b: Any, axes: Any = 2) -> Array:
     left, right = normalize_axis_tuple(left, a.ndim), normalize_axis_tuple(right, b.ndim)
     if [a.shape[axis] for axis in left] != [b.shape[axis] for axis in right]:
         raise ValueError(f"np.tensordot: axes {left} of shape {a.shape} do not fit axes {right} of {b.shape}")
+    if (distributed := first_distributed(a, b)) is not None:
+        return distributed.apply(tensordot, a, b, left, right)
     rows = [axis for axis in range(a.ndim) if axis not in left]
     columns = [axis for axis in range(b.ndim) if axis not in right]
     y = _matmul(_grouped(a, rows, left), _grouped(b, right, columns))
@@ -149,6 +153,13 @@ def _einsum(subscripts: Any, *operands: Any, optimize: Any = False) -> Array:
     hollow = [np.broadcast_to(False, x.shape) for x in arrays]
     pairs = np.einsum_path(subscripts, *hollow, optimize=("greedy", 1 << 62))[0][1:]  # which also checks the text
     inputs, output = _letters(subscripts, [x.ndim for x in arrays])
+    if (distributed := first_distributed(*arrays)) is not None:
+        return distributed.apply(contract, arrays, inputs, output, pairs)
+    return contract(arrays, inputs, output, pairs)
+
+
+def contract(arrays: list[Array], inputs: list[str], output: str, pairs: list[Any]) -> Array:
+    """Return the `einsum` of arrays whose axes have the letters `inputs`. `pairs` is the order of the products."""
     longer = {
         letter for x, own in zip(arrays, inputs, strict=True) for letter, n in zip(own, x.shape, strict=True) if n != 1
     }

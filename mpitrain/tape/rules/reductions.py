@@ -210,7 +210,7 @@ def _in_front(a: Any, axes: Axes) -> Array:
 def _prod(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False) -> Array:
     """Multiply halves in turn: unlike a division by each factor, that also gives the gradient at zeros."""
     a, axes = _typed(a, dtype), axes_of(a, axis)
-    if not is_inexact(a.dtype) or not a.size:
+    if not is_inexact(a.dtype) or not all(a.shape[at] for at in axes):
         return computed_plainly(np.prod, (a, axes), {"keepdims": keepdims})
     factors = _in_front(a, axes)
     while (half := len(factors) // 2) > 0:

@@ -18,7 +18,7 @@ from mpitrain.tape.rows import RowOrders, report
 from mpitrain.tape.rules.elementwise import copy, passes, where
 from mpitrain.tape.rules.indexing import along, getitem, take
 from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import Operand, Traced, as_view, call_function, check_subclass, is_array, recorded
+from mpitrain.tape.traced import Operand, Traced, as_view, call_function, check_subclass, is_array, is_inexact, recorded
 
 
 def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
@@ -344,6 +344,45 @@ def _diff(a: Any, n: int = 1, axis: int = -1) -> Array:
         later, earlier = a[along(axis, slice(1, None))], a[along(axis, slice(-1))]
         a = later != earlier if a.dtype == bool else later - earlier
     return a
+
+
+@implements(np.gradient)
+def _gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> Any:
+    f = as_operand(f)
+    axes = range(f.ndim) if axis is None else normalize_axis_tuple(axis, f.ndim)
+    spacings = varargs or (1.0,)
+    if len(spacings) == 1 and not np.ndim(spacings[0]):
+        spacings *= len(axes)
+    if len(spacings) != len(axes) or edge_order not in (1, 2):
+        raise ValueError(f"np.gradient: expected a spacing for each of {len(axes)} axes, and edge_order 1 or 2")
+    f = f if is_inexact(f.dtype) else f.astype(np.float64)
+    found = tuple(_derivative(f, at, spacing, edge_order) for at, spacing in zip(axes, spacings, strict=True))
+    return found[0] if len(found) == 1 else found
+
+
+def _derivative(f: Any, axis: int, spacing: Any, edge_order: int) -> Array:
+    """Return central differences along an axis, and one-sided ones at its ends. `spacing` may be the coordinates."""
+    side = f.shape[axis]
+    if side <= edge_order or np.shape(spacing) not in ((), (side,)):
+        raise ValueError(
+            f"np.gradient: axis {axis} has {side} elements and a spacing of shape {np.shape(spacing)}, expected more "
+            f"than {edge_order} elements, and one distance or a coordinate for each"
+        )
+
+    def part(x: Any, start: int | None, stop: int | None) -> Any:
+        return x[along(axis, slice(start, stop))] if np.ndim(x) else x
+
+    if np.ndim(spacing):
+        spacing = np.diff(as_operand(spacing)).reshape(*(1,) * axis, side - 1, *(1,) * (f.ndim - 1 - axis))
+    slopes = _diff(f, 1, axis) / spacing
+    before, after = part(spacing, None, -1), part(spacing, 1, None)
+    earlier = part(slopes, None, -1)
+    bends = (part(slopes, 1, None) - earlier) / (before + after)
+    first, last = part(slopes, None, 1), part(slopes, -1, None)
+    if edge_order == 2:
+        first = first - part(bends, None, 1) * part(spacing, None, 1)
+        last = last + part(bends, -1, None) * part(spacing, -1, None)
+    return concatenate([first, earlier + bends * before, last], axis)
 
 
 @implements(np.meshgrid)
