@@ -61,9 +61,11 @@ def loss(output, targets):  # the mean over the molecules of the global batch, p
 
 held_out = [molecule(seed) for seed in range(400, 500)]
 samples = from_dataset([molecule(seed) for seed in range(400)], held_out)
-task = Task.from_function(loss)
+model, task = Potential(), Task.from_function(loss)
 with mpitrain.init() as world:
-    trainer = mpitrain.Trainer(world, Potential(), task, samples, AdamW, lr=0.01, global_batch=20, epochs=6)
+    trainer = mpitrain.Trainer(
+        world, model, task, samples, AdamW, lr=lambda step, of: 0.03 * (1 - step / of), global_batch=20, epochs=6
+    )
     mpitrain.fit(trainer, "runs/molecules")
     predicted = trainer.predict([graph for graph, _ in held_out])
 

@@ -11,7 +11,7 @@ from mpitrain.nn.layer import Call
 EACH = pytest.mark.parametrize(("name", "settings", "shape"), LAYERS)
 
 
-@pytest.mark.thorough(except_for=["settings0", "settings7", "settings10"])
+@pytest.mark.thorough(except_for=["settings7", "settings10"])
 @EACH
 def test_second_derivatives_agree_with_finite_differences(name, settings, shape):
     check_gradients(Slope(getattr(nn, name)(**settings)), np.random.default_rng(0).normal(size=shape))

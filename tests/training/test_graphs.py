@@ -131,6 +131,7 @@ def trained(ranks, output, p=0.25, **options):
     return on_ranks(ranks, program)
 
 
+@thorough(except_for=["both", "nodes"])
 @pytest.mark.parametrize("output", CASES)
 def test_loss_and_gradient_are_those_of_the_mean_over_graphs_that_are_computed_one_by_one(output):
     def program(world):
@@ -226,6 +227,7 @@ def test_a_draw_that_the_trial_has_not_seen_warns_where_its_rows_are_in_doubt():
         Trainer(SoloWorld(), Late("graphs", 0.5), NUMBERS, samples, lr=0.1, global_batch=7).step()
 
 
+@thorough(except_for=["both"])
 @pytest.mark.parametrize("output", ["both", "edges"])
 def test_metrics_and_predictions_have_the_rows_of_all_graphs_in_their_order(output):
     def pick(rows):
@@ -260,6 +262,7 @@ def test_the_details_of_numbers_for_nodes_do_not_depend_on_the_ranks():
     assert flattened(details)[0] == pytest.approx(flattened(others)[0])
 
 
+@thorough
 @pytest.mark.parametrize("output", ["both", "nodes"])
 def test_a_stream_may_give_a_rank_no_graphs(output):
     def lists(items):

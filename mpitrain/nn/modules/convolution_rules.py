@@ -17,7 +17,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.modules.recording import INFERENCE, Paused, fitted
 from mpitrain.nn.notes import ShapeOnly
 from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.primitive import primitive
+from mpitrain.tape.primitive import Function, primitive
 
 
 class Geometry(NamedTuple):
@@ -34,7 +34,7 @@ class Geometry(NamedTuple):
         layer.bias, layer.values, layer.gradients = False, {"weight": fitted(weight, None)}, {"weight": gradient}
         return layer
 
-    def count(self, y: Array) -> None:
+    def count_flops(self, y: Array) -> None:
         """Report the operations of one of the three products, given the result or its gradient."""
         if (listener := LISTENER.get()) is not None:
             listener(self.layer.flops(self.x_shape, y.shape))
@@ -43,39 +43,39 @@ class Geometry(NamedTuple):
 def _compute_result(x: Array, w: Array, of: Geometry) -> Array:
     with Paused():
         y = of.kind.forward(of.bare(w), fitted(x, w), INFERENCE)[0]
-    of.count(y)
+    of.count_flops(y)
     return y
 
 
 def _compute_input_gradient(dy: Array, w: Array, of: Geometry) -> Array:
-    of.count(dy)
+    of.count_flops(dy)
     with Paused():
         return of.kind.backward_input(of.bare(w), ShapeOnly(of.x_shape), fitted(dy, w))
 
 
 def _compute_weight_gradient(x: Array, dy: Array, of: Geometry) -> Array:
-    of.count(dy)
+    of.count_flops(dy)
     dw = empty(of.w_shape, dy.dtype, namespace(dy))
     with Paused():
         of.kind.backward_weights(of.bare(gradient=dw), fitted(x, dy), fitted(dy, None))
     return dw
 
 
-_result = primitive(
+_result: Function = primitive(
     _compute_result,
     (
         lambda y, x, w, of: lambda g: _input_gradient(g, w, of=of),
         lambda y, x, w, of: lambda g: _weight_gradient(x, g, of=of),
     ),
 )
-_input_gradient = primitive(
+_input_gradient: Function = primitive(
     _compute_input_gradient,
     (
         lambda dx, dy, w, of: lambda g: _result(g, w, of=of),
         lambda dx, dy, w, of: lambda g: _weight_gradient(g, dy, of=of),
     ),
 )
-_weight_gradient = primitive(
+_weight_gradient: Function = primitive(
     _compute_weight_gradient,
     (
         lambda dw, x, dy, of: lambda g: _input_gradient(dy, g, of=of),

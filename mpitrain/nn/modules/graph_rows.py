@@ -7,6 +7,7 @@ draw of a forward remembers the kinds that its lengths have allowed. A trial wit
 
 import warnings
 from collections.abc import Callable, Hashable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -36,7 +37,9 @@ class GraphRows:
         fitting = {kind for kind, numbers in self._numbers.items() if len(numbers) == rows}
         known = self._known.setdefault((draw, self._training), set(FEATURES))
         known &= fitting
-        first, *others = [self._numbers[kind] for kind in sorted(known or fitting)] or [None]
+        if not fitting:
+            return None
+        first, *others = (self._numbers[kind] for kind in sorted(known or fitting))
         if warns and not all(np.array_equal(first, other) for other in others):
             warnings.warn(
                 f"{users_line()}: cannot tell whether these rows are nodes, edges or graphs, so their random numbers "
@@ -64,9 +67,13 @@ def find_row_kinds(model: Any, graph: Graph, place: Callable[[Graph], Graph], tr
     return known
 
 
+def _resized(rows: int, array: np.ndarray) -> np.ndarray:
+    return np.resize(array, (rows, *array.shape[1:]))
+
+
 def _with_different_lengths(graph: Graph) -> Graph:
     """Return one graph, and after it as many pairs of lone nodes as make nodes, edges and graphs differ in number."""
-    two, one, none = (map_arrays(lambda x, n=n: np.resize(x, (n, *x.shape[1:])), graph) for n in (2, 1, 0))
+    two, one, none = (map_arrays(partial(_resized, rows), graph) for rows in (2, 1, 0))
     own = map_arrays(lambda x: x[0], one).globals
     graphs = [graph]
     while len({len(graphs), sum(len(each.batch) for each in graphs), graph.edge_index.shape[1]}) < 3:
