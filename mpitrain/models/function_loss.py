@@ -115,9 +115,8 @@ def _mask_of(numbers: Any, name: str, samples: int, targets: Any, counted: np.nd
 
 def _sum(numbers: Array, weight: float) -> Any:
     """Return a weighted sum as `Scored` has it."""
-    numbers = plain(numbers)
-    total = numbers.sum(dtype=np.float64) * weight
-    return float(total) if namespace(numbers) is np else total
+    total = plain(mapped(plain, numbers).sum(dtype=np.float64)) * weight
+    return float(total) if namespace(total) is np else total
 
 
 def _like(gradient: Array, output: Array, rows: Array | None) -> Array:

@@ -43,7 +43,7 @@ from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined
 from mpitrain.parallel.space.windows import Geometry, geometry_of
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import flattened, is_array, mapped
+from mpitrain.tape.traced import flattened, is_array, local_part, mapped
 
 Backward = Callable[[Layer, Any, Array], Any]
 """Runs the backward of a layer with a context and a gradient. It returns the gradient of the input, or None."""
@@ -69,25 +69,9 @@ def on_slabs(layer: Layer, slabs: Slabs) -> Layer:
     return WHOLE_FIELDS.get(kind.forward, OnSlabs)(layer, slabs)
 
 
-def local(x: Any) -> Any:
-    """Return this rank's slab of a split array, and anything else as it is."""
-    return x.local if isinstance(x, Split) else x
-
-
 def has_split(x: Any) -> bool:
     """Return whether some nested arrays include a split one."""
-    parts = x.values() if isinstance(x, dict) else x if isinstance(x, tuple | list) else ()
-    return isinstance(x, Split) or any(map(has_split, parts))
-
-
-def map_splits(function: Callable[[Split], Any], tree: Any, others: Callable[[Any], Any] = lambda x: x) -> Any:
-    """Return the same nested arrays with the `function` of each split one, and `others` of all the rest."""
-    if isinstance(tree, dict):
-        return {key: map_splits(function, part, others) for key, part in tree.items()}
-    if isinstance(tree, tuple | list):
-        parts = [map_splits(function, part, others) for part in tree]
-        return tree._make(parts) if hasattr(tree, "_make") else type(tree)(parts)
-    return function(tree) if isinstance(tree, Split) else others(tree)
+    return any(isinstance(one, Split) for one in flattened(x, local=False)[0])
 
 
 def split_fields(inputs: Any, slabs: Slabs) -> Any:
@@ -137,8 +121,8 @@ class OnSlabs(Wrapper):
         else:
             raise refusal(f"space: {named(self.layer)} gets several arrays, expected one; join them, {WITHOUT_SPACE}")
         flops = (0.0, 0.0, 0.0)
-        if is_array(local(x)) and is_array(local(y)) and not self.layer.children():
-            flops = pass_flops(self.layer, local(x).shape, local(y).shape, notes_on(self.layer).frozen)
+        if is_array(local_part(x)) and is_array(local_part(y)) and not self.layer.children():
+            flops = pass_flops(self.layer, local_part(x).shape, local_part(y).shape, notes_on(self.layer).frozen)
         self.slabs.computed(flops[0])
         return y, (is_split, flops, context)
 
@@ -152,7 +136,7 @@ class OnSlabs(Wrapper):
 
     def _run_back(self, context: Any, dy: Any, backward: Backward) -> Any:
         is_split, (_, of_input, of_weights), own = context
-        dx = self._backward(own, local(dy), backward) if is_split else backward(self.layer, own, dy)
+        dx = self._backward(own, local_part(dy), backward) if is_split else backward(self.layer, own, dy)
         self.slabs.computed(of_weights + of_input * (dx is not None))
         return dx
 
@@ -169,7 +153,7 @@ class OnSlabs(Wrapper):
         if not (type(layer).forward in ANY_AXIS and 0 < x.axis < x.local.ndim - 1) and not isinstance(layer, Embedding):
             self._check_axis(x)
         y, context = layer.forward(x.local, call._replace(positions=SlabPositions(x)))
-        return Split(y, x.axis, x.length, x.slabs), context
+        return x.like(y), context
 
     def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
         return backward(self.layer, context, dy)
@@ -312,11 +296,11 @@ class Branch(OnSlabs):
         if split != (expected := self._split if self._trims else self._splits[0]):
             found, wanted = ("no field" if one is None else f"{one[1]} rows" for one in (split, expected))
             raise ValueError(f"{self.path}: its result has {found}, expected {wanted} as the branch beside it")
-        return local(y), (route, context)
+        return local_part(y), (route, context)
 
     def _run_back(self, context: Any, dy: Array, backward: Backward) -> Any:
         route, own = context
-        return local(backward(self.layer, own, dy if route is None else self.slabs.add_to_owners(dy, 1, route)))
+        return local_part(backward(self.layer, own, dy if route is None else self.slabs.add_to_owners(dy, 1, route)))
 
 
 WHOLE_FIELDS: dict[Any, type[OnSlabs]] = {GlobalAveragePool.forward: MeanOnSlabs, Flatten.forward: FlattenOnSlabs}

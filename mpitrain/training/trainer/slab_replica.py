@@ -17,9 +17,9 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions
 from mpitrain.parallel.space.array import Split
-from mpitrain.parallel.space.layers import SlabPositions, has_split, local, map_splits, on_slabs, split_fields
+from mpitrain.parallel.space.layers import SlabPositions, has_split, on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.tape.traced import mapped
+from mpitrain.tape.traced import local_part, mapped
 from mpitrain.training.trainer.replica import Replica, placed
 
 
@@ -80,22 +80,20 @@ class SlabReplica(Replica):
                     f"space: the output has {found} and the targets shape {self._whole_shape(batch)}, expected a "
                     f"target for each position along axis 1; or write the loss with Task.from_function"
                 )
-        if self.target_length is not None:
-            targets, counted = (self._split(one) for one in (batch.targets, batch.target_mask))
-            # A loss decides by the mask which samples count, and all ranks must decide alike.
-            batch = Batch(None, targets, None, counted.whole() if isinstance(counted, Split) else counted)
-        if objective.is_taped:
-            loss_sum, score_sum, gradient = super().loss(output, batch, scale / size, training, predictions)
-        else:
-            loss_sum, score_sum, gradient = super().loss(output, batch, scale, training, predictions)
-            # That is the whole gradient. Of an array that is not split, each rank passes on a part.
-            gradient = map_splits(local, gradient, lambda one: one if one is None else (one / size).astype(one.dtype))
-        return Scored(loss_sum / size, score_sum / size, gradient)
+        targets, counted = self._split(batch.targets), self._split(batch.target_mask)
+        if counted is not None:  # a loss decides by the mask which samples count, and all ranks must decide alike
+            targets, counted = self.gathered((targets, counted))
+        scored = super().loss(output, Batch(None, targets, None, counted), scale, training, predictions)
+
+        def own_part(gradient: Any) -> Any:
+            return gradient if gradient is None or isinstance(gradient, Split) else gradient / size
+
+        return Scored(scored.loss_sum / size, scored.score_sum / size, mapped(own_part, scored.gradient, local=False))
 
     def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
         """Return this rank's slab. Where that does not do, the first rank gets all, and the others no samples."""
         if not whole and (own := self._by_position(output, batch)) is not None:
-            inputs = map_splits(local, split_fields(batch.inputs, self.slabs))
+            inputs = mapped(local_part, split_fields(batch.inputs, self.slabs), local=False)
             return own[0], own[1]._replace(inputs=inputs), call._replace(positions=SlabPositions(output))
         output, inputs, targets, counted = self.gathered(
             (output, batch.inputs, self._split(batch.targets), self._split(batch.target_mask))
@@ -104,7 +102,7 @@ class SlabReplica(Replica):
         return mapped(lambda one: one[rows], output), Batch(inputs, targets, None, counted).rows(rows), call
 
     def gathered(self, output: Any) -> Any:
-        return map_splits(Split.whole, output)
+        return mapped(lambda one: one.whole() if isinstance(one, Split) else one, output, local=False)
 
     def _by_position(self, output: Any, batch: Batch) -> tuple[Array, Batch] | None:
         """Return this rank's slab of the output and of the batch, if both have the same positions. Else None."""

@@ -43,9 +43,10 @@ def test_random_windows_on_any_slabs(seed):
         shape = (int(generator.choice([1, 2, 5, 7, 13])), *[5] * (axes - 1), 2)
         model = nn.Sequential(nn.Linear(2, 2), *(drawn_layer(generator, axes) for _ in range(3)))
         try:
-            result = nn.init_weights(model).predict(np.zeros((1, *shape), np.float32)).shape[1:]
+            nn.init_weights(model)
+            result = model.predict(np.zeros((1, *shape), np.float32)).shape[1:]
             break
-        except ValueError:  # a window does not fit
+        except UsageError:  # a window does not fit
             continue
     same(model, Fields(shape, result), NUMBERS, mesh=f"space={generator.choice([2, 3, 5, 8])}", steps=1)
 
