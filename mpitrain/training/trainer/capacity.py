@@ -78,7 +78,7 @@ class Activations(NamedTuple):
 def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, samples: int) -> Activations:
     """Return what a step of so many `samples` keeps of large fields; nothing where that is not known for sure."""
     found = Activations(0, samples // mesh.sides["data"], options.parts or options.microbatches or 1)
-    numbers = sum(math.prod(one.shape) for one in flattened(sample)[0] if one.ndim > 2)
+    numbers = sum(math.prod(one.shape) for one in flattened(sample)[0] if getattr(one, "ndim", 0) > 2)
     is_plain = mesh.size(("data", "space")) == mesh.world.size and not (options.recompute or options.balance)
     if not is_plain or found._replace(each=numbers).of_rank(1) < LARGE_FIELDS:
         return found._replace(samples=0)

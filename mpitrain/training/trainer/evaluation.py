@@ -12,11 +12,12 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, has_target_rows, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, arrays_of, number_rows, row_counts
 from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
@@ -121,6 +122,9 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         predictions = batches.predictions if call.positions is None else None
+        if has_target_rows(batch):  # tallies know each row by a number
+            counts = row_counts(batch.inputs)["targets"]
+            call = call._replace(samples=number_rows(counts, np.asarray(call.samples), samples.test_count))
         totals[part][2] += batches.own_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
@@ -145,6 +149,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
                     totals[0][:2] += float(found.loss_sum), float(found.score_sum)
 
     trainer.replica.terms.begin()
+    batches.count_held_out()
     in_shares = _microbatches(trainer, range(samples.test_count), batches.held_out, score, not batches.fixed, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
@@ -200,7 +205,8 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
     ]
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
-    whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
+    expected = None if isinstance(inputs, Graph) else count
+    whole = [_gathered(world, arrays[number] if own else None, expected) for number in range(len(others))]
     return trainer.scaling.outputs(nested(whole))
 
 
@@ -213,19 +219,19 @@ def _sketch(outputs: Any) -> Any:
     return None
 
 
-def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
-    """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
+def _gathered(world: World, outputs: np.ndarray | None, count: int | None) -> np.ndarray:
+    """Return the rows of all ranks, `count` if known, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
     counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
-    if (found := int(counts.sum())) != count:
+    if (found := int(counts.sum())) != count and count is not None:
         raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
     sizes = (counts * math.prod(shape)).tolist()
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
-    return every.reshape(count, *shape)
+    return every.reshape(found, *shape)
 
 
 def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -268,6 +274,7 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
+    inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
     some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]
     sums = (np.nansum(np.abs(rows, dtype=float)) for rows in some)
