@@ -7,6 +7,7 @@ from mpitrain.optim.clip import Clipped, clip_norm
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.lamb import LAMB
 from mpitrain.optim.lars import LARS
+from mpitrain.optim.lbfgs import LBFGS
 from mpitrain.optim.lion import Lion
 from mpitrain.optim.loss_scale import LossScale
 from mpitrain.optim.muon import Muon
@@ -23,12 +24,14 @@ OPTIMISERS: dict[str, type[Optimiser]] = {
     "lamb": LAMB,
     "lion": Lion,
     "muon": Muon,
+    "lbfgs": LBFGS,
 }
 """The optimisers by their names on the command line."""
 
 __all__ = [
     "LAMB",
     "LARS",
+    "LBFGS",
     "OPTIMISERS",
     "SCALINGS",
     "SCHEDULES",

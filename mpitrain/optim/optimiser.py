@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
@@ -27,19 +27,22 @@ def check_betas(betas: tuple[float, float]) -> None:
 
 
 class Needs(NamedTuple):
-    """What an optimiser needs of a trainer besides its flat vector. Each trait stands for arguments of its constructor.
+    """What an optimiser needs of a trainer besides its flat vector. Most traits stand for arguments of its constructor.
 
     Attributes:
         weights: The slices of the parameters that have two dimensions or more, as `weights`.
         norms: The norm of each of those. If ranks share them, it gets `reduce`, which sums over these ranks.
         whole_matrices: The hidden matrices, as `matrices`; if they are sharded, also `gathered`.
         exact_norms: In a reproducible run, its attribute `whole` is set to a function that gathers a parameter.
+        repeated_passes: The loss and the gradient of a step's batch at values of its choice. Its `search` is called
+            in the place of `step`, and its attribute `_sum` is set to a function that sums inner products over ranks.
     """
 
     weights: bool = False
     norms: bool = False
     whole_matrices: bool = False
     exact_norms: bool = False
+    repeated_passes: bool = False
 
 
 def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
@@ -63,6 +66,8 @@ class Optimiser:
     """
 
     _needs = Needs()
+    _recipe: ClassVar[Mapping[str, Any]] = {}  # the command line's defaults with it, in the place of the model's
+    _working_vectors = 0  # like the values, which a step needs besides the state
 
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own

@@ -81,7 +81,8 @@ def state_numbers(optimiser: Callable[..., Optimiser]) -> int:
         return 0
     if "matrices" in inspect.signature(kind).parameters:  # Muon has one vector for these, and two for the rest
         return 1
-    return sum(array.size for array in optimiser(np.zeros(1, np.float32)).own.values() if array.ndim)
+    made = optimiser(np.zeros(1, np.float32))
+    return sum(array.shape == (1,) for array in made.own.values()) + getattr(made, "_working_vectors", 0)
 
 
 def unwrapped(making: Callable[..., Any]) -> tuple[Any, dict[str, Any]]:

@@ -20,10 +20,12 @@ from mpitrain.nn.layout import Slot
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
+from mpitrain.optim.lbfgs import Evaluate, Searched
 from mpitrain.optim.muon import Matrix
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
+from mpitrain.parallel.products import sum_products
 from mpitrain.world import World
 
 
@@ -84,6 +86,9 @@ class Update:
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
         if self._needs.whole_matrices:
             check_same_products(world, f"the optimiser {type(self.plain).__name__}", namespace(values))
+        self.repeats_passes = getattr(self.plain, "_needs", self._needs).repeated_passes
+        if self.repeats_passes:
+            vars(self.plain)["_sum"] = partial(sum_products, world, is_sharded=part is not None, exact=reproducible)
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -178,6 +183,13 @@ class Update:
         if self.average is not None:
             self.average.update()
         return True
+
+    def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
+        """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
+        searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
+        if self.average is not None and math.isfinite(searched.loss):
+            self.average.update()
+        return searched
 
     def _clipped(self, gradients: Array) -> Clipped:
         """Take the norm. If it clips, each rank sums a share: that is quicker, and GPUs sum in another order."""

@@ -54,6 +54,9 @@ class DataParallel(BucketedStrategy):
         self.exchange_by(cut_buckets(layout.units, bucket_bytes, dtype.itemsize), algorithm, dtype)
         self.hold(updating, seed, dtype)
 
+    def _sum_gradients(self) -> Exchanged:
+        return self.finish()
+
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        exchanged = self.finish()
+        exchanged = self._sum_gradients()
         return exchanged, math.isfinite(exchanged.loss_sum) and self.update.apply(self.gradients, lr)

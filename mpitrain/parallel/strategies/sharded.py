@@ -115,11 +115,15 @@ class ShardedOptimiser(BucketedStrategy):
         self.gathers = [world.plan("allgather", self.values[span], algorithm=algorithm) for span, _ in buckets]
         self.publish()
 
-    def step(self, lr: float) -> tuple[Exchanged, bool]:
+    def _sum_gradients(self) -> Exchanged:
         exchanged = self.finish()
         self._take_own()
         if len(self._padding):  # in a room, another bucket's gradients have lain there
             self.own_gradients[self._padding] = 0
+        return exchanged
+
+    def step(self, lr: float) -> tuple[Exchanged, bool]:
+        exchanged = self._sum_gradients()
         moved = math.isfinite(exchanged.loss_sum) and self.update.apply(self.own_gradients, lr)
         if not moved:
             return exchanged, False

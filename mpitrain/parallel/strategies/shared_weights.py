@@ -80,15 +80,19 @@ class SharedWeights(Strategy):
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         self.header[: 2 + len(self.asked)] = loss_sum, score_sum, *self.asked
 
-    def step(self, lr: float) -> tuple[Exchanged, bool]:
+    def _sum_gradients(self) -> Exchanged:
         world, arrived = self.world, self.world.now()
         sums = self._header_plan.run()  # all are past their backward
         loss_sum, score_sum, *asked = map(float, sums[: 2 + len(self.asked)])
         ended = world.now()
         self._sum()
-        moved = math.isfinite(loss_sum) and self.update.apply(self.summed(), lr)
-        world.barrier()
-        return Exchanged(loss_sum, score_sum, 0.0, arrived, ended, tuple(asked)), moved
+        return Exchanged(loss_sum, score_sum, 0.0, arrived, ended, tuple(asked))
+
+    def step(self, lr: float) -> tuple[Exchanged, bool]:
+        exchanged = self._sum_gradients()
+        moved = math.isfinite(exchanged.loss_sum) and self.update.apply(self.summed(), lr)
+        self.world.barrier()
+        return exchanged, moved
 
     def _sum(self) -> None:
         """The own part of everybody's gradients, in the order of ranks, into the own ones."""

@@ -188,6 +188,10 @@ class Strategy:
         """
         raise NotImplementedError
 
+    def _sum_gradients(self) -> Exchanged:
+        """Do the exchange of `step` without its update, for a line search. `summed` has the result. Collective."""
+        raise NotImplementedError
+
     def summed(self) -> Array:
         """Return the gradients of the last step, as a vector like `masters`."""
         return self.gradients
