@@ -115,6 +115,7 @@ class Batches:
     """
 
     counts_whole_fields = False
+    reshuffles = True  # else all epochs have the order of the first
 
     def __init__(
         self,
@@ -260,7 +261,7 @@ class Batches:
         """Return the samples at some `places` of a step's global batch."""
         epoch, position = divmod(step, self.steps_an_epoch)
         first = position * self.global_batch + places.start
-        return np.array(self._order(epoch)[first : first + len(places)])
+        return np.array(self._order(epoch if self.reshuffles else 0)[first : first + len(places)])
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""

@@ -63,6 +63,7 @@ class Passes:
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
+        self.make_call: type[Call] = Call  # a line search watches what the layers read of it
 
     def _accumulator(self) -> GradientAccumulator:
         return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
@@ -153,7 +154,7 @@ class Passes:
         # Operations were counted for one sample; a batch without its spare padding has another length.
         work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
         positions, taken = replica.own_positions(taken, self.computed)
-        call = Call(
+        call = self.make_call(
             True,
             self.options.seed,
             step,
