@@ -24,7 +24,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Task, embedding, pretrained
-from mpitrain.optim import SGD, Muon, ParameterGroup
+from mpitrain.optim import LBFGS, SGD, Muon, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.command.train import train
@@ -38,6 +38,7 @@ LABELS = (POINTS[:, 0] > 0).astype(np.int64)
 SAMPLES = Features("signs", 2, POINTS[8:], LABELS[8:], POINTS[:8], LABELS[:8])
 
 # Options of the command line.
+SEARCH = "--optimiser lbfgs"
 LLAMA = "--model tiny/llama --data signs.npz"
 ON_GPU = "--device emulated --graphs"
 TINY = "--data signs.npz --hidden 4 4 --global-batch 8"
@@ -55,6 +56,7 @@ SUMMED = partial(nn.SyncBatchNorm, 4)
 MIXTURE = partial(nn.MixtureOfExperts, 4, 4, 2)
 TOP_K = strategy_named("sync", "topk")
 ROUNDED = strategy_named("sync", "bf16")
+SEARCHING = {"optimiser": LBFGS}
 SHARING = {"strategy": SharedWeights}
 STAGES = {"mesh": "pipeline=2", "ranks": 2}
 ALL_SHARDED = {"strategy": SHARDED["parameters"]}
@@ -128,6 +130,16 @@ EXAMPLES = [
     example("OWN_STEP GRAPHS", "", GRAPHED, own_step=True),
     example("OWN_STEP REPRODUCIBLE", "", SAME_BITS, own_step=True),
     example("OWN_STEP BALANCE", balance=True, own_step=True),
+    example("LINE_SEARCH OWN_STEP", "", SEARCHING, own_step=True),
+    example("LINE_SEARCH COMPRESS", f"{SEARCH} --compress bf16", SEARCHING, strategy=ROUNDED),
+    example("LINE_SEARCH STRATEGY", f"{SEARCH} --strategy local", SEARCHING, strategy="local"),
+    example("LINE_SEARCH CLIP", f"{SEARCH} --clip 1", SEARCHING, clip=1.0),
+    example("LINE_SEARCH HALF", f"{SEARCH} --precision fp16", SEARCHING, precision="fp16"),
+    example("LINE_SEARCH GROUPS", "", SEARCHING, groups=[ParameterGroup("fc1", lr_scale=2)]),
+    example("LINE_SEARCH GRAPHS", f"{SEARCH} {ON_GPU}", SEARCHING, GRAPHED),
+    example("LINE_SEARCH BALANCE", f"{SEARCH} --balance", SEARCHING, balance=True),
+    example("LINE_SEARCH EXPERTS", f"{SEARCH} --model gpt --experts 2", SEARCHING, layer=MIXTURE),
+    example("LINE_SEARCH PARAMETER_SIDES", f"{SEARCH} --mesh pipeline=2", SEARCHING, STAGES),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
     example("MICROBATCHES SMALLER_BATCH", "--global-batch 8 --microbatches 9", microbatches=9),
     example("TF32 NO_CUDA", "--precision tf32", precision="tf32"),
@@ -200,8 +212,8 @@ def examples(caller):
     return [pytest.param(one, id=one.traits.replace(" ", "-")) for one in EXAMPLES if getattr(one, caller)]
 
 
-def with_own_step(world, model, task, samples, lr, **options):
-    return StepTrainer(world, {"only": Learner(model, SGD, lr=lr)}, lambda batch: None, samples, **options)
+def with_own_step(world, model, task, samples, lr, optimiser=SGD, **options):
+    return StepTrainer(world, {"only": Learner(model, optimiser, lr=lr)}, lambda batch: None, samples, **options)
 
 
 def with_task(name, task, data):

@@ -16,7 +16,7 @@ from mpitrain.models.published.hub import TESTED
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import misfit, shown
+from mpitrain.parallel.mesh import OWN_PARAMETERS, misfit, shown
 from mpitrain.training.description.options import AUTO, OPTIONS, Options
 from mpitrain.training.description.run import Description
 
@@ -130,15 +130,19 @@ def _of_the_network(option: str, words: str) -> Words:
     return lambda run: run.given(option) if getattr(run.options, option) else words
 
 
-def _needs_whole_matrices(run: Description) -> bool:
-    if run.learners:
-        return any(learner.whole_matrices for learner in run.learners)
-    return run.options.optimiser is not None and needs_of(OPTIMISERS[run.options.optimiser]).whole_matrices
+def _optimiser_with(need: str, label: str) -> Trait:
+    """Return the trait that an optimiser has this one of its `Needs`."""
 
+    def holds(run: Description) -> bool:
+        if run.learners:
+            return any(getattr(learner, need) for learner in run.learners)
+        return run.options.optimiser is not None and getattr(needs_of(OPTIMISERS[run.options.optimiser]), need)
 
-def _optimiser_named(run: Description) -> str:
-    kinds = (learner.optimiser.kind for learner in run.learners if learner.whole_matrices)
-    return run.given("optimiser") if run.options.optimiser else f"optimiser={next(kinds)}"
+    def words(run: Description) -> str:
+        kinds = (learner.optimiser.kind for learner in run.learners if getattr(learner, need))
+        return run.given("optimiser") if run.options.optimiser else f"optimiser={next(kinds)}"
+
+    return Trait(label, "optimiser", holds, words)
 
 
 def _data_ranks(run: Description) -> int:
@@ -213,9 +217,10 @@ SUMMED_STATISTICS = Trait(
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
-WHOLE_MATRICES = Trait(
-    "an optimiser that needs whole matrices, such as `muon`", "optimiser", _needs_whole_matrices, _optimiser_named
-)
+WHOLE_MATRICES = _optimiser_with("whole_matrices", "an optimiser that needs whole matrices, such as `muon`")
+LINE_SEARCH = _optimiser_with("repeated_passes", "`--optimiser lbfgs`")
+CLIP = given("clip")
+GROUPS = Trait("parameter groups", None, lambda run: any(one.groups for one in run.learners), lambda run: "groups=")
 
 STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream")
 LOSS_OF_WHOLE_SEQUENCES = Trait(
@@ -285,6 +290,7 @@ NO_PIPELINE = Trait(
 TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ranks", "sequence")
 INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence", "expert")
 LAYER_SIDES = with_sides("pipeline, tensor or sequence ranks", "pipeline", "tensor", "sequence")
+PARAMETER_SIDES = with_sides("pipeline, tensor or expert ranks", *OWN_PARAMETERS)
 EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
@@ -330,6 +336,7 @@ MORE_RANKS_THAN_PARTS = Trait(
 )
 
 OF_SIDES = (
+    PARAMETER_SIDES,
     LAYER_SIDES,
     EXPERT_SIDE,
     TENSOR,
@@ -391,6 +398,16 @@ RULES = (
     excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
     excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),
     excludes(OWN_STEP, BALANCE, "none with {it}, in which ranks wait for each other at each update"),
+    needs(LINE_SEARCH, OWN_STEP, "another optimiser with {it}, which a line search cannot repeat; or a Trainer"),
+    excludes(LINE_SEARCH, COMPRESS, "no compression with {it}, whose line search needs the exact gradient"),
+    excludes(LINE_SEARCH, STRATEGY, "sync with {it}, whose line search needs one model and its exact gradient"),
+    excludes(LINE_SEARCH, CLIP, "none with {it}, whose line search limits the steps"),
+    excludes(LINE_SEARCH, HALF, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
+    excludes(LINE_SEARCH, GROUPS, "none with {it}, which moves all parameters along one line"),
+    excludes(LINE_SEARCH, GRAPHS, "none with {it}, which repeats the passes of a step"),
+    excludes(LINE_SEARCH, BALANCE, "none with {it}, whose steps differ in their number of passes"),
+    needs(LINE_SEARCH, EXPERTS, "another optimiser with {it}: their routing makes the loss jump"),
+    excludes(LINE_SEARCH, PARAMETER_SIDES, "no pipeline, tensor or expert ranks with {it}; sharding saves memory"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),

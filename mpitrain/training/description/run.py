@@ -42,6 +42,7 @@ class LearnerDescription(NamedTuple):
         decays: Which parameters decay: "all", or "weights".
         class_weights: Whether its loss weighs the classes. The weights may follow the data, and so change.
         whole_matrices: Whether its optimiser needs them.
+        repeated_passes: Whether its optimiser needs these.
         name: What a run with a step of its own calls it; else empty.
         options: In such a run, the options that it has for itself, such as `lr`.
     """
@@ -53,6 +54,7 @@ class LearnerDescription(NamedTuple):
     decays: str = "all"
     class_weights: bool = False
     whole_matrices: bool = False
+    repeated_passes: bool = False
     name: str = ""
     options: Mapping[str, Any] = {}
 

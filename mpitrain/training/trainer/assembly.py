@@ -214,6 +214,7 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
         decays=given.decays,
         class_weights=loss.class_weights is not None,
         whole_matrices=needs_of(given.optimiser).whole_matrices,
+        repeated_passes=needs_of(given.optimiser).repeated_passes,
     )
     return replace(
         run,
@@ -233,7 +234,9 @@ def _with_made(run: Description, making: Callable[..., Strategy], strategy: Stra
     """Return the description with the strategy and the optimiser as they were made."""
     made = strategy.update.plain
     settings = {name: value for name, value in settings_of(made).items() if name not in FOLLOWING_THE_MESH}
-    learner = run.learners[0]._replace(optimiser=Component(type(made).__name__, settings))
+    learner = run.learners[0]._replace(
+        optimiser=Component(type(made).__name__, settings), repeated_passes=strategy.update.repeats_passes
+    )
     return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy))
 
 
