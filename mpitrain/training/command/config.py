@@ -25,6 +25,7 @@ from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import meant
 from mpitrain.nn.layer import Layer
+from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.flags import with_flags
@@ -115,6 +116,8 @@ class Config(Options):
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.optimiser is None and self.strategy != "sync":
             given = dict(self.strategy_kind.recipe) | given
+        if self.optimiser in OPTIMISERS:
+            given = dict(OPTIMISERS[self.optimiser]._recipe) | given
         if "batch" in given and "global_batch" not in given:
             given["global_batch"] = None  # so many samples a rank, in the place of the recipe's for all of them
         return replace(recipe, **given)
