@@ -19,10 +19,11 @@ from mpitrain.training.trainer.assembly import Ingredients
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.base import StepDone as StepDone
 from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.descent import Descended
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, translated
-from mpitrain.training.trainer.passes import Meeting, wait_for_passes
+from mpitrain.training.trainer.passes import Meeting
 from mpitrain.world import World
 
 UPDATE_FLOPS = 6
@@ -101,7 +102,7 @@ class Trainer(BaseTrainer):
         return trainer
 
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
-        """Train on one global batch: forward, backward, exchange and update.
+        """Train on one global batch: forward, backward, exchange and update. With `LBFGS`: one iteration.
 
         Args:
             asked: Three numbers that travel with the gradients; `exchanged.asked` has their sums. `fit` uses them.
@@ -118,11 +119,9 @@ class Trainer(BaseTrainer):
         if isinstance(step, Meeting):
             return self._record_meeting(step)
         counted, reported = self._begin_batch(step, asked)
-        self.passes.forward_and_backward(self.batches, step, counted)
-        self._end_passes()
         lr = self.lr(step)
-        exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
-        return self._record(self.passes.summed(exchanged), updated, reported, lr)
+        descended = self._main.descent.step(step, counted, reported, lr)  # passes, exchange and update
+        return self._record(descended, reported, lr)
 
     def _begin_batch(self, step: int, asked: tuple[float, ...]) -> tuple[Totals, Totals]:
         """Begin a step. Return the samples and targets that make its gradient, and those that make its loss."""
@@ -138,16 +137,10 @@ class Trainer(BaseTrainer):
             return counted, batches.totals(step, of_replica=not strategy.alike)
         return counted, counted
 
-    def _end_passes(self) -> None:
-        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
-        self.replica.check_bound()
-        wait_for_passes(self.world)
-        self.passes.clock.lag()
-
-    def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float) -> StepDone:
+    def _record(self, descended: Descended, batch: Totals, lr: float) -> StepDone:
         """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._main.check_vectors()
-        terms = self.passes.loss_terms(batch.samples)
+        exchanged, updated, terms = descended
         own_loss, added = exchanged.loss_sum / (batch.targets or 1), sum(terms.values())
         loss = own_loss + added
         if self._main.has_diverged(loss, updated):

@@ -22,6 +22,7 @@ from mpitrain.rank_names import numbered
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
+from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.initial import Start
 from mpitrain.world import World
 
@@ -36,6 +37,7 @@ class BoundLearner:
         given: The ingredients, without the samples and the initial weights, which may be large.
         frozen: The names of the parameters that do not learn.
         layout: That of the others on this rank, without padding.
+        descent: Takes its steps, with the passes and the strategy.
         shown: Some numbers by which the samples are known.
         positions: The number of predictions that a sample has.
     """
@@ -72,6 +74,7 @@ class BoundLearner:
         self.batches = self.passes.deal(samples, task.ignored_label)
         if task._loss.sees_whole_batch:
             self.batches.keep_padding()
+        self.descent = (LineSearch if self.update.repeats_passes else Descent)(self.passes, self.batches)
         self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))

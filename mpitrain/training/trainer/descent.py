@@ -1,0 +1,169 @@
+"""How a step gets from its batch to new parameters: by one pass and an update, or by a search that repeats the pass.
+
+    Descent      pass, exchange, update
+    LineSearch   pass, exchange;   new values, pass, exchange;   new values, pass, exchange ...
+                 the step's own    trials, until the optimiser accepts one
+
+A step reports the results of its own pass, and only that one moves running statistics.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from hashlib import blake2b
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+
+from mpitrain.array import Array, to_host
+from mpitrain.data.samples.batch import Batch
+from mpitrain.nn.layer import Call
+from mpitrain.parallel.strategies.strategy import Exchanged
+from mpitrain.tape.traced import flattened, is_array
+from mpitrain.training.batches import Batches, Totals
+from mpitrain.training.trainer.passes import Passes, wait_for_passes
+
+
+class Descended(NamedTuple):
+    """The sums and times of a step's exchange, whether its gradient was finite, and the means of the loss's terms."""
+
+    exchanged: Exchanged
+    updated: bool
+    terms: Mapping[str, float]
+
+
+class Descent:
+    """The steps of an optimiser that needs one gradient for each. `passes` get it from the `batches`."""
+
+    def __init__(self, passes: Passes, batches: Batches):
+        self.passes, self.batches, self.strategy = passes, batches, passes.strategy
+
+    def step(self, step: int, counted: Totals, reported: Totals, lr: float) -> Descended:
+        """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective."""
+        self._forward_and_backward(self.batches, step, counted)
+        exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
+        return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples))
+
+    def _forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        """Run the passes, and wait for the device. Raise `IndexOutOfRange` if it has met such an index."""
+        self.passes.forward_and_backward(batches, step, counted)
+        self.passes.replica.check_bound()
+        wait_for_passes(self.passes.world)
+        self.passes.clock.lag()
+
+
+class HeldBatches:
+    """Stands for `batches` in one step: reads each microbatch once, and hands out copies that layers may change."""
+
+    def __init__(self, batches: Batches, step: int):
+        self._batches = batches
+        self._held = [batches.take(step, number) for number in range(batches.microbatches)]
+        self.checksum = _checksum(self._held)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batches, name)
+
+    def take(self, step: int, number: int) -> Batch:
+        """Return a copy of a microbatch."""
+        return deepcopy(self._held[number])
+
+
+class Passed(NamedTuple):
+    """The results of one pass over a step's batch, with the running statistics that it would leave."""
+
+    loss: float
+    exchanged: Exchanged
+    terms: Mapping[str, float]
+    buffers: Array
+
+
+class LineSearch(Descent):
+    """The steps of an optimiser that needs `repeated_passes`.
+
+    The last trial of a step stands for the next step's own pass if that would compute the same: batch, weights and
+    statistics are unchanged, and no layer has read the number of the step, from which all random numbers derive. This
+    changes no bit, so a checkpoint need not keep the trial.
+    """
+
+    def __init__(self, passes: Passes, batches: Batches):
+        super().__init__(passes, batches)
+        batches.reshuffles = batches.steps_an_epoch > 1
+        self._steps_read = set[int]()
+        passes.make_call = _watched_call(self._steps_read)
+        self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it
+        self._gradients = self.strategy.summed().copy()  # of that trial; during a search, of the step's own pass
+
+    def step(self, step: int, counted: Totals, reported: Totals, lr: float) -> Descended:
+        strategy, clock, buffers = self.strategy, self.passes.clock, self.passes.replica.buffers
+        held, publish, passed = HeldBatches(self.batches, step), clock.timed(strategy.publish), list[Passed]()
+
+        def evaluate() -> tuple[float, Array]:
+            publish()
+            passed.append(self._pass(held, step, counted))
+            return passed[-1].loss, strategy.summed()
+
+        own, asked = clock.timed(self._take_kept)(_checksum([held.checksum, strategy.masters, buffers]))
+        if own is None:
+            passed.append(own := self._pass(held, step, counted))
+            self._gradients[...] = strategy.summed()
+        buffers[...] = own.buffers
+        searched = strategy.update.search(own.loss, self._gradients, evaluate, lr)
+        if searched.accepted:
+            self._kept = _checksum([held.checksum, strategy.masters, buffers]), passed[-1]
+        elif passed and passed[-1] is not own:
+            publish()
+        # `Trainer.gradients` shows those of the step's own pass.
+        self._gradients, strategy.summed()[...] = strategy.summed().copy(), self._gradients
+        exchanged = _with_times(own.exchanged, [one.exchanged for one in passed], self.passes.world.now())
+        return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms)
+
+    def _take_kept(self, checksum: bytes) -> tuple[Passed | None, tuple[float, ...]]:
+        """Return the last trial if all ranks can use it again, and the sums of what they have asked. Collective."""
+        kept, self._kept = self._kept, None
+        is_stale = kept is None or kept[0] != checksum or bool(self._steps_read)
+        self._steps_read.clear()
+        stale, *asked = self.passes.world.allreduce(np.array([is_stale, *self.strategy.asked], np.float64)).tolist()
+        return None if stale or kept is None else kept[1], tuple(asked)
+
+    def _pass(self, held: HeldBatches, step: int, counted: Totals) -> Passed:
+        """Compute the loss and the summed gradients at the present weights. Running statistics stay as they are."""
+        passes, buffers = self.passes, self.passes.replica.buffers
+        before = buffers.copy()
+        self._forward_and_backward(cast(Batches, held), step, counted)
+        exchanged = passes.summed(self.strategy._sum_gradients())
+        terms, after = passes.loss_terms(counted.samples), buffers.copy()
+        buffers[...] = before
+        return Passed(exchanged.loss_sum / (counted.targets or 1) + sum(terms.values()), exchanged, terms, after)
+
+
+def _watched_call(steps_read: set[int]) -> type[Call]:
+    """Return a kind of `Call` that adds its `step` to a set whenever a layer reads it."""
+
+    class WatchedCall(Call):
+        __slots__ = ()
+
+        @property
+        def step(self) -> int:  # type: ignore[override]
+            steps_read.add(super().step)
+            return super().step
+
+    return WatchedCall
+
+
+def _checksum(nested: Any) -> bytes:
+    """Return a hash of the arrays and plain values in nested tuples, lists and dicts."""
+    found = blake2b()
+    for one in flattened(nested)[0]:
+        found.update(repr((one.shape, one.dtype) if is_array(one) else one).encode())
+        if is_array(one):
+            found.update(np.ascontiguousarray(to_host(one)).reshape(-1).view(np.uint8).data)
+    return found.digest()
+
+
+def _with_times(sums: Exchanged, exchanges: Sequence[Exchanged], now: float) -> Exchanged:
+    """Return these `sums` with the time of all `exchanges` of a step. The last one counts as its wait."""
+    if not exchanges:
+        return sums._replace(overlapped=0.0, arrived=now, ended=now)
+    *earlier, last = exchanges
+    overlapped = last.overlapped + sum(one.seconds for one in earlier)
+    return sums._replace(overlapped=overlapped, arrived=last.arrived, ended=last.ended)
