@@ -6,7 +6,7 @@ import mpitrain
 from mpitrain import grad, nn
 from mpitrain.data import Stream
 from mpitrain.models import Task
-from mpitrain.optim import AdamW
+from mpitrain.optim import LBFGS, AdamW
 
 
 class Heat(nn.Module):
@@ -35,21 +35,24 @@ class Heat(nn.Module):
         return self.u(points)
 
 
-def own_points(step):
-    points = np.random.default_rng(step).random((120, 2))[world.rank :: world.size]
-    return points, np.zeros(len(points))  # there are no targets: the three terms are all of the loss
+def points(seed, count):
+    own = np.random.default_rng(seed).random((count, 2))[world.rank :: world.size]
+    return own, np.zeros(len(own))  # there are no targets: the three terms are all of the loss
+
+
+def train(name, next_points, optimiser, **options):
+    samples = Stream(next_points, steps=200, example=np.zeros((1, 2)), name="points")
+    trainer = mpitrain.Trainer(world, model, task, samples, optimiser, **options)
+    mpitrain.fit(trainer, f"runs/heat_physics_{name}")
+    error = np.linalg.norm(model.predict(np.stack([t, x], axis=1)) - exact) / np.linalg.norm(exact)
+    if world.rank == 0:
+        print(f"relative error against the closed form, after {name}: {error:.3%}")
+    return dict(trainer.weights())
 
 
 model, task = Heat(), Task.from_function(lambda u, targets: 0 * u)
+t, x = (axis.ravel() for axis in np.mgrid[0:1:51j, 0:1:51j])
+exact = np.exp(-(np.pi**2) * t / 10) * np.sin(np.pi * x)
 with mpitrain.init() as world:
-    samples = Stream(own_points, steps=200, example=np.zeros((1, 2)), name="points")
-    trainer = mpitrain.Trainer(
-        world, model, task, samples, AdamW, lr=lambda step, steps: 0.02 * (1 - step / steps), epochs=4
-    )
-    mpitrain.fit(trainer, "runs/heat_physics")
-
-if world.rank == 0:
-    t, x = (axis.ravel() for axis in np.mgrid[0:1:51j, 0:1:51j])
-    exact = np.exp(-(np.pi**2) * t / 10) * np.sin(np.pi * x)
-    error = np.linalg.norm(model.predict(np.stack([t, x], axis=1)) - exact) / np.linalg.norm(exact)
-    print(f"relative error against the closed form: {error:.2%}")
+    rough = train("adam", lambda step: points(step, 120), AdamW, lr=lambda n, steps: 0.02 * (1 - n / steps), epochs=2)
+    train("lbfgs", lambda step: points(0, 400), LBFGS, lr=1, initial=rough)  # the same points in each step

@@ -149,7 +149,7 @@ PROMISED = {
     "two_towers.py": (r"recall@1 among 500 items: ([\d.]+)%; loss: (1\.9|2\.0)", 72, 75),
     "fourier_operator.py": (r"relative error on a grid four times as fine: ([\d.]+)%", 0, 2),
     "graph_network.py": (r"nodes of new graphs that are judged rightly: ([\d.]+)%", 99.5, 100),
-    "heat_physics.py": (r"relative error against the closed form: ([\d.]+)%", 0, 1),
+    "heat_physics.py": (r"after adam: 0\.[2-9].*after lbfgs: ([\d.]+)%", 0, 0.1),
 }
 """What the examples of the library print, and between which numbers that lies."""
 

@@ -1,4 +1,4 @@
-"""Every optimiser on the emulated device walks as it does on the host, and waits for nothing."""
+"""Every optimiser without a line search on the emulated device walks as it does on the host, and waits for nothing."""
 
 import numpy as np
 import pytest
@@ -7,9 +7,10 @@ import mpitrain.emulated as xp
 from mpitrain.optim import OPTIMISERS, Average
 
 WEIGHTS = [slice(0, 40), slice(60, 60), slice(70, 200)]
+STEPPING = {name: kind for name, kind in OPTIMISERS.items() if not kind._needs.repeated_passes}
 
 
-@pytest.mark.parametrize("kind", OPTIMISERS.values(), ids=OPTIMISERS)
+@pytest.mark.parametrize("kind", STEPPING.values(), ids=STEPPING)
 def test_walks_as_on_the_host(kind):
     values = np.random.default_rng(7).standard_normal(230).astype(np.float32)
     gradients = np.random.default_rng(0).standard_normal((4, 230)).astype(np.float32)

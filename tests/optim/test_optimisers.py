@@ -10,7 +10,8 @@ from mpitrain.optim import LAMB, LARS, OPTIMISERS, SGD, Adagrad, Adam, AdamW, Li
 from mpitrain.optim.sgd import SGD as SGD_AS_NAMED
 
 WEIGHTS = [slice(0, 4), slice(6, 6), slice(7, 20)]
-ALL = pytest.mark.parametrize("kind", OPTIMISERS.values(), ids=OPTIMISERS)
+STEPPING = {name: kind for name, kind in OPTIMISERS.items() if not kind._needs.repeated_passes}
+ALL = pytest.mark.parametrize("kind", STEPPING.values(), ids=STEPPING)
 
 
 def start(dtype=np.float32):
@@ -23,7 +24,7 @@ def slopes(steps, dtype=np.float32):
 
 def test_each_is_found_by_its_name():
     assert OPTIMISERS["sgd"] is SGD_AS_NAMED
-    assert list(OPTIMISERS) == ["sgd", "adam", "adamw", "adagrad", "lars", "lamb", "lion", "muon"]
+    assert list(OPTIMISERS) == ["sgd", "adam", "adamw", "adagrad", "lars", "lamb", "lion", "muon", "lbfgs"]
     assert all(kind.__name__.lower() == name for name, kind in OPTIMISERS.items())
 
 

@@ -46,7 +46,7 @@ ON_ONE_RANK = {
     "resnet56": [f"{MODEL['resnet56']} --lr 0.001"],  # so deep that it magnifies rounding; resnet20 has its layers
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
     "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
-    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip 1" for name in OPTIMISERS],
+    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip {int(name != 'lbfgs')}" for name in OPTIMISERS],
 }
 ON_TWO_RANKS = {
     "strategies": [f"{MLP} --strategy {name} --precision {kind}" for name in STRATEGIES for kind in ("fp32", "bf16")],

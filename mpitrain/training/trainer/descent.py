@@ -17,11 +17,16 @@ import numpy as np
 
 from mpitrain.array import Array, to_host
 from mpitrain.data.samples.batch import Batch
-from mpitrain.nn.layer import Call
+from mpitrain.log import logger
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Call, is_plain
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.tape.traced import flattened, is_array
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes, wait_for_passes
+
+BOUND = ("values", "gradients", "running")
+"""The attributes in which a layer has its views of the trainer's vectors."""
 
 
 class Descended(NamedTuple):
@@ -80,14 +85,16 @@ class Passed(NamedTuple):
 class LineSearch(Descent):
     """The steps of an optimiser that needs `repeated_passes`.
 
-    The last trial of a step stands for the next step's own pass if that would compute the same: batch, weights and
-    statistics are unchanged, and no layer has read the number of the step, from which all random numbers derive. This
-    changes no bit, so a checkpoint need not keep the trial.
+    The last trial of a step stands for the next step's own pass if that would compute the same: batch, weights,
+    statistics and the layers' attributes are unchanged, and no layer has read the number of the step, from which all
+    random numbers derive. This changes no bit, so a checkpoint need not keep the trial.
     """
 
     def __init__(self, passes: Passes, batches: Batches):
         super().__init__(passes, batches)
         batches.reshuffles = batches.steps_an_epoch > 1
+        if batches.reshuffles and batches.global_batch and passes.world.rank == 0:
+            logger.info("a line search works best with all %d samples as the global batch", batches.samples.count)
         self._steps_read = set[int]()
         passes.make_call = _watched_call(self._steps_read)
         self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it
@@ -102,20 +109,27 @@ class LineSearch(Descent):
             passed.append(self._pass(held, step, counted))
             return passed[-1].loss, strategy.summed()
 
-        own, asked = clock.timed(self._take_kept)(_checksum([held.checksum, strategy.masters, buffers]))
+        own, asked = clock.timed(self._take_kept)(self._circumstances(held))
         if own is None:
             passed.append(own := self._pass(held, step, counted))
             self._gradients[...] = strategy.summed()
         buffers[...] = own.buffers
         searched = strategy.update.search(own.loss, self._gradients, evaluate, lr)
         if searched.accepted:
-            self._kept = _checksum([held.checksum, strategy.masters, buffers]), passed[-1]
+            self._kept = self._circumstances(held), passed[-1]
         elif passed and passed[-1] is not own:
             publish()
         # `Trainer.gradients` shows those of the step's own pass.
         self._gradients, strategy.summed()[...] = strategy.summed().copy(), self._gradients
         exchanged = _with_times(own.exchanged, [one.exchanged for one in passed], self.passes.world.now())
         return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms)
+
+    def _circumstances(self, held: HeldBatches) -> bytes:
+        """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
+        layers = (vars(layer) for _, layer in descendants(self.passes.replica.model))
+        public = [value for one in layers for name, value in one.items() if name[0] != "_" and name not in BOUND]
+        settings = [value for value in flattened(public)[0] if is_plain(value) or is_array(value)]
+        return _checksum([held.checksum, self.strategy.masters, self.passes.replica.buffers, settings])
 
     def _take_kept(self, checksum: bytes) -> tuple[Passed | None, tuple[float, ...]]:
         """Return the last trial if all ranks can use it again, and the sums of what they have asked. Collective."""
@@ -156,7 +170,7 @@ def _checksum(nested: Any) -> bytes:
     for one in flattened(nested)[0]:
         found.update(repr((one.shape, one.dtype) if is_array(one) else one).encode())
         if is_array(one):
-            found.update(np.ascontiguousarray(to_host(one)).reshape(-1).view(np.uint8).data)
+            found.update(to_host(one).tobytes())
     return found.digest()
 
 
