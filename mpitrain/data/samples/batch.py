@@ -122,6 +122,12 @@ def with_target_mask(batch: Batch, ignored: int | None) -> Batch:
     return batch._replace(target_mask=counted)
 
 
+def counted_targets(batch: Batch) -> np.ndarray:
+    """Return a mask in the shape of the targets: True for those that count."""
+    mask, shape = np.True_ if batch.target_mask is None else batch.target_mask, batch.targets.shape
+    return np.broadcast_to(mask.reshape(mask.shape + (1,) * (len(shape) - mask.ndim)), shape)
+
+
 def without_spare_padding(batch: Batch) -> Batch:
     """Return a batch of token ids without the last columns that are padding in all its samples. One column stays."""
     assert batch.mask is not None
