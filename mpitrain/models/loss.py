@@ -7,7 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
+from mpitrain.nn.loss import (
+    Scored,
+    binary_cross_entropy,
+    huber,
+    mean_absolute_error,
+    mean_squared_error,
+    softmax_cross_entropy,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,4 +76,12 @@ BUILT_IN = (
     Loss(binary_cross_entropy, "binary_cross_entropy", is_built_in=True, scores_each_number=True),
     Loss(huber, "huber", is_built_in=True),
     Loss(mean_squared_error, "mean_squared_error", is_built_in=True),
+    Loss(mean_absolute_error, "mean_absolute_error", is_built_in=True),
 )
+
+REGRESSION_LOSSES: dict[str, Callable[..., Scored]] = {
+    "huber": huber,
+    "squared": mean_squared_error,
+    "absolute": mean_absolute_error,
+}
+"""The losses of a regression, by the names that `--loss` takes. The score of each is the sum of squared errors."""

@@ -15,7 +15,7 @@ from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Samples
 from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
-from mpitrain.models.loss import Loss, name_of_function
+from mpitrain.models.loss import REGRESSION_LOSSES, Loss, name_of_function
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 
 
@@ -94,7 +94,7 @@ class Metric(_MetricFields):
         metric.whole = whole
         return metric
 
-    def _replace(self, **changes: Any) -> Self:  # type: ignore[override, misc]
+    def _replace(self, **changes: Any) -> Self:
         return type(self)(**{**self._asdict(), "whole": self.whole, **changes})
 
 
@@ -260,6 +260,21 @@ class Task(NamedTuple):
         """Return the same task with these `metrics`, too."""
         return self._replace(metrics=(*self.metrics, *metrics))
 
+    def with_loss(self, name: str) -> "Task":
+        """Return the same regression with another loss, as `--loss` chooses it: `NUMBERS.with_loss("squared")`.
+
+        Args:
+            name: "squared", "absolute", or "huber", which `NUMBERS` has.
+
+        Raises:
+            UsageError: The name is another, or the task is not `NUMBERS` or made from it.
+        """
+        if name not in list(REGRESSION_LOSSES):
+            raise UsageError(f"with_loss({name!r}): expected one of {', '.join(REGRESSION_LOSSES)}")
+        if self.score is not RMSE:
+            raise UsageError(f"with_loss({name!r}): expected a task that predicts numbers, such as NUMBERS")
+        return self._replace(loss=REGRESSION_LOSSES[name])
+
     def with_class_weights(self, weights: Sequence[float] | np.ndarray) -> "Task":
         """Return the same task, in whose training the loss of each prediction is multiplied by its label's weight.
 
@@ -340,4 +355,4 @@ NEXT_TOKEN = Task(softmax_cross_entropy, PERPLEXITY)
 LIKED = Task(binary_cross_entropy, ACCURACY, "numbers")
 """The task of a decision between yes and no: binary cross-entropy, judged by the accuracy."""
 NUMBERS = Task(huber, RMSE, "numbers")
-"""The task of predicting numbers: Huber's loss, judged by the root of the mean squared error."""
+"""The task of predicting numbers: Huber's loss, judged by the root of the mean squared error. See `Task.with_loss`."""

@@ -101,6 +101,26 @@ def mean_squared_error(output: Array, targets: Array, scale: float) -> Scored:
     return Scored(squares, squares, _rounded(error, output))
 
 
+def mean_absolute_error(output: Array, targets: Array, scale: float) -> Scored:
+    """Compute the absolute error |output - target| of a regression, and its gradient, which is 0 at no error.
+
+    Args:
+        output: The network's output.
+        targets: The right values, in the same shape.
+        scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
+
+    Returns:
+        The summed loss, the sum of squared errors as score, and the gradient.
+
+    Raises:
+        ValueError: If the shapes differ.
+    """
+    error = _error(output, targets)
+    gradient = namespace(output).sign(error)
+    gradient *= scale
+    return Scored(_sum(abs(error)), _sum(error * error), _rounded(gradient, output))
+
+
 def huber(output: Array, targets: Array, scale: float, delta: float = 1.0) -> Scored:
     """Compute the Huber loss of a regression (Huber 1964), and its gradient.
 

@@ -195,6 +195,7 @@ class Config(Options):
             device="cuda" if self.device == "gpu" else self.device,
             pipeline=self.pipeline or "1f1b",
             shard=None if self.shard == "none" else self.shard,
+            loss=None if self.loss == "huber" else self.loss,
             compress=None if self.compress == "none" else self.compress,
             microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
             network=None if self.network is None else located(self.network),

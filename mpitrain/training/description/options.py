@@ -15,6 +15,7 @@ from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Recipe
+from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
 from mpitrain.optim import OPTIMISERS
@@ -356,6 +357,13 @@ class Options(DataOptions, Subject):
         Range("a number above 0, or 0 for no limit", NOT_NEGATIVE.holds),
         resume=NOTED,
         keyword=True,
+    )
+    loss: str | None = option(
+        OPTIMISATION,
+        None,
+        "The loss for numbers to predict, on normalised targets. Default: huber, which is squared up to an error of 1, "
+        "and absolute beyond.",
+        choices=REGRESSION_LOSSES,
     )
     class_weights: str | None = option(
         OPTIMISATION,
