@@ -6,15 +6,29 @@ Training through several steps teaches a network to correct its own errors. data
 inputs and targets.
 """
 
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.forecast import Forecast
+from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
+from mpitrain.models.task import Metric, Task
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.module import Module
+from mpitrain.nn.predict import widened_copy
+from mpitrain.tape.traced import flattened
+
+NORMALISED_RMSE = "normalised_rmse"
+"""The score by which forecasts are compared: the RMSE, with each variable divided by its standard deviation."""
+
+
+def rollout_of(schema: Schema | None) -> int:
+    """Return how many times a network runs on each sample of data with this schema."""
+    return 1 if schema is None or schema.forecast is None else schema.forecast.rollout
 
 
 def next_inputs(forecast: Forecast, inputs: Array, output: Array) -> Array:
@@ -65,3 +79,41 @@ def _check_output(output: Any, expected: tuple[int, ...]) -> None:
         raise UsageError(
             f"rollout: the network has {found} for a sample, expected one of shape {expected}: the targets of one step"
         )
+
+
+class LeadTimeMetric(Metric):
+    """The normalised RMSE. Its sums also hold the errors of each variable at each lead time, and of persistence."""
+
+    _reads_batch = True
+    _judges_as = ".4f"
+
+
+def with_lead_times(task: Task, forecast: Forecast | None) -> Task:
+    """Return the task with the `LeadTimeMetric`, if the data are a forecast. The task's own metrics keep their say."""
+    if forecast is None or any(metric.name == NORMALISED_RMSE for metric in task.metrics):
+        return task
+    metric = LeadTimeMetric(NORMALISED_RMSE, partial(_squared_errors, forecast), _root_of_mean, higher_is_better=False)
+    return task._replace(metrics=(metric, *task.metrics))
+
+
+def _squared_errors(forecast: Forecast, output: Any, batch: Batch) -> np.ndarray:
+    """Return sums over the pixels that count, as (3, rollout, targets), of normalised numbers.
+
+    These are their count, and the squared errors of the network and of persistence. Persistence predicts the newest
+    input for all steps; its sum is NaN for a target that is no input. Of several outputs, the first is the prediction.
+    """
+    predicted, truth, counted = flattened(output)[0][0], batch.targets, counted_targets(batch)
+    sums = np.full((3, forecast.rollout, len(forecast.targets)), np.nan)
+    for step, target in np.ndindex(sums.shape[1:]):  # one at a time, so that the copies are small
+        at = (..., step, target) if forecast.rollout > 1 else (..., target)
+        where, channel = counted[at], forecast.newest[target]
+        sums[0, step, target] = np.count_nonzero(where)
+        if predicted.shape == truth.shape:
+            sums[1, step, target] = np.square(widened_copy(predicted[at]) - truth[at]).sum(dtype=float, where=where)
+        if channel is not None:
+            sums[2, step, target] = np.square(batch.inputs[..., channel] - truth[at]).sum(dtype=float, where=where)
+    return sums
+
+
+def _root_of_mean(total: np.ndarray) -> float:
+    return float(np.sqrt(total[1].sum() / total[0].sum()))

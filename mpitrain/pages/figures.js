@@ -1,4 +1,4 @@
-// Figures of a run's report: predictions against truth, columns of a sum for each rank, and tables whose cells are coloured.
+// Figures of a run's report: predictions against truth, fields, columns of a sum for each rank, and tables whose cells are coloured.
 
 const PARTS = ["#0072b2", "#e69f00", "#c9ced4"]; // computing, communicating, waiting
 
@@ -19,6 +19,25 @@ function scatter(root, { title, points }) {
   for (const [truth, predicted] of points)
     picture.append(svg("circle", { cx: across.at(truth), cy: up.at(predicted), r: 2.5, fill: LINE_COLOURS[1], "fill-opacity": 0.4 }, svg("title", {}, `truth ${truth}, predicted ${predicted}`)));
   root.append(picture);
+}
+
+/** {title, values: rows of numbers or null, shape: of the whole field, least, most}: a picture, and its colours. */
+function field(root, { title, values, shape, least, most }) {
+  const [rows, across] = [values.length, values[0].length];
+  const ratio = Math.max(0.5, Math.min(4, shape[1] / shape[0])), tell = (value) => (value === null ? "missing" : `${+value.toPrecision(4)}`);
+  const canvas = element("canvas", { role: "img", "aria-label": title, width: across, height: rows, style: `aspect-ratio: ${ratio}` });
+  const pen = canvas.getContext("2d"), told = element("span");
+  values.forEach((row, y) => row.forEach((value, x) => {
+    if (value === null) return;
+    pen.fillStyle = shade(most > least ? (value - least) / (most - least) : 0.5);
+    pen.fillRect(x, y, 1, 1);
+  }));
+  canvas.addEventListener("pointermove", ({ offsetX, offsetY }) => {
+    const value = values[Math.floor((offsetY / canvas.clientHeight) * rows)]?.[Math.floor((offsetX / canvas.clientWidth) * across)];
+    told.textContent = value === undefined ? "" : `here: ${tell(value)}`;
+  });
+  const colours = element("div", { class: "colours", style: `background: linear-gradient(to right, ${[0, 0.5, 1].map(shade)})` });
+  root.append(element("h3", {}, title), canvas, colours, element("p", { class: "keys" }, element("span", {}, tell(least)), told, element("span", {}, tell(most))));
 }
 
 /** {title, unit, names, columns: [[part, ...] for each rank]}: a column for each rank, of parts. */

@@ -17,7 +17,7 @@ class Figure(NamedTuple):
 
 
 START = """
-const figures = { films: Player, timeline: TimelineView, chart, scatter, columns, heat };
+const figures = { films: Player, timeline: TimelineView, chart, scatter, field, columns, heat };
 for (const [id, [kind, figure]] of Object.entries(data)) new figures[kind](document.getElementById(id), figure);
 """
 

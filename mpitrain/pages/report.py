@@ -8,19 +8,34 @@ from itertools import takewhile
 from statistics import median
 from typing import Any
 
+import numpy as np
+
 from mpitrain.data.wording import counted
 from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
 from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
-from mpitrain.training.loop.results import Listing, beside_guessing, by_class, by_target, confusion, points_by_target
+from mpitrain.training.loop.results import (
+    Listing,
+    beside_guessing,
+    by_class,
+    by_lead_time,
+    by_target,
+    confusion,
+    pictured_field,
+    points_by_target,
+    with_unit,
+)
 from mpitrain.training.loop.summary import describe_failures, describe_loads, describe_parts
 from mpitrain.training.loop.time_shares import PARTS
 from mpitrain.training.store.metric_fields import EVENTS, is_built_in
 
 MOST_SLICES = 60_000
 """Of a timeline, in one page."""
+
+MOST_LEAD_TIMES = 16
+"""Columns of the table of a forecast."""
 
 
 class Sheet:
@@ -81,6 +96,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         if len(runs) > 1:
             sheet.text("h2", run.name)
         modelled = run.summary.get("network")
+        _forecast(sheet, run)
         _held_out(sheet, run)
         _experts(sheet, run)
         _waits(sheet, run)
@@ -175,6 +191,49 @@ def _rate(run: RunData) -> str:
     highest, given = f"{max(rates):.3g}", run.options.get("lr")
     text = highest if min(rates) == max(rates) else f"{highest} at its highest"
     return text if not isinstance(given, int | float) or f"{given:.3g}" == highest else f"{text} (--lr {given:g})"
+
+
+def _forecast(sheet: Sheet, run: RunData) -> None:
+    """Add the errors of a forecast at each lead time, and truth, prediction and error of one field."""
+    details = run.summary.get("details") or {}
+    if (errors := by_lead_time(details, MOST_LEAD_TIMES)) is None:
+        return
+    sheet.text("h2", "The forecast at the end of the run")
+    sheet.listing(errors)
+    if (arrays := pictured_field(details)) is None:
+        return
+    forecast, (truth, predicted) = details["forecast"], arrays
+    field, title = forecast["field"], f"{with_unit(forecast['variables'][0])} after {forecast['lead_times'][-1]}"
+    sheet.text("h3", f"{title}, in the first held-out sample")
+    fields = {"truth": truth, "prediction": predicted, "error: prediction - truth": predicted - truth}
+    values = {name: np.ma.masked_invalid(one).tolist() for name, one in fields.items()}
+    if truth.ndim == 1:
+        step = field["every"][0]
+        lines = [
+            {"name": name.partition(":")[0], "points": [(at * step, y) for at, y in enumerate(own)]}
+            for name, own in values.items()
+        ]
+        with sheet.box("pairs"):
+            for name, some in (("truth and prediction", lines[:2]), (list(fields)[2], lines[2:])):
+                sheet.figure("chart", title=name, x={"title": "position"}, y={"title": ""}, series=some)
+    else:
+        with sheet.box("fields"):
+            for (name, own), limits in zip(values.items(), _limits(*fields.values()), strict=True):
+                sheet.figure("field", title=name, values=own, shape=field["shape"][-2:], **limits)
+    notes = [f"The field has {' x '.join(map(str, field['shape']))} points."]
+    notes += [f"This is its slice {place} along axis {axis}." for axis, place in enumerate(field["slice"])]
+    notes += [f"Of each {' x '.join(map(str, field['every']))} points, one is shown."] * any(
+        one != 1 for one in field["every"]
+    )
+    sheet.text("p", " ".join(notes), class_="faint")
+
+
+def _limits(truth: np.ndarray, predicted: np.ndarray, error: np.ndarray) -> list[dict[str, Any]]:
+    """Return the range of the colours of each field: one for truth and prediction, and one around 0 for the error."""
+    both, errors = (one[np.isfinite(one)] for one in (np.array([truth, predicted]), error))
+    shared = {"least": float(both.min()), "most": float(both.max())} if both.size else {"least": 0, "most": 0}
+    largest = float(abs(errors).max(initial=0))
+    return [shared, shared, {"least": -largest, "most": largest}]
 
 
 def _held_out(sheet: Sheet, run: RunData) -> None:
@@ -273,7 +332,7 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
             look = (
                 {"colour": number, "dashes": dashes}
                 if len(runs) > 1
-                else {"colour": colour, "dashes": 2 * (name == GUESSING)}
+                else {"colour": colour, "dashes": 2 * (name in (GUESSING, PERSISTENCE))}
             )
             series[title].append(line | look)
     with sheet.box("pairs"):
@@ -291,8 +350,15 @@ POINTS = 400
 FROM_ZERO = ("learning rate", "samples a second", "distance from consensus")
 """Charts whose axis begins there."""
 
-HELD_OUT, GUESSING = "held out", "guessing"
-LOOKS = {"training": (6, 0), HELD_OUT: (1, 1), GUESSING: (2, 2), "logged": (3, 0), "farthest rank": (5, 0)}
+HELD_OUT, GUESSING, PERSISTENCE = "held out", "guessing", "persistence"
+LOOKS = {
+    "training": (6, 0),
+    HELD_OUT: (1, 1),
+    GUESSING: (2, 2),
+    PERSISTENCE: (0, 3),
+    "logged": (3, 0),
+    "farthest rank": (5, 0),
+}
 """For each name of a line: its colour in all charts of one run; and its dashes where each run has a colour."""
 
 CURVES = {
@@ -317,6 +383,10 @@ def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]
         title, guess = name.replace("_", " "), (run.summary.get("details") or {}).get("guess")
         if guess is not None:
             yield title, GUESSING, [(step["step"], guess) for step in (run.steps[0], run.steps[-1])]
+    forecast = (run.summary.get("details") or {}).get("forecast", {})
+    for title, key in (("rmse", "persistence"), ("normalised rmse", "normalised_persistence")):
+        if run.steps and forecast.get(key) is not None and title.replace(" ", "_") in _results(run):
+            yield title, PERSISTENCE, [(step["step"], forecast[key]) for step in (run.steps[0], run.steps[-1])]
     if rates := _points(run.steps, "lr"):
         yield "learning rate", "training", rates
     scores = {key.partition("_")[2] for line in run.reports for key in line if key.startswith(("train_", "test_"))}

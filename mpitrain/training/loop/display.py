@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
+from mpitrain.training.loop.results import Listing
 from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer.base import StepDone
 from mpitrain.training.trainer.evaluation import Evaluation
@@ -180,3 +182,31 @@ def terminal(progress: str) -> "Console":
     live = size is not None or progress == "live"
     columns = size[0] if size else 100
     return Console(force_terminal=live and progress != "plain", width=columns)
+
+
+def print_listing(console: "Console", listing: Listing) -> None:
+    """Print a table of results under its title."""
+    from rich.table import Table
+
+    from mpitrain.console import styled
+
+    title, head, rows = listing
+    lines = [[one_line(cell) for cell in line] for line in (head, *rows)]
+    if not head[0] and lines[0][1:] == [line[0] for line in lines[1:]] and _width(lines) > console.width:
+        lines[0][1:] = [f"({number})" for number in range(1, len(lines))]  # the names head the rows only
+        for number, line in zip(lines[0][1:], lines[1:], strict=True):
+            line[0] = f"{number} {line[0]}"
+    table = Table(box=None, pad_edge=False, width=_width(lines))  # a narrow terminal must not cut numbers short
+    for place, name in enumerate(lines[0]):
+        table.add_column(name, justify="right" if place else "left")
+    for line in lines[1:]:
+        table.add_row(*line)
+    console.print(styled(f"\n{title}", "bold"), soft_wrap=True)
+    console.print(table, crop=False)
+
+
+def _width(lines: list[list[str]]) -> int:
+    """Return the columns of the terminal that a table of these lines takes."""
+    from rich.cells import cell_len
+
+    return sum(max(map(cell_len, column)) + 2 for column in zip(*lines, strict=True)) - 2

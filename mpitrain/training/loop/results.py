@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.wording import counted, listed
+from mpitrain.models.task import RMSE
 
 Details = Mapping[str, Any]
 
@@ -18,6 +19,9 @@ GROUPS = 5
 
 IMBALANCED = 1.5
 """Classes are imbalanced if the largest has this many times an even share."""
+
+MOST_LEAD_TIMES = 6
+"""Columns of the table of a forecast on a screen."""
 
 
 class Listing(NamedTuple):
@@ -32,6 +36,8 @@ def beside_guessing(details: Details | None) -> dict[str, str]:
     """Return, by name, the lines that say what the score is worth. Those that do not apply are left out."""
     if not details:
         return {}
+    if "forecast" in details:
+        return _beside_persistence(details)
     lines = {"guessing gets": f"{details['shown_guess']} ({details['guessed_by']})", "warning": _warning(details)}
     if "classes" in details and _is_imbalanced(details):
         even = 1 / details["classes_present"]
@@ -39,6 +45,57 @@ def beside_guessing(details: Details | None) -> dict[str, str]:
     for name, key in (("AUC", "auc"), ("mean abs. error", "mae"), ("R squared", "r2")):
         lines[name] = "" if details.get(key) is None else _number(details[key])
     return {name: text for name, text in lines.items() if text}
+
+
+def _beside_persistence(details: Details) -> dict[str, str]:
+    """Do the work of `beside_guessing` for a forecast. With a score of your own, its details have nothing else."""
+    forecast, lines = details["forecast"], {}
+    if "guess" in details and forecast["persistence"] is not None:
+        lines["persistence gets"] = f"{RMSE.shown(forecast['persistence'])} (always the newest input)"
+    if "guess" in details:
+        lines["guessing gets"] = f"{details['shown_guess']} ({details['guessed_by']})"
+    own, persistence = (forecast[f"normalised_{key}"] for key in ("rmse", "persistence"))
+    lines["normalised rmse"] = _number(own) + (
+        "" if persistence is None else f" (persistence gets {_number(persistence)})"
+    )
+    weak = [
+        str(one["name"])
+        for one in forecast["variables"]
+        if any(
+            score is not None and not beats
+            for score, beats in zip(one["persistence"], one["beats_persistence"], strict=True)
+        )
+    ]
+    warnings = [f"this does not clearly beat persistence for {listed(weak, MOST_SHOWN)}"] if weak else []
+    warnings += [_warning(details)] if "guess" in details else []
+    return lines | ({"warning": warning} if (warning := "; ".join(filter(None, warnings))) else {})
+
+
+def with_unit(variable: Mapping[str, Any]) -> str:
+    """Return the name of a forecast's variable with its unit, such as "h (m)"."""
+    return f"{variable['name']} ({variable['unit']})" if variable["unit"] else str(variable["name"])
+
+
+def by_lead_time(details: Details | None, most: int = MOST_LEAD_TIMES) -> Listing | None:
+    """Return the RMSE of each variable beside that of persistence, at `most` lead times; None if it is no forecast."""
+    if not details or "forecast" not in details:
+        return None
+    times, rows = details["forecast"]["lead_times"], []
+    shown = np.linspace(0, len(times) - 1, min(most, len(times))).round().astype(int)
+    for one in details["forecast"]["variables"]:
+        for name, key in ((with_unit(one), "rmse"), ("  persistence", "persistence")):
+            rows.append([name, *(_number(one[key][step]) for step in shown)])
+    return Listing("RMSE at each lead time", ["variable", *(str(times[step]) for step in shown)], rows)
+
+
+def pictured_field(details: Details) -> tuple[np.ndarray, np.ndarray] | None:
+    """Return truth and prediction of a forecast's field, with NaN where they are missing; None if there is none."""
+    if (field := details["forecast"]["field"]) is None:
+        return None
+    truth, predicted = np.array([field["truth"], field["predicted"]], float)
+    if not 1 <= truth.ndim == len(field["every"]) == len(field["shape"]) - len(field["slice"]) <= 2:
+        raise ValueError("its field has another shape than it says")
+    return truth, predicted
 
 
 def _warning(details: Details) -> str:
@@ -122,7 +179,7 @@ def listings(details: Details | None) -> list[Listing]:
         found = [by_class(details), confusion(details)]
     elif details and "targets" in details:
         found = [by_target(details), against_truth(details)]
-    return [one for one in found if one is not None]
+    return [one for one in (by_lead_time(details), *found) if one is not None]
 
 
 def check_details(details: Any) -> None:
@@ -131,10 +188,15 @@ def check_details(details: Any) -> None:
     try:
         beside_guessing(details)
         listings(details)
-        numbers = [details["predictions"], details["guess"] or 0, *np.array(details.get("points", []), float).ravel()]
+        numbers = [*np.array(details.get("points", []), float).ravel()]
+        if "forecast" in details:
+            by_lead_time(details, len(details["forecast"]["lead_times"]))
+            pictured_field(details)
+        if "forecast" not in details or "guess" in details:
+            numbers += [details["predictions"], details["guess"] or 0]
         numbers += [count for row in details.get("confusion", ()) for count in row]
         finite = all(map(math.isfinite, numbers))
-    except ArithmeticError:
+    except (ArithmeticError, IndexError):
         finite = False
     if not finite:
         raise ValueError("its details have a number that cannot be")

@@ -16,7 +16,8 @@ from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_r
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.training.description.rules import BALANCE, broken
-from mpitrain.training.loop.results import beside_guessing
+from mpitrain.training.loop.display import print_listing
+from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
@@ -285,6 +286,8 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         if value:
             table.add_row(name, value)
     console.print(table)
+    if (errors := by_lead_time(summary["details"])) is not None:
+        print_listing(console, errors)
 
 
 def describe_best(best: Mapping[str, Any], score: Score) -> str:

@@ -11,6 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.data.samples.batch import Batch, counted_targets
+from mpitrain.data.samples.forecast import Forecast
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
 from mpitrain.models.task import Score
 from mpitrain.training.trainer.tallies import MOST_CLASSES, NO_FIELD, Classes, Numbers, Tally, Tokens
@@ -25,6 +28,11 @@ CLEAR_POINTS = 0.02
 
 CLEAR_SHARE = 0.05
 """The share of the squared error of guessing, or of its loss for tokens, that a network must remove."""
+
+MOST_SIDE = 96
+"""Pixels on each side of the picture of a field. A field of one dimension keeps `MOST_POINTS_OF_LINE`."""
+
+MOST_POINTS_OF_LINE = 512
 
 
 def details_of(tally: Tally, score: Score, loss: float, value: float, schema: Schema | None) -> Details:
@@ -127,6 +135,50 @@ def _of_tokens(tally: Tokens, score: Score, loss: float) -> Details:
         "guessed_by": "by frequency alone",
         "beats_guess": loss < (1 - CLEAR_SHARE) * guessed,
     }
+
+
+def with_forecast(
+    details: Details | None, total: np.ndarray, field: tuple[Batch, np.ndarray], scaling: Scaling
+) -> Details:
+    """Return the details with the key "forecast", given the `total` of a `LeadTimeMetric` and a predicted `field`."""
+    assert scaling.schema is not None and scaling.schema.forecast is not None
+    forecast, deviation = scaling.schema.forecast, np.array(scaling.schema.target_deviation)
+    with np.errstate(all="ignore"):
+        rmse, persistence = np.sqrt(total[1:] / total[0]) * deviation
+        normalised = np.sqrt(total[1:].sum(axis=(1, 2)) / total[0].sum())
+        pooled = np.sqrt((total[2] * deviation**2).sum() / total[0].sum())
+    beaten = total[1] < (1 - CLEAR_SHARE) * total[2]
+    variables = [
+        one._asdict() | {"rmse": rmse[:, i], "persistence": persistence[:, i], "beats_persistence": beaten[:, i]}
+        for i, one in enumerate(forecast.targets)
+    ]
+    own = {
+        "lead_times": [forecast.lead_time(step + 1) for step in range(forecast.rollout)],
+        "persistence": pooled,
+        "normalised_rmse": normalised[0],
+        "normalised_persistence": normalised[1],
+        "variables": variables,
+        "field": _picture(forecast, *field, scaling),
+    }
+    return (details or {}) | {"forecast": _plain(own)}
+
+
+def _picture(forecast: Forecast, batch: Batch, output: np.ndarray, scaling: Scaling) -> Details | None:
+    """Return truth and prediction of the first target at the last lead time, at a few evenly spaced pixels.
+
+    Of a volume it is the middle slice of the first axis. None if the sample is no field, or the output is not like it.
+    """
+    truth = batch.targets
+    space = truth.shape[1 : -1 if forecast.rollout == 1 else -2]
+    if not space or output.shape != truth.shape:
+        return None
+    every = [math.ceil(side / (MOST_SIDE if len(space) > 1 else MOST_POINTS_OF_LINE)) for side in space[-2:]]
+    middle = [side // 2 for side in space[:-2]]
+    at = (0, *middle, *(slice(None, None, step) for step in every), *[-1] * (forecast.rollout > 1))
+    counted = counted_targets(batch)[at][..., 0]
+    fields = (np.where(counted, scaling.outputs(one[at])[..., 0], np.nan) for one in (truth, output))
+    true, predicted = (np.char.mod("%.6g", one).astype(float) for one in fields)
+    return {"shape": list(space), "slice": middle, "every": every, "truth": true, "predicted": predicted}
 
 
 def _mean(values: np.ndarray) -> float:

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, counted_targets, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
@@ -30,7 +30,7 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
-from mpitrain.training.trainer.details import Details, details_of
+from mpitrain.training.trainer.details import Details, details_of, with_forecast
 from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.training.trainer.tallies import Tallies
 from mpitrain.world import Work, World
@@ -74,6 +74,7 @@ class Evaluation(_LossAndScore):
     terms: Mapping[str, float] = {}
     expert_loads: Mapping[str, list[int]] = {}
     _tallies: Tallies | None = None
+    _lead_times: np.ndarray | None = None  # the total of a forecast's `LeadTimeMetric`
 
     def __new__(cls, loss: float, score: float, metrics: Mapping[str, float] | None = None) -> Self:
         evaluation = super().__new__(cls, loss, score)
@@ -92,15 +93,18 @@ class Evaluation(_LossAndScore):
             trainer: The trainer that has made this evaluation.
 
         Returns:
-            The same on all ranks. None for a task with a score of your own, or with none.
+            The same on all ranks. None for a task with a score of your own, or with none, unless it is a forecast.
         """
-        if self._tallies is None or self._tallies.kind is None:
+        if self._tallies is None or (self._tallies.kind is None and self._lead_times is None):
             return None
         world, task, details = trainer.world, trainer.task, None
         if (tally := self._tallies.total(world)) is not None:
             loss = self.loss - sum(self.terms.values())
             details = details_of(tally, task.score, loss, self.score, schema_in(trainer.samples))
             details |= {} if task._loss.class_weights is None else {"class_weights": True}
+        if self._lead_times is not None:
+            field = _first_field(trainer)
+            details = with_forecast(details, self._lead_times, field, trainer.scaling) if world.rank == 0 else None
         text = np.frombuffer(json.dumps(details).encode(), np.uint8)
         text = np.resize(text, world.bcast(np.array([len(text)])))
         return json.loads(world.bcast(text).tobytes())
@@ -156,7 +160,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     main = task.score.beside_terms(loss_sum / count, score_sum / count, sum(terms.values()))
     evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world) | terms)
     evaluation.terms = terms
-    evaluation._tallies = tallies
+    evaluation._tallies, evaluation._lead_times = tallies, sums.total_of_batches
     evaluation.expert_loads = {
         path: trainer.world.allreduce(np.zeros(layer.experts, np.int64) + loads.get(path, 0)).tolist()
         for path, layer in mixtures(trainer.model).items()
@@ -169,8 +173,16 @@ def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, outp
     return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
 
 
-def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
-    """Do the work of `Trainer.predict`."""
+def _first_field(trainer: "BaseTrainer") -> tuple[Batch, np.ndarray]:
+    """Return the first held-out sample, and the network's output for it; both normalised. Collective."""
+    batch = trainer.batches.checked(trainer.samples.test_batch(slice(0, 1)))
+    with trainer._main.statistics_kept():
+        return batch, flattened(predict(trainer, batch.inputs, None, Scaling()))[0][0]
+
+
+def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | None = None) -> Any:
+    """Do the work of `Trainer.predict`, by default with the trainer's `scaling`."""
+    scaling = trainer.scaling if scaling is None else scaling
     inputs, mask, count = checked_inputs(inputs, mask)
     world, own = trainer.world, list[Any]()
     said = texts(world, f"predict {_checksum(inputs, mask)}")
@@ -184,7 +196,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
         )
 
     def read(part: slice) -> Batch:
-        return Batch(trainer.scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
+        return Batch(scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         output = widened_copy(output)
@@ -199,7 +211,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
     whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
-    return trainer.scaling.outputs(nested(whole))
+    return scaling.outputs(nested(whole))
 
 
 def _sketch(outputs: Any) -> Any:
@@ -338,10 +350,9 @@ def _at_once(trainer: "BaseTrainer", in_step: int, pixels: int) -> int:
 
 def _with_gaps(batch: Batch) -> Any:
     """Return the targets with `IGNORED` for each label that does not count, and NaN for each such number."""
-    targets, counted = batch.targets, batch.target_mask
-    if counted is None or targets.dtype.kind not in "iuf":
+    targets, counted = batch.targets, counted_targets(batch)
+    if batch.target_mask is None or targets.dtype.kind not in "iuf":
         return unpacked_targets(targets)
-    counted = counted.reshape(counted.shape + (1,) * (targets.ndim - counted.ndim))
     if targets.dtype.kind == "f":
         return np.where(counted, targets, np.nan)
     return np.where(counted, targets.astype(np.int64), IGNORED)
@@ -378,6 +389,7 @@ class MetricSums:
         self.metrics, self.scaling, self.parts = metrics, scaling, parts
         self.sums: defaultdict[str, dict[int, np.ndarray]] = defaultdict(dict)
         self.shapes: set[tuple[str, tuple[int, ...]]] = set()
+        self.total_of_batches: np.ndarray | None = None  # after `values`: that of the metric that reads batches
 
     def add(self, output: Any, batch: Batch, part: int) -> None:
         """Add the sums of one batch, given the network's output. Only what some metric takes is made of these."""
@@ -422,6 +434,8 @@ class MetricSums:
                     agreed=True,
                 )
             total = sum_of_parts(world, self.sums[metric.name], self.parts, math.prod(shape)).reshape(shape)
+            if metric._reads_batch:
+                self.total_of_batches = total
             with np.errstate(divide="ignore", invalid="ignore"):  # 0 / 0 is NaN: not defined yet
                 found[metric.name] = float(metric.value(total))
         return found

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
-from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Call
@@ -77,7 +77,7 @@ class Tokens(NamedTuple):
         """Return the targets that count; None unless the output has a number for each token."""
         if batch.targets.dtype.kind not in "iu" or output.shape[:-1] != batch.targets.shape:
             return None
-        labels = batch.targets[_counted(batch)].astype(np.int64)
+        labels = batch.targets[counted_targets(batch)].astype(np.int64)
         return labels, np.full(len(labels), output.shape[-1])
 
     @classmethod
@@ -110,7 +110,7 @@ class Classes(NamedTuple):
     @staticmethod
     def rows(output: np.ndarray, batch: Batch, origin: Origin) -> Rows | None:
         """Return label, predicted class, margin and number of classes of each prediction; None for other outputs."""
-        targets, counted = batch.targets, _counted(batch)
+        targets, counted = batch.targets, counted_targets(batch)
         if output.shape == targets.shape:  # one logit for yes or no
             margins = output[counted]
             return (targets[counted] > 0.5) * 1, (margins > 0) * 1, margins, np.full(len(margins), 2)
@@ -181,7 +181,7 @@ class Numbers(NamedTuple):
     @staticmethod
     def rows(output: np.ndarray, batch: Batch, origin: Origin) -> Rows | None:
         """Return truth, prediction, target, place, position and layout of each number; None for other outputs."""
-        truth, counted = batch.targets, _counted(batch)
+        truth, counted = batch.targets, counted_targets(batch)
         if output.shape != truth.shape:
             return None
         shape, places = truth.shape[1:], np.arange(truth[0].size)
@@ -264,12 +264,6 @@ def _drawn(lots: np.ndarray, points: np.ndarray) -> Rows:
     return lots[lowest], points[lowest]
 
 
-def _counted(batch: Batch) -> np.ndarray:
-    """Return a mask in the shape of the targets: True for those that count."""
-    mask, shape = np.True_ if batch.target_mask is None else batch.target_mask, batch.targets.shape
-    return np.broadcast_to(mask.reshape(mask.shape + (1,) * (len(shape) - mask.ndim)), shape)
-
-
 def _added(one: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Add two arrays, of which the smaller counts as filled up with zeros."""
     total = np.zeros(np.maximum(one.shape, other.shape), np.result_type(one, other))
@@ -283,7 +277,7 @@ def _pieces(output: Any, batch: Batch, origin: Origin) -> Iterator[tuple[Any, Ba
     if output.ndim < 3 or output.size <= AT_ONCE or output.shape[:2] != batch.targets.shape[:2]:
         yield output, batch, origin
         return
-    (count, length), counted = output.shape[:2], _counted(batch)
+    (count, length), counted = output.shape[:2], counted_targets(batch)
     rows = max(1, AT_ONCE // math.prod(output.shape[2:]))
     samples, along = max(1, rows // length), origin.along if origin.length else np.arange(length)
     for sample in range(0, count, samples):
