@@ -101,41 +101,21 @@ def eval(
 
 def _show(details: dict[str, Any] | None) -> None:
     """Print what the score is worth, and the tables of the classes or targets."""
-    from rich.table import Table
-
     from mpitrain.console import styled
     from mpitrain.escaping import one_line
-    from mpitrain.training.loop.display import terminal
+    from mpitrain.training.loop.display import print_listing, terminal
     from mpitrain.training.loop.results import beside_guessing, listings
 
     console = terminal("auto")
     for name, text in beside_guessing(details).items():
         console.print(styled(f"{name}: {one_line(text)}", "bold yellow" if name == "warning" else ""), soft_wrap=True)
-    for title, head, rows in listings(details):
-        lines = [[one_line(cell) for cell in line] for line in (head, *rows)]
-        if not head[0] and lines[0][1:] == [line[0] for line in lines[1:]] and _width(lines) > console.width:
-            lines[0][1:] = [f"({number})" for number in range(1, len(lines))]  # the names head the rows only
-            for number, line in zip(lines[0][1:], lines[1:], strict=True):
-                line[0] = f"{number} {line[0]}"
-        table = Table(box=None, pad_edge=False, width=_width(lines))  # a narrow terminal must not cut numbers short
-        for place, name in enumerate(lines[0]):
-            table.add_column(name, justify="right" if place else "left")
-        for line in lines[1:]:
-            table.add_row(*line)
-        console.print(styled(f"\n{title}", "bold"), soft_wrap=True)
-        console.print(table, crop=False)
-
-
-def _width(lines: list[list[str]]) -> int:
-    """Return the columns of the terminal that a table of these lines takes."""
-    from rich.cells import cell_len
-
-    return sum(max(map(cell_len, column)) + 2 for column in zip(*lines, strict=True)) - 2
+    for listing in listings(details):
+        print_listing(console, listing)
 
 
 KEPT = frozenset((
     "model", "lora", "hidden", "channels", "size", "experts", "experts-per-token", "dropout", "batch-norm", "data",
-    "data-dir", "lora-alpha", "lora-modules",
+    "data-dir", "lora-alpha", "lora-modules", "loss",
     *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
-"""Options of the run that say what its network and its data are."""
+"""Options of the run that say what its network, its loss and its data are."""
