@@ -22,6 +22,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.text.corpus import MODEL_SEQUENCE
 from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
+from mpitrain.models.forecast import unrolled
 from mpitrain.models.published.family import Head
 from mpitrain.models.published.hub import config_folder
 from mpitrain.models.published.source import Published
@@ -155,7 +156,8 @@ def described(typed: Config) -> tuple[Config, Layer, Any, float]:
     samples = config.load()
     config = config.suited(samples)
     check_suited(config, samples)
-    network = config.build_network(Form.of(samples), schema_in(samples))
+    schema = schema_in(samples)
+    network = unrolled(config.build_network(Form.of(samples), schema), schema.forecast if schema else None)
     return config, network, samples.test_batch(slice(0, 1))[0], samples.count
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from forecasts import Drifting
 from published import write_model
 from task_data import write_task_data
 
@@ -113,6 +114,8 @@ EXAMPLES = [
     example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
     example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
     example("CLASS_WEIGHTS NO_CLASSES", "--data plane.npz --class-weights balanced"),
+    example("LOSS NO_NUMBERS", "--data signs.npz --loss absolute"),
+    example("ROLLOUT CUT_NETWORK", "", STAGES, samples=Drifting()),
     example("BUILT_FOR OTHER_TASK", published=("bert", "masked words", "tags.conll")),
     example("ROWS CUT_ROWS", "--model bert --data pairs.csv --global-batch 8", published=PAIRS),
     example("REFERENCE FROM_SCRATCH", f"{PREFERRING} --from-scratch"),

@@ -19,6 +19,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
+from mpitrain.models.forecast import unrolled
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.selection import frozen_parameters
@@ -171,7 +172,8 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
     ranks_per_node = int(world.allreduce(np.array([world.node_size]), "max")[0])
 
     def choose() -> str:
-        network, inputs = config.build_network(Form.of(samples), schema_in(samples)), samples.test_batch(slice(0, 1))[0]
+        schema, inputs = schema_in(samples), samples.test_batch(slice(0, 1))[0]
+        network = unrolled(config.build_network(Form.of(samples), schema), schema.forecast if schema else None)
         machine = machine_of(config, world.size, ranks_per_node, real=config.virtual is None)
         # After a failure the snapshots are there already, and the limit is what they leave free.
         is_first = (attempt := current_attempt()) is not None and attempt.number == 1 and config.virtual is None

@@ -18,6 +18,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
+from mpitrain.models.forecast import rollout_of
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
@@ -52,6 +53,7 @@ def build(
     task = agreed(world, lambda: _task(config, samples))
     if config.class_weights == "balanced":
         task = task.with_class_weights(agreed(world, lambda: balanced_weights(samples)))
+    task = task if config.loss is None else task.with_loss(config.loss)
     share_adapters(model, initial or {})
     if initial is None and config.takes_weights and isinstance(model, Pretrained):
         agreed(world, partial(model.take_weights, schema_in(samples)))
@@ -133,6 +135,8 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
     traits = TaskTraits(
         f"{(schema and schema.task) or ('text' if samples.kind == 'text' else 'numbers')} in {samples.name}",
         has_classes=task._loss.takes_labels and task.score is CLASSES.score,
+        has_numbers=task.score is NUMBERS.score,
+        rollout=rollout_of(schema),
         has_reference=isinstance(config, PublishedConfig) and config.task_for(samples).has_reference,
     )
     rules.check(replace(config.described(), task=traits))

@@ -239,6 +239,11 @@ CUT_ROWS = Trait(
 )
 CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
 NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
+LOSS = given("loss", "`--loss squared` or `absolute`", usual="huber")
+NO_NUMBERS = Trait("other targets than numbers", None, lambda run: not run.task.has_numbers)
+ROLLOUT = Trait(
+    "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: run.spelled("rollout", run.task.rollout)
+)
 DYNAMIC_MODULE = Trait(
     "a module that is not `static`",
     None,
@@ -287,6 +292,7 @@ INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence
 LAYER_SIDES = with_sides("pipeline, tensor or sequence ranks", "pipeline", "tensor", "sequence")
 EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
+CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
@@ -364,6 +370,10 @@ RULES = (
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
     needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
+    needs(LOSS, NO_NUMBERS, "numbers to predict with it, found {it}; omit it"),
+    excludes(
+        ROLLOUT, CUT_NETWORK, "ranks that each have the whole network with {it}; sharding and recomputation save memory"
+    ),
     needs(
         BUILT_FOR,
         OTHER_TASK,

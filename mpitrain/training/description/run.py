@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from mpitrain.data.samples.schema import schema_in
+from mpitrain.models.forecast import rollout_of
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.task import Task
 from mpitrain.nn.container import descendants
@@ -90,6 +91,7 @@ class TaskTraits(NamedTuple):
     Attributes:
         name: What a message calls its targets.
         has_classes: Class weights can be applied.
+        has_numbers: It is a regression, whose loss can be chosen.
         has_reference: The network is compared with a frozen copy of a pretrained one.
         built_for: The task of a pretrained network, if its samples are for another one.
         samples_in_row: Its samples belong together in rows of so many.
@@ -97,10 +99,12 @@ class TaskTraits(NamedTuple):
         positionwise: Its loss is a sum over the positions of a sequence.
         whole_batch: Its loss couples samples, and sees the whole global batch.
         is_taped: It comes from `Task.from_function`.
+        rollout: The network runs so many times on each sample, on its own predictions.
     """
 
     name: str = ""
     has_classes: bool = True
+    has_numbers: bool = True
     has_reference: bool = False
     built_for: str = ""
     samples_in_row: int = 0
@@ -108,6 +112,7 @@ class TaskTraits(NamedTuple):
     positionwise: bool = True
     whole_batch: bool = False
     is_taped: bool = False
+    rollout: int = 1
 
     @classmethod
     def of(cls, task: Task, model: Layer, samples: Any, global_batch: int) -> "TaskTraits":
@@ -123,6 +128,7 @@ class TaskTraits(NamedTuple):
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
             is_taped=loss.is_taped,
+            rollout=rollout_of(schema),
         )
 
 

@@ -17,6 +17,7 @@ from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
+from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
@@ -136,6 +137,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         describe_start(start)
     samples = start.samples
     shown = known_by(world, samples)
+    if (schema := schema_in(samples)) is not None and not run.own_step:
+        given = given._replace(model=(model := unrolled(model, schema.forecast)))
     try:
         first = _first_sample(samples, options, mesh, given.task)
         partition = _partition(run, given, mesh, device, first.inputs, start.weights)
@@ -248,7 +251,7 @@ def task_for(task: Task, samples: Any) -> Task:
             f"mpitrain.models.embedding(texts={found})",
             agreed=True,
         )
-    return task.in_unit(schema.target_deviation)
+    return with_lead_times(task, schema.forecast).in_unit(schema.target_deviation)
 
 
 def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> FirstSample:
