@@ -15,7 +15,8 @@ from cyclopts.config import Dict
 
 from mpitrain.data import NAMES, Form
 from mpitrain.data.catalogue import locate
-from mpitrain.data.loading.folders import walk
+from mpitrain.data.loading.cache import files_of
+from mpitrain.data.loading.folders import is_pattern
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.text.tokenizer import definition_of
 from mpitrain.errors import UsageError
@@ -201,7 +202,7 @@ def check_data(asked: Asked) -> None:
     has_tokenizer = isinstance(config, PublishedConfig) and config.published.other_tokenizer is not None
     if config.tokenizer is not None and not continues and not has_tokenizer:
         definition_of(config.tokenizer)
-    if source is None or not source.exists() or (not continues and _is_small(source)):
+    if source is None or not (source.exists() or is_pattern(source)) or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)
         config = config.suited(samples)
         check_suited(config, samples)
@@ -217,7 +218,7 @@ def _check_cut(config: Config, network: Layer) -> None:
 
 def _is_small(source: Path) -> bool:
     try:
-        files = [source / name for name in islice(walk(source), SMALL_FILES + 1)] if source.is_dir() else [source]
+        files = [source / name for name in islice(files_of(source), SMALL_FILES + 1)]
         return len(files) <= SMALL_FILES and sum(file.stat().st_size for file in files) <= SMALL_BYTES
     except OSError:
         return True  # to read them says what is wrong

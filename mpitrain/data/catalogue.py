@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from mpitrain.compat.editions import EDITION, Rules, rules_of
 from mpitrain.data.loading.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
 from mpitrain.data.loading.fitting import check_kind, check_task
+from mpitrain.data.loading.folders import is_pattern
 from mpitrain.data.loading.request import Options, Purpose, Request
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.labelled import Images
@@ -39,6 +40,8 @@ FORMATS = {
     "safetensors": ("readers.arrays:read_safetensors", "safetensors"),
     "hdf5": ("readers.arrays:read_hdf5", "HDF5"),
     "zarr": ("readers.arrays:read_zarr", "Zarr"),
+    "files": ("readers.arrays:read_files", "files of arrays"),
+    "forecast": ("readers.forecasts:read_forecasts", "simulations"),
     "text": ("text.corpus:read_text", "plain text"),
     "text classes": ("text.corpus:read_text_classes", "text files"),
     "conll": ("text.conll:read_conll", "CoNLL"),
@@ -98,9 +101,13 @@ READERS = {
 NAMES = (*EMBEDDED, *READERS)
 """The names that `load` takes in place of a path: of included data, and of readers."""
 
+WITH_TIME = ("npz", "hdf5", "zarr", "files")
+"""The formats that are read as a forecast if there is a lead."""
+
 TAKEN_BY = {
-    "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes", "conll"),
-    **dict.fromkeys(("inputs", "categories", "numbers"), ("table", "npy", "npz", "safetensors", "hdf5", "zarr")),
+    "target": ("table", "npy", "safetensors", *WITH_TIME, "forecast", "text classes", "conll"),
+    "inputs": ("table", "npy", "safetensors", *WITH_TIME, "forecast"),
+    **dict.fromkeys(("categories", "numbers"), ("table", "npy", "safetensors", *WITH_TIME)),
     "ignore": ("table", "conll"),
     **dict.fromkeys(("separator", "decimal", "header", "dates", "sheet", "keep_rows"), ("table",)),
     "encoding": ("table", "text", "text classes", "conll", "lines"),
@@ -128,14 +135,14 @@ def load(
     """Return the samples in a file or folder, such as `load("plants.csv", target="species")`, or those of a name.
 
     Args:
-        name: A path, or one of `NAMES`. A string that is both is the name.
+        name: A path, a pattern such as "runs/*.nc", or one of `NAMES`. A name has priority over a path.
         path: The file or folder of a name that is not embedded.
         sequence: Bytes or tokens in a sample of text (default: 128), or the length of sounds.
         stride: Bytes or tokens between the beginnings of two samples of text to train on. Default: `sequence`.
         schema: The `schema` of other samples. These are read alike, and all of them count as held out.
         edition: Of the rules for reading: 2 reads as 0.3.0 did, and 1 as 0.2.0 did, also where that was wrong.
         old_rules: The same as `edition=1`.
-        **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
+        **options: The command line's options for data, such as `target`, `lead`, `image_size` or `tokenizer`.
             With `preprocessing`, from `preprocessing_of`, the data are read as a published model expects them.
 
     What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
@@ -244,7 +251,7 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
         options = replace(options, kinds=("table",)) if name == "ratings" else options
         return Wanted(name, source, "npz" if archive else reader.format, options, None, "train", Rules())
     source = Path(os.path.expanduser(name))
-    if not os.path.exists(source) or name == "":
+    if not (os.path.exists(source) or is_pattern(source)) or name == "":
         near = get_close_matches(str(name), NAMES, 1)
         with_others = [str(other) for other in source.parent.glob("*")] if os.path.isdir(source.parent) else []
         near = near or get_close_matches(str(source), with_others[:10_000], 1, 0.8)
@@ -252,7 +259,9 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
         raise UsageError(f"{name}: no such file or folder, expected a path, or one of {', '.join(NAMES)}{meant}")
     if path is not None:
         raise UsageError(f"--data-dir {path}: expected none with --data {name}, which is a path itself")
-    return Wanted(source.absolute().name or str(source), source, None, options, None, "train", Rules())
+    whole = source.absolute()
+    shown = os.path.join(whole.parent.name, whole.name) if is_pattern(source) else whole.name
+    return Wanted(shown or str(source), source, None, options, None, "train", Rules())
 
 
 def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> DescribedSamples:
@@ -260,6 +269,7 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
     request = Request(wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, wanted.rules)
     try:
         format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
+        format = "forecast" if _is_forecast(wanted, format) else format
         for option, formats in TAKEN_BY.items():
             if option == "image_size" and request.takes == "images":  # then arrays are scaled, too
                 continue
@@ -286,6 +296,26 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
             raise UsageError(f"--augment: expected images, found {samples.kind} in {wanted.name}")
         return replace(samples, augment=True)
     return samples
+
+
+def _is_forecast(wanted: Wanted, format: str) -> bool:
+    """Return whether the options or the run ask for a forecast. Raise `UsageError` if the data cannot be one."""
+    given = {name: getattr(wanted.options, name) for name in ("lead", "history", "rollout")}
+    given = {name: value for name, value in given.items() if value is not None}
+    is_forecast = "lead" in given if wanted.schema is None else wanted.schema.forecast is not None
+    for name, value in given.items():
+        if not isinstance(value, int) or value < 1:
+            raise UsageError(f"--{name} {value!r}: expected a whole number of steps, 1 or more")
+        if not is_forecast and wanted.schema is not None:
+            raise UsageError(f"--{name} {value}: expected none, since the run was trained without --lead; omit it")
+        if not is_forecast:
+            raise UsageError(f"--{name} {value}: expected --lead, too, which says how many steps later the target is")
+    if is_forecast and format not in WITH_TIME:
+        raise UsageError(
+            f"{wanted.path}: the format {FORMATS[format][1] or format}, expected NetCDF, HDF5, Zarr or .npz for a "
+            f"forecast with --lead"
+        )
+    return is_forecast
 
 
 def _read_as(format: str, request: Request) -> DescribedSamples:

@@ -5,7 +5,7 @@ from collections import Counter
 from itertools import islice
 from pathlib import Path
 
-from mpitrain.data.loading.folders import ending, part_named, walk
+from mpitrain.data.loading.folders import HDF5_ENDINGS, ending, is_pattern, is_zarr, part_named, stores_in, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
 from mpitrain.data.readers import image_files, sounds
@@ -31,7 +31,8 @@ BY_ENDING = {
     **dict.fromkeys(opening.ENDINGS, "table"),
     **dict.fromkeys(image_files.ENDINGS, "pictures"),
     **dict.fromkeys(sounds.ENDINGS, "sounds"),
-    **dict.fromkeys((".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat"), "hdf5"),
+    **dict.fromkeys(HDF5_ENDINGS, "hdf5"),
+    ".zarr": "zarr",
     ".npy": "npy",
     ".npz": "npz",
     ".safetensors": "safetensors",
@@ -56,6 +57,8 @@ LOOKED_AT = 3000  # files of a folder
 
 def recognise(request: Request) -> str:
     """Return the name of the reader for the request's path. Raise `UsageError` if there is none."""
+    if is_pattern(request.path):
+        return _of_pattern(request)
     for task, is_wanted in request.possible_tasks():
         if task.recognise and (found := function_named(task.recognise)(request, is_wanted)):
             return str(found)
@@ -64,6 +67,17 @@ def recognise(request: Request) -> str:
     if run and found != "table" and not (found := run.other_formats.get(found, "")):
         raise UsageError(f"{path}: expected {run.needs}, as in the run")
     return str(found)
+
+
+def _of_pattern(request: Request) -> str:
+    stores = stores_in(request.path)
+    if not stores:
+        raise UsageError(f"{request.path}: no such file or folder, and none matches it as a pattern; check the path")
+    if not stores[0].is_dir() and _of_file(request, stores[0]) not in ("hdf5", "npz"):
+        raise UsageError(
+            f"{request.path}: it matches {stores[0]}, expected NetCDF, HDF5 or Zarr; for other files, give their folder"
+        )
+    return "files"
 
 
 def _of_file(request: Request, path: Path) -> str:
@@ -132,7 +146,7 @@ def _is_table(request: Request, text: str, plainly: bool) -> bool:
 def _of_folder(request: Request) -> str:
     path = request.path
     top = {entry.name for entry in islice(path.iterdir(), 10 * LOOKED_AT)}
-    if top & {"zarr.json", ".zgroup", ".zarray"}:
+    if is_zarr(path):
         return "zarr"
     if any(re.fullmatch(r"train-images.idx3-ubyte(\.gz)?", name) for name in top):
         return "idx"
@@ -148,7 +162,9 @@ def _of_folder(request: Request) -> str:
         return "ts"
     if any(re.fullmatch(r".*_TRAIN(\.\w+)*", name) for name in top):
         return "table"
-    names = list(islice(walk(path), LOOKED_AT))
+    names = list(islice(walk(path, is_leaf=is_zarr), LOOKED_AT))
+    if names and all((path / name).is_dir() for name in names[:1] + names[-1:]):
+        return "files"
     if not names:
         raise UsageError(f"{path}: no files, expected data")
     if request.rules.skips_spark_files and any(name.rpartition("/")[2].startswith("part-") for name in names):
@@ -173,8 +189,12 @@ def _of_folder(request: Request) -> str:
             f"{path}: a folder of text files, expected tables that end in .csv or .tsv for --target; give one file, "
             f"such as {path / (data or names)[0]}, or --target folder if each folder is a class"
         )
-    if found in ("npz", "hdf5", "safetensors"):
+    if found in ("npz", "hdf5", "zarr", "safetensors"):
         example = next(name for name in names if BY_ENDING.get(ending(name)) == found)
+        if found != "safetensors":
+            if found == "hdf5":
+                _of_file(request, path / example)  # says so if it is NetCDF-3
+            return "files"
         raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")
     return found
 

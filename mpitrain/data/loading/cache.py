@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.folders import walk
+from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.errors import UsageError
 from mpitrain.sizes import format_size
@@ -53,11 +53,20 @@ class Stamp(NamedTuple):
     nbytes: int
 
 
+def files_of(source: Path) -> Iterator[str]:
+    """Yield all files of a source, also hidden ones: relative to a folder, whole for a pattern, and "" for a file."""
+    if is_pattern(source):
+        for match in matches(source.absolute()):
+            yield from (os.path.join(match, name) if name else str(match) for name in files_of(match))
+    else:
+        yield from walk(source, hidden_files=True, strict=False) if source.is_dir() else [""]
+
+
 def stamp_of(source: Path) -> Stamp:
-    """Return the stamp of a file or folder: from names, sizes and times, and from both ends of a single file."""
+    """Return the stamp of a file, folder or pattern: from names, sizes and times, and both ends of a single file."""
     digest, nbytes = hashlib.sha256(), 0
     with suppress(OSError):  # the reader reports what cannot be read
-        for name in walk(source, hidden_files=True, strict=False) if source.is_dir() else [""]:
+        for name in files_of(source):
             with suppress(OSError):
                 state = os.stat(os.path.join(source, name) if name else source)
                 digest.update(f"{name!a} {state.st_size} {state.st_mtime_ns}\n".encode())

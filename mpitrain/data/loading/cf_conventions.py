@@ -79,7 +79,7 @@ class Described(NamedTuple):
     def coding(self) -> Coding:
         """Return how the array is decoded."""
         dtype = self.dtype
-        sign = {"true": "u", "false": "i"}.get(_text(self.attributes.get("_Unsigned", "")).lower())
+        sign = {"true": "u", "false": "i"}.get(attribute_text(self.attributes.get("_Unsigned", "")).lower())
         if sign and dtype.kind in "iu" and sign != dtype.kind:
             dtype = np.dtype(f"{sign}{dtype.itemsize}")
         marks = [mark for name in MARKS for mark in self._numbers(name)]
@@ -87,7 +87,7 @@ class Described(NamedTuple):
             marks.append(self.fill)
         if self._has_default_fill() and dtype == self.dtype:
             marks.append(DEFAULT_FILLS[dtype.str[1:]])
-        if dtype.name == "int64" and TIME_UNITS.search(_text(self.attributes.get("units", "")).strip()):
+        if dtype.name == "int64" and TIME_UNITS.search(attribute_text(self.attributes.get("units", "")).strip()):
             marks.append(NAT)
         missing = tuple(typed for mark in marks if (typed := self._typed(mark, dtype)) is not None)
         scale, offset = [*self._numbers("scale_factor"), 1][0], [*self._numbers("add_offset"), 0][0]
@@ -134,7 +134,7 @@ class Described(NamedTuple):
                 numbers.append(value)
                 continue
             with suppress(ValueError, struct.error):
-                text = _text(value)
+                text = attribute_text(value)
                 numbers.append(struct.unpack("<d", base64.b64decode(text))[0] if text.endswith("=") else float(text))
         return numbers
 
@@ -163,5 +163,6 @@ class Described(NamedTuple):
         return -np.inf if low is None else low, np.inf if high is None else high
 
 
-def _text(value: Any) -> str:
+def attribute_text(value: Any) -> str:
+    """Return the value of an attribute as text."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -62,7 +62,7 @@ def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
         factor = request.once(lambda: _factor(request, schema, parts[0]))
         if factor != 1:
             parts = [Converted(rows, lambda images: images.astype(np.float32) * np.float32(factor)) for rows in parts]
-    request.once(lambda: _compare(request, schema, parts[0], found.channels))
+    request.once(lambda: compare_ranges(request, schema, parts[0], found.channels))
     return parts
 
 
@@ -105,7 +105,7 @@ def _factor(request: Request, schema: Schema, images: Rows) -> float:
     return 1
 
 
-def _compare(request: Request, schema: Schema, inputs: Rows, channels: Sequence[str]) -> None:
+def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Sequence[str]) -> None:
     """Note the channels whose numbers are far from those of the training."""
     row_bytes = max(1, math.prod(inputs.shape[1:]) * inputs.dtype.itemsize)
     few = max(1, min(len(inputs), 1024, COMPARED // row_bytes))

@@ -1,5 +1,6 @@
 """The files below a folder: which there are, and which of them are for training or held out."""
 
+import glob
 import os
 import re
 from collections import Counter
@@ -29,12 +30,18 @@ JOINED = re.compile("({0})({1})({0})".format("|".join(sorted(FILLERS)), "|".join
 TODAY = Rules()
 
 PACKED = (".gz", ".bz2", ".xz")
+HDF5_ENDINGS = (".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat")
+STORES = (*HDF5_ENDINGS, ".npz")
+ZARR_FILES = ("zarr.json", ".zgroup", ".zarray")
 
 
-def walk(folder: Path, hidden_files: bool = False, strict: bool = True) -> Iterator[str]:
+def walk(
+    folder: Path, hidden_files: bool = False, strict: bool = True, is_leaf: Callable[[Path], bool] | None = None
+) -> Iterator[str]:
     """Yield the files below `folder` as relative paths, sorted. Follow links; skip what is hidden, and runs.
 
-    A folder that cannot be read raises `OSError` if `strict`, and is skipped otherwise.
+    A folder that cannot be read raises `OSError` if `strict`, and is skipped otherwise. One that `is_leaf` is
+    yielded like a file.
     """
 
     def below(path: str, prefix: str, above: tuple[str, ...]) -> Iterator[str]:
@@ -50,12 +57,52 @@ def walk(folder: Path, hidden_files: bool = False, strict: bool = True) -> Itera
         for entry in entries:
             hidden = entry.name.startswith(".") or entry.name in ("__MACOSX", "lost+found")
             if entry.is_dir():
-                if not hidden and (real := os.path.realpath(entry.path)) not in above:
+                if not hidden and is_leaf is not None and is_leaf(Path(entry.path)):
+                    yield prefix + entry.name
+                elif not hidden and (real := os.path.realpath(entry.path)) not in above:
                     yield from below(entry.path, f"{prefix}{entry.name}/", (*above, real))
             elif (hidden_files or not hidden) and (entry.is_file() or entry.is_symlink()):
                 yield prefix + entry.name
 
     return below(str(folder), "", (os.path.realpath(folder),))
+
+
+def is_pattern(path: Path) -> bool:
+    """Return whether a path has wildcards, such as runs/*.nc, and is not the name of something."""
+    return any(sign in str(path.relative_to(root_of(path))) for sign in "*?[")
+
+
+def root_of(path: Path) -> Path:
+    """Return the longest beginning of a path that exists. Its name may hold what looks like wildcards."""
+    return next((one for one in (path, *path.parents) if os.path.lexists(one)), path)
+
+
+def matches(pattern: Path) -> list[Path]:
+    """Return the files and folders that a pattern matches, sorted. ** stands for any folders."""
+    root = root_of(pattern)
+    return sorted(root / name for name in glob.iglob(str(pattern.relative_to(root)), root_dir=root, recursive=True))
+
+
+def is_zarr(folder: Path) -> bool:
+    """Return whether a folder is a group or an array of Zarr."""
+    return any(os.path.exists(folder / name) for name in ZARR_FILES)
+
+
+def stores_in(path: Path) -> list[Path]:
+    """Return the files, and the folders of Zarr, that a path means: itself, those below it, or those it matches."""
+    if is_pattern(path):
+        return list(dict.fromkeys(store for match in matches(path) for store in stores_in(match)))
+    if not path.is_dir() or is_zarr(path):
+        return [path]
+    names = [name for name in walk(path, is_leaf=is_zarr) if ending(name) in STORES or (path / name).is_dir()]
+    return [path / name for name in names]
+
+
+def parts_of_stores(source: Path, stores: Sequence[Path]) -> list[str]:
+    """Return for each file of a folder or pattern the part that it or its folder is named for: one of `HELD`, or train."""
+    depth = len(root_of(source).parts)
+    names = (store.with_suffix("").parts[depth:] if store != source else () for store in stores)
+    return [next((part_named(name) for name in own if is_only_a_part(name)), "train") for own in names]
 
 
 def _is_run(names: set[str]) -> bool:

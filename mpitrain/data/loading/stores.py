@@ -40,6 +40,8 @@ class Store(NamedTuple):
         axes: Returns the names of an array's axes, if it has any.
         coordinates: The arrays that only label an axis.
         objects: Has the same value for names that are links to one array.
+        scalars: The names of the arrays without axes, which are not among the `arrays`.
+        stored: Returns an array or a scalar as its library has it, and how it is decoded. None: the `arrays` are that.
     """
 
     arrays: Mapping[str, Callable[[], Rows]]
@@ -47,6 +49,15 @@ class Store(NamedTuple):
     axes: Callable[[str], Sequence[str]] = lambda name: ()
     coordinates: Collection[str] = ()
     objects: Mapping[str, Hashable] = {}
+    scalars: Collection[str] = ()
+    stored: Callable[[str], tuple[Any, Coding]] | None = None
+
+    def raw(self, name: str) -> tuple[Any, Coding]:
+        """Return an array that takes an index for each axis, and how its numbers are decoded."""
+        if self.stored is not None:
+            return self.stored(name)
+        array = self.arrays[name]()
+        return array, Coding(array.dtype)
 
 
 # HDF5.
@@ -58,7 +69,7 @@ def open_hdf5(request: Request) -> Store:
     h5py = library("h5py", f"{path}: HDF5")
     with library_faults(str(path)):
         file = _open_file(h5py, path)
-        objects, coordinates, broken = _hdf5_names(h5py, file)
+        objects, coordinates, broken, scalars = _hdf5_names(h5py, file)
         if not request.rules.decodes_as_xarray:
             visited: list[str] = []
             file.visit(visited.append)
@@ -70,16 +81,16 @@ def open_hdf5(request: Request) -> Store:
     def opened(name: str) -> Rows:
         with library_faults(f"{path}: {name}"):
             array = _closing(file[name])
-            attributes = {key: array.attrs[key] for key in ATTRIBUTES if key in array.attrs}
             offset = array.id.get_offset() if array.chunks is None and array.dtype.kind in "biuf" else None
             if offset and array.id.get_type() == h5py.h5t.py_create(array.dtype, logical=True):
                 rows: Rows = np.memmap(array.file.filename, array.dtype, "r", offset, array.shape)
             else:
                 rows = Chunked(f"{path}: {name}", array)
-            if array.dtype.kind not in "iuf":
-                return rows
-            convention: Convention = "NetCDF" if _is_netcdf(array) else "none"
-            return _decoded(request, name, rows, Described(array.dtype, attributes, array.fillvalue, convention))
+            return _decoded(request, name, rows, _hdf5_described(array)) if array.dtype.kind in "iuf" else rows
+
+    def stored(name: str) -> tuple[Any, Coding]:
+        array = _closing(file[name])
+        return array, _hdf5_described(array).coding() if array.dtype.kind in "iuf" else Coding(array.dtype)
 
     def check_files(names: Sequence[str]) -> list[str]:
         others: dict[str, None] = {}
@@ -108,7 +119,13 @@ def open_hdf5(request: Request) -> Store:
                     scales[scale.id] = scale.name.rpartition("/")[2]
             return ["" if scale is None else scales[scale.id] for scale in attached]
 
-    return Store({name: partial(opened, name) for name in [*objects, *broken]}, check, axes, coordinates, objects)
+    openers = {name: partial(opened, name) for name in [*objects, *broken]}
+    return Store(openers, check, axes, coordinates, objects, scalars, stored)
+
+
+def _hdf5_described(array: Any) -> Described:
+    attributes = {key: array.attrs[key] for key in ATTRIBUTES if key in array.attrs}
+    return Described(array.dtype, attributes, array.fillvalue, "NetCDF" if _is_netcdf(array) else "none")
 
 
 def _open_file(h5py: Any, path: Path) -> Any:
@@ -136,10 +153,10 @@ def _close(properties: Any) -> None:
         properties.close()
 
 
-def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], dict[str, str]]:
-    """Return the object behind each array's name, the names of coordinates, and where broken links point to."""
+def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], dict[str, str], list[str]]:
+    """Return the object behind each array's name, the coordinates, where broken links point to, and the scalars."""
     objects: dict[str, Hashable] = {}
-    coordinates, broken = set(), {}
+    coordinates, broken, scalars = set(), {}, []
     entered: Counter[Any] = Counter()
     groups: deque[tuple[str, Any, tuple[Any, ...]]] = deque([("", file, (file["/"].id,))])
     while groups:
@@ -165,7 +182,9 @@ def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], di
                         continue
                     coordinates.add(name)
                 objects[name] = getattr(link, "filename", ""), hash(item.id)
-    return objects, coordinates, broken
+            elif isinstance(item, h5py.Dataset) and item.shape == ():
+                scalars.append(name)
+    return objects, coordinates, broken, scalars
 
 
 def _find(name: str, holder: Any) -> Path | None:
@@ -234,7 +253,8 @@ def open_zarr(request: Request) -> Store:
     with library_faults(str(path)):
         root = zarr.open(zarr.storage.LocalStore(path, read_only=True), mode="r")
         members = [(path.stem, root)] if isinstance(root, zarr.Array) else root.members(max_depth=None)
-        arrays = {name: item for name, item in members if isinstance(item, zarr.Array) and item.shape}
+        every = {name: item for name, item in members if isinstance(item, zarr.Array)}
+        arrays = {name: item for name, item in every.items() if item.shape}
         axes = {
             name: getattr(one.metadata, "dimension_names", None) or one.attrs.get("_ARRAY_DIMENSIONS")
             for name, one in arrays.items()
@@ -245,12 +265,11 @@ def open_zarr(request: Request) -> Store:
         with library_faults(f"{path}: {name}"):
             array = arrays[name]
             rows = Chunked(f"{path}: {name}", array)
-            if rows.dtype.kind not in "iuf":
-                return rows
-            attributes = {key: array.attrs[key] for key in ATTRIBUTES if key in array.attrs}
-            by_xarray = array.metadata.zarr_format == 2 and "_ARRAY_DIMENSIONS" in array.attrs
-            convention: Convention = "xarray's Zarr 2" if by_xarray else "none"
-            return _decoded(request, name, rows, Described(rows.dtype, attributes, array.fill_value, convention))
+            return _decoded(request, name, rows, _zarr_described(array)) if rows.dtype.kind in "iuf" else rows
+
+    def stored(name: str) -> tuple[Any, Coding]:
+        array = every[name]
+        return array, _zarr_described(array).coding() if array.dtype.kind in "iuf" else Coding(array.dtype)
 
     def check_chunks(names: Sequence[str]) -> None:
         with library_faults(str(path)):
@@ -263,7 +282,15 @@ def open_zarr(request: Request) -> Store:
 
     coordinates = {name for name in arrays if axes[name] == [name.rpartition("/")[2]]}
     openers = {name: partial(opened, name) for name in arrays}
-    return Store(openers, check, axes.__getitem__, coordinates if request.rules.decodes_as_xarray else ())
+    coordinates = coordinates if request.rules.decodes_as_xarray else set()
+    return Store(openers, check, axes.__getitem__, coordinates, {}, sorted(every.keys() - arrays.keys()), stored)
+
+
+def _zarr_described(array: Any) -> Described:
+    attributes = {key: array.attrs[key] for key in ATTRIBUTES if key in array.attrs}
+    by_xarray = array.metadata.zarr_format == 2 and "_ARRAY_DIMENSIONS" in array.attrs
+    convention: Convention = "xarray's Zarr 2" if by_xarray else "none"
+    return Described(np.dtype(array.dtype), attributes, array.fill_value, convention)
 
 
 # Both.

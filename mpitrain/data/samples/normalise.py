@@ -70,7 +70,7 @@ def spread(rows: Rows) -> list[float]:
     return [float(np.nan_to_num(float(extreme.reduce(some, axis=None)))) for extreme in (np.fmin, np.fmax)]
 
 
-def _parts(rows: Rows) -> Iterator[np.ndarray]:
+def parts_of(rows: Rows) -> Iterator[np.ndarray]:
     """Rows to look at, some at a time, as (values, channels)."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = min(len(rows), max(1, LOOKED_AT // row_bytes))
@@ -84,7 +84,7 @@ def _of_bytes(rows: Rows) -> Statistics:
     """From the histogram, in whole numbers, so that they are exact and the same everywhere."""
     channels = rows.shape[-1]
     histogram = np.zeros((channels, 256), np.int64)
-    for part in _parts(rows):
+    for part in parts_of(rows):
         for channel in range(channels):
             histogram[channel] += np.bincount(part[:, channel], minlength=256)
     levels = np.arange(256)
@@ -98,7 +98,7 @@ def _of_numbers(rows: Rows) -> Statistics:
     """Moments part by part. T. Chan, G. Golub, R. LeVeque: Updating Formulae and a Pairwise Algorithm, 1979."""
     channels = rows.shape[-1]
     count, mean, squares = np.zeros(channels), np.zeros(channels), np.zeros(channels)
-    for part in _parts(rows):
+    for part in parts_of(rows):
         values = part.astype(np.float64)
         if np.isinf(values).any():
             raise UsageError("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")

@@ -1,6 +1,8 @@
 """What training sees of a data set, whatever it is and wherever it lies."""
 
+import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
@@ -182,10 +184,14 @@ def in_files(rows: Rows) -> bool:
 
 
 class Converted:
-    """Rows that pass through `convert` when they are read. It must keep their number and order, and take none, too."""
+    """Rows that pass through `convert` when they are read. It must keep their number and order, and take none, too.
 
-    def __init__(self, rows: Rows, convert: Callable[[np.ndarray], np.ndarray]):
-        self.rows, self.convert = rows, convert
+    If it treats each position of a field alone, `shift` says where the axes of space are in `rows`: 1 if the channels
+    come first there, else 0. Then a part of a field can be read without the rest.
+    """
+
+    def __init__(self, rows: Rows, convert: Callable[[np.ndarray], np.ndarray], shift: int | None = None):
+        self.rows, self.convert, self.shift = rows, convert, shift
         none = convert(np.empty((0, *rows.shape[1:]), rows.dtype))
         self.shape, self.dtype = (len(rows), *none.shape[1:]), none.dtype
         self.in_files = in_files(rows)
@@ -195,6 +201,12 @@ class Converted:
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         return self.convert(np.asarray(self.rows[indices]))
+
+    def window(self, axis: int, part: range) -> Rows:
+        """Return the rows with only this part of an axis of space."""
+        if self.shift is None:
+            return _cut_after_reading(self, axis, part)
+        return Converted(window_of(self.rows, axis + self.shift, part), self.convert, self.shift)
 
 
 class Joined:
@@ -218,6 +230,34 @@ class Joined:
             here = source == i
             found[here] = self.arrays[i][rows[here] - (self.ends[i] - len(self.arrays[i]))]
         return found
+
+    def window(self, axis: int, part: range) -> Rows:
+        """Return the rows with only this part of an axis of space."""
+        return Joined([window_of(array, axis, part) for array in self.arrays])
+
+
+def window_of(rows: Rows, axis: int, part: range) -> Rows:
+    """Return rows with only a `part` of an axis after the first. Arrays, and rows with a `window`, read no more."""
+    if isinstance(rows, np.ndarray):
+        return rows[(*[slice(None)] * axis, slice(part.start, part.stop))]
+    window: Callable[[int, range], Rows] = getattr(rows, "window", partial(_cut_after_reading, rows))
+    return window(axis, part)
+
+
+def _cut_after_reading(rows: Rows, axis: int, part: range) -> Rows:
+    return Converted(rows, lambda some: np.array(window_of(some, axis, part)))
+
+
+BAND = 1 << 22  # bytes
+
+
+def bands(rows: Rows) -> list[Rows]:
+    """Return fields cut along their first axis, so that one row of each part has about `BAND` bytes at most."""
+    row_bytes = math.prod(rows.shape[1:]) * np.dtype(rows.dtype).itemsize
+    if len(rows.shape) < 3 or row_bytes <= BAND:
+        return [rows]
+    length, step = rows.shape[1], max(1, BAND * rows.shape[1] // row_bytes)
+    return [window_of(rows, 1, range(start, min(start + step, length))) for start in range(0, length, step)]
 
 
 # What readers say of arrays.

@@ -1,0 +1,191 @@
+"""Join the steps of many files into simulations, by their times; and find the gaps in these.
+
+    a/1.nc  0 1 2 3                 a/2.nc begins with the last step of a/1.nc, and has the same values there.
+    a/2.nc        3 4 5   7 8       So the two are one simulation, with a gap after 5.
+    b/1.nc  0 1 2 3 4               b/1.nc has other values at the same times: another simulation.
+
+Files that do not fit into one simulation are divided by the first word in which their paths differ, again and again.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from mpitrain.data.loading.calendars import DAY, Clock
+from mpitrain.data.loading.file_sets import MEMBER, TIME, Array, File, OpenFiles, Steps
+from mpitrain.data.loading.request import Request
+from mpitrain.data.samples.protocols import bands
+from mpitrain.data.wording import counted
+from mpitrain.errors import UsageError
+
+UNEVEN = 0.01  # of a step: by so much may another one differ
+SAME = 1e-3  # of the range of a field: by so much may two files differ in one step, since they may be packed
+
+
+class Piece(NamedTuple):
+    """Steps of one file whose times rise. The `words` of its path and its number in the file say what it belongs to."""
+
+    file: int
+    steps: np.ndarray
+    times: np.ndarray
+    words: tuple[str, ...]
+
+
+class Timeline(NamedTuple):
+    """All steps of a variable, simulation after simulation.
+
+    Attributes:
+        places: For each step the number of its file, of its member of an ensemble, and of its step in that file.
+        times: The time of each step; its number in its file if the files have no times.
+        bounds: The first step of each simulation, and the number of steps.
+        clock: What the times mean.
+        precision: How far they may have been rounded.
+    """
+
+    places: np.ndarray
+    times: np.ndarray
+    bounds: np.ndarray
+    clock: Clock
+    precision: float
+
+
+def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
+    """Return the files with their times in the units of the first. Raise `UsageError` if that cannot be done."""
+    first = next((number for number, file in enumerate(files) if len(file.times) and file.arrays), 0)
+    clock, found = files[first].clock, []
+    for path, file in zip(paths, files, strict=True):
+        times = clock.converted(np.array([*file.times, 0, file.precision]), file.clock)
+        if times is None and len(file.times) and file.arrays:
+            own, theirs = (
+                " in the calendar ".join([repr(one.units), *filter(None, one[1:])]) for one in (clock, file.clock)
+            )
+            raise UsageError(
+                f"{path}: times in {theirs}, expected units that can be converted to {own} of {paths[first]}; give "
+                f"only files of one kind"
+            )
+        if times is not None:
+            file = file._replace(times=times[:-2], clock=clock, precision=abs(times[-1] - times[-2]))
+        found.append(file)
+    return found
+
+
+def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str, having: Sequence[int]) -> Timeline:
+    """Return the steps of the variable `name` in the files with the numbers `having`. Collective."""
+    arrays = {number: files[number].arrays[name] for number in having}
+    timeless = [number for number in having if not len(files[number].times)]
+    if timeless and len(timeless) < len(having):
+        raise UsageError(f"{opened.paths[timeless[0]]}: no time coordinate, expected one as in the other files; add it")
+    pieces = [piece for number in having for piece in _pieces(number, files[number], arrays[number], opened)]
+    if not pieces:
+        raise UsageError(f"{request.path}: all times of {name} are missing, expected a time for each step")
+    precision = max(files[number].precision for number in having)
+    shortest = min(np.diff(piece.times).min(initial=np.inf) for piece in pieces)
+    joiner = _Joiner(
+        pieces, name, arrays, opened, min(precision, UNEVEN * shortest) if shortest < np.inf else precision
+    )
+    groups = [[number] for number in range(len(pieces))]
+    if not timeless and len(pieces) > 1:
+        what = ["simulations", name, list(having)]
+        groups = request.prepared(what, lambda draft: request.once(joiner.simulations, "joining the files")).about
+    places, times, repeated = [], [], 0
+    for group in groups:
+        ends = [*(pieces[number].times[0] - joiner.tolerance for number in group[1:]), np.inf]
+        used = [(pieces[number], pieces[number].times < end) for number, end in zip(group, ends, strict=True)]
+        repeated += sum(int((~kept).sum()) for _, kept in used)
+        for member in range(arrays[used[0][0].file].sizes.get(MEMBER, 1)):
+            places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
+            times.append(np.concatenate([one.times[kept] for one, kept in used]))
+    if repeated:
+        request.note(f"{counted(repeated, 'step')} stored twice, as after a restart: the later one is used")
+    clock = Clock("steps") if timeless else files[having[0]].clock
+    return Timeline(np.concatenate(places), np.concatenate(times), np.cumsum([0, *map(len, times)]), clock, precision)
+
+
+def _pieces(number: int, file: File, array: Array, opened: OpenFiles) -> Iterator[Piece]:
+    """Yield the steps of a file that have a time: sorted, or cut wherever a time comes again."""
+    path, count = opened.paths[number], array.sizes.get(TIME, 1)
+    times = np.asarray(file.times, np.float64) if len(file.times) else np.arange(count, dtype=np.float64)
+    if len(times) != count:
+        raise UsageError(f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each")
+    steps = np.flatnonzero(np.isfinite(times))
+    if len(np.unique(times[steps])) == len(steps):
+        steps = steps[np.argsort(times[steps])]
+    for place, some in enumerate(np.split(steps, 1 + np.flatnonzero(np.diff(times[steps]) <= 0)) if len(steps) else ()):
+        yield Piece(number, some, times[some], (*re.split(r"[/_.-]", str(path)), str(number), str(place)))
+
+
+class _Joiner(NamedTuple):
+    """Decides which pieces are one simulation. Times that differ by at most `tolerance` are the same."""
+
+    pieces: Sequence[Piece]
+    name: str
+    arrays: Mapping[int, Array]
+    opened: OpenFiles
+    tolerance: float
+
+    def simulations(self, numbers: Sequence[int] = ()) -> list[list[int]]:
+        """Return the numbers of the pieces of each simulation, in the order of their times. Default: of all pieces."""
+        numbers = numbers or range(len(self.pieces))
+        in_order = sorted(numbers, key=lambda number: self.pieces[number].times[[0, -1]].tolist())
+        if all(self._continues(self.pieces[one], self.pieces[other]) for one, other in pairwise(in_order)):
+            return [in_order]
+        words = zip(*(self.pieces[number].words for number in numbers), strict=False)
+        differing = next((column for column in words if len(set(column)) > 1), numbers)
+        groups = defaultdict(list)
+        for number, word in zip(numbers, differing, strict=True):
+            groups[word].append(number)
+        return [simulation for group in groups.values() for simulation in self.simulations(group)]
+
+    def _continues(self, earlier: Piece, later: Piece) -> bool:
+        """Return whether a piece goes on where an earlier one ends, or repeats the end of that."""
+        if self.arrays[earlier.file].sizes.get(MEMBER) != self.arrays[later.file].sizes.get(MEMBER):
+            return False
+        if later.times[0] > earlier.times[-1] + self.tolerance:
+            return True
+        if later.times[-1] < earlier.times[-1] - self.tolerance:
+            return False
+        # A restart begins with a known state. Runs that begin together may share only that, so their ends must agree.
+        time = later.times[0] if later.times[0] > earlier.times[0] + self.tolerance else earlier.times[-1]
+        one, other = (self._field(piece, time) for piece in (earlier, later))
+        if one is None or other is None:
+            return False
+        spread = np.nan_to_num(np.fmax.reduce(one, axis=None) - np.fmin.reduce(one, axis=None))
+        return bool(np.allclose(one, other, rtol=1e-6, atol=SAME * spread, equal_nan=True))
+
+    def _field(self, piece: Piece, time: float) -> np.ndarray | None:
+        """Return the field of a piece at a time, or the middle of a large one; None if it has no step then."""
+        steps, array = piece.steps[abs(piece.times - time) <= self.tolerance], self.arrays[piece.file]
+        if not len(steps):
+            return None
+        box = {axis: range(size) for axis, size in sorted(array.sizes.items()) if axis not in (TIME, MEMBER)}
+        single = {piece.file: array._replace(chunks=[1] * len(array.axes))}
+        parts = bands(Steps(self.name, self.opened, single, np.array([[piece.file, 0, steps[0]]]), box, np.float64))
+        return np.asarray(parts[len(parts) // 2][:])
+
+
+def usual_step(timeline: Timeline) -> float | None:
+    """Return the usual time between two steps; None if no simulation has two."""
+    apart = np.sort(np.delete(np.diff(timeline.times), timeline.bounds[1:-1] - 1))
+    if not len(apart):
+        return None
+    tolerance = tolerance_of(timeline, apart)
+    alike = np.searchsorted(apart, apart + tolerance, "right") - np.searchsorted(apart, apart - tolerance)
+    most = int(alike.argmax())
+    return float(apart[abs(apart - apart[most]) <= tolerance[most]].mean())
+
+
+def tolerance_of(timeline: Timeline, step: np.ndarray) -> np.ndarray:
+    """Return by how much another step may differ from each of these, and still count as the same."""
+    days = step * (timeline.clock.seconds or 0) / DAY
+    months = (days >= 28) & (days <= 31) & (" since " in timeline.clock.units)  # which differ in length
+    return np.minimum(np.where(months, 0.11, UNEVEN) * step + 2 * timeline.precision, 0.4 * step)
+
+
+def stretches(timeline: Timeline, step: float) -> np.ndarray:
+    """Return the first step of each stretch of even steps within one simulation, and the number of all steps."""
+    gaps = abs(np.diff(timeline.times) - step) > tolerance_of(timeline, np.array(step))
+    return np.union1d(timeline.bounds, 1 + np.flatnonzero(gaps))
