@@ -15,6 +15,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
+from mpitrain.data.loading.folders import is_pattern, root_of
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples, Form
@@ -136,7 +137,8 @@ class Config(Options):
             return filled
         still_open = {name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}
         if self.model == "auto":
-            name = self.name or Path(str(self.data)).absolute().stem.lstrip(".") or "run"
+            source = Path(os.path.expanduser(str(self.data))).absolute()
+            name = self.name or (root_of(source) if is_pattern(source) else source).stem.lstrip(".") or "run"
             still_open |= {"model": "auto", "name": name}
         return replace(filled, **still_open)
 

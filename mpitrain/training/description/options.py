@@ -110,6 +110,21 @@ class FileOptions:
         "x.",
         UTF8,
     )
+    lead: int | None = option(
+        COLUMNS,
+        None,
+        "Learn a forecast from NetCDF, HDF5 or Zarr files with a time axis: the target lies so many steps later.",
+        POSITIVE,
+    )
+    history: int | None = option(
+        COLUMNS, None, "Steps in the inputs of a forecast, each --lead after the one before. Default: 1.", POSITIVE
+    )
+    rollout: int | None = option(
+        COLUMNS,
+        None,
+        "Predictions in a row, each from the one before. Default: 1, or as in the run that is used.",
+        POSITIVE,
+    )
     separator: str | None = option(
         FILES, None, 'What stands between the cells of a CSV file, such as ";", tab or space.'
     )
@@ -199,8 +214,9 @@ class Subject:
         FIRST,
         None,
         "A file or folder: a table, images, arrays, text, sounds, series or ratings; `mpitrain data PATH` shows how "
-        "it is read. Or a name. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, "
-        "idx, cifar10, cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.",
+        "it is read. Or a pattern of NetCDF, HDF5 or Zarr files, in quotes: 'runs/*.nc'. Or a name. Included: "
+        "fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx, cifar10, cifar100, arrays, "
+        "safetensors, drive, wav, text, series and ratings. Default: the model's own.",
         UTF8,
     )
 
