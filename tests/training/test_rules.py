@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from forecasts import Drifting
 from published import write_model
 from task_data import write_task_data
 
@@ -116,6 +117,8 @@ EXAMPLES = [
     example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
     example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
     example("CLASS_WEIGHTS NO_CLASSES", "--data plane.npz --class-weights balanced"),
+    example("LOSS NO_NUMBERS", "--data signs.npz --loss absolute"),
+    example("ROLLOUT CUT_NETWORK", "", STAGES, samples=Drifting()),
     example("BUILT_FOR OTHER_TASK", published=("bert", "masked words", "tags.conll")),
     example("ROWS CUT_ROWS", "--model bert --data pairs.csv --global-batch 8", published=PAIRS),
     example("REFERENCE FROM_SCRATCH", f"{PREFERRING} --from-scratch"),
@@ -183,6 +186,9 @@ EXAMPLES = [
     example("WHOLE_BATCH OWN_MODELS", "", COUPLED, strategy="local"),
     example("WHOLE_BATCH SEQUENCE", "", COUPLED, mesh="sequence=2", ranks=2),
     example("SEQUENCE OWN_MODELS", "--mesh sequence=2 --strategy local", strategy="local", mesh="sequence=2", ranks=2),
+    example("SPACE CUT_NETWORK", "--mesh pipeline=2,space=2", mesh="pipeline=2,space=2", ranks=4),
+    example("SPACE OWN_MODELS", "--mesh space=2 --strategy local", strategy="local", mesh="space=2", ranks=2),
+    example("SPACE WHOLE_BATCH", "", COUPLED, mesh="space=2", ranks=2),
     example("SEQUENCE LOSS_OF_WHOLE_SEQUENCES", "", task=OWN_LOSS, mesh="sequence=2", ranks=2),
     example("MESH OTHER_RANKS", f"{TINY} --mesh tensor=2 --virtual 5", mesh="tensor=2", ranks=5),
     example("REPRODUCIBLE COMPRESS", "--reproducible --compress bf16", SAME_BITS, strategy=ROUNDED),

@@ -18,6 +18,7 @@ from mpitrain.nn.modules.recording import INFERENCE, Paused, fitted
 from mpitrain.nn.notes import ShapeOnly
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import primitive
+from mpitrain.tape.traced import Distributed
 
 
 class Geometry(NamedTuple):
@@ -87,5 +88,12 @@ _weight_gradient = primitive(
 def convolve(kind: type, layer: Any, x: Array) -> Array:
     """Compute a convolution `layer` by the methods of its class `kind`, so that every open tape sees through it."""
     weight = layer.values["weight"]
-    y = _result(x.astype(weight.dtype, copy=False), weight, of=Geometry(kind, layer, x.shape, weight.shape))
+    y = without_bias(kind, layer, x.astype(weight.dtype, copy=False), weight)
     return y + layer.values["bias"] if layer.bias else y
+
+
+def without_bias(kind: type, layer: Any, x: Array, weight: Array) -> Array:
+    """Do the work of `convolve`, given the layer's `weight`, and leave out the bias."""
+    if isinstance(x, Distributed):
+        return x.apply(without_bias, kind, layer, x, weight)
+    return _result(x, weight, of=Geometry(kind, layer, x.shape, weight.shape))

@@ -27,6 +27,7 @@ from mpitrain.tape.functions import sigmoid
 from mpitrain.tape.primitive import copied, primitive
 from mpitrain.tape.rules.elementwise import relu
 from mpitrain.tape.rules.products import affine
+from mpitrain.tape.traced import Distributed
 
 
 def _compute_exact_gelu(x: Array, slope: bool) -> Array:
@@ -60,6 +61,8 @@ def _linear(layer: Linear, x: Array) -> Array | None:
         return None
     weight = layer.values["weight"].T if layer.transposed else layer.values["weight"]
     rows = x.astype(weight.dtype, copy=False)
+    if isinstance(x, Distributed):  # its positions cannot become rows
+        return ACTIVATIONS[layer.activation](rows @ weight + layer.values["bias"] if layer.bias else rows @ weight)
     rows = rows if x.ndim == 2 else rows.reshape(math.prod(x.shape[:-1]), layer.inputs)
     y = ACTIVATIONS[layer.activation](affine(rows, weight, layer.values["bias"]) if layer.bias else rows @ weight)
     return y if x.ndim == 2 else y.reshape(*x.shape[:-1], layer.outputs)

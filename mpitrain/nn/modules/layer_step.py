@@ -21,7 +21,7 @@ from mpitrain.nn.modules.recording import Paused, Recording, fitted, like_parame
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
-from mpitrain.tape.traced import Operand, Traced, constant, flattened, is_array, is_inexact, mapped, plain, resolved
+from mpitrain.tape.traced import Distributed, Operand, Traced, constant, flattened, is_array, is_inexact, local_part, mapped, plain, resolved
 
 SEED_STEP = 0x9E3779B97F4A7C15
 """Between the seeds of two calls of one layer in one forward: odd, and far from any seed that people choose."""
@@ -126,12 +126,13 @@ class LayerStep:
 
 def shapes_for_flops(x: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
     """Return the arguments of `Layer.flops` for an input and its result."""
-    return mapped(lambda one: getattr(one, "shape", ()), x), next(filter(is_array, flattened(y)[0])).shape
+    shapes = mapped(lambda one: getattr(local_part(one), "shape", ()), x, local=False)
+    return shapes, next(filter(is_array, flattened(y)[0])).shape
 
 
 def _flattened(tree: Any) -> tuple[list[Any], Nested]:
     """Do what `flattened` does, quickly for the usual single array."""
-    return flattened(tree) if isinstance(tree, tuple | list | dict) else ([tree], _only)
+    return flattened(tree) if isinstance(tree, tuple | list | dict | Distributed) else ([tree], _only)
 
 
 def _only(items: list[Any]) -> Any:

@@ -32,14 +32,15 @@ from mpitrain.nn.layers.pooling import GlobalAveragePool
 from mpitrain.nn.layers.shape import Flatten, Windowed
 from mpitrain.nn.layers.skip import Skip
 from mpitrain.nn.layers.upsample import Upsample
+from mpitrain.nn.modules.convolution_rules import without_bias
 from mpitrain.nn.modules.outline import Inlined, with_conditions
 from mpitrain.nn.modules.recording import named
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
-from mpitrain.parallel.space.array import Split
-from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined
+from mpitrain.parallel.space.array import RULES, Split, SplitError
+from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined, with_length
 from mpitrain.parallel.space.windows import Geometry, geometry_of
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
@@ -213,6 +214,21 @@ class WindowOnSlabs(OnSlabs):
         layer = self.layer._unpadded_first()
         vars(layer).pop("forward", None)  # that of `watching`, which would run the padded layer
         return layer
+
+
+def _traced_convolution(function: Callable[..., Array], kind: type, layer: Windowed, x: Split, weight: Array) -> Split:
+    """Do what `WindowOnSlabs` does in steps of the tape, for a second derivative."""
+    geometry, slabs, axis = geometry_of(layer), x.slabs, 1 + layer._axis  # a series has become an image
+    if x.axis != axis:
+        raise SplitError("gets an array that is split along another axis, expected axis 1; transpose it", named(layer))
+    route, length = geometry.route(slabs.rank, slabs.size, x.length), geometry.results(x.length)
+    rows, own = slabs.fetch(x.local, axis, route), slabs.own(length)
+    rows = rows.reshape(rows.shape if own else (0, *with_length(rows.shape, axis, geometry.reach)[1:]))
+    y = function(kind, layer._unpadded_first(), rows, weight)[along(axis, geometry.place(own, route.wanted))]
+    return Split(y.reshape(len(x), *y.shape[1:]), axis, length, slabs)
+
+
+RULES[without_bias] = _traced_convolution
 
 
 class MeanOnSlabs(OnSlabs):

@@ -15,6 +15,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
+from mpitrain.data.loading.folders import is_pattern, root_of
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples, Form
@@ -139,7 +140,8 @@ class Config(Options):
             return filled
         still_open = {name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}
         if self.model == "auto":
-            name = self.name or Path(str(self.data)).absolute().stem.lstrip(".") or "run"
+            source = Path(os.path.expanduser(str(self.data))).absolute()
+            name = self.name or (root_of(source) if is_pattern(source) else source).stem.lstrip(".") or "run"
             still_open |= {"model": "auto", "name": name}
         return replace(filled, **still_open)
 
@@ -198,6 +200,7 @@ class Config(Options):
             device="cuda" if self.device == "gpu" else self.device,
             pipeline=self.pipeline or "1f1b",
             shard=None if self.shard == "none" else self.shard,
+            loss=None if self.loss == "huber" else self.loss,
             compress=None if self.compress == "none" else self.compress,
             microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
             network=None if self.network is None else located(self.network),

@@ -247,6 +247,11 @@ CUT_ROWS = Trait(
 )
 CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
 NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
+LOSS = given("loss", "`--loss squared` or `absolute`", usual="huber")
+NO_NUMBERS = Trait("other targets than numbers", None, lambda run: not run.task.has_numbers)
+ROLLOUT = Trait(
+    "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: run.spelled("rollout", run.task.rollout)
+)
 DYNAMIC_MODULE = Trait(
     "a module that is not `static`",
     None,
@@ -294,10 +299,10 @@ TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ra
 SPACE = with_sides("space ranks", "space")
 INNER_SIDES = with_sides("tensor, sequence, space or expert ranks", "tensor", "sequence", "space", "expert")
 LAYER_SIDES = with_sides("pipeline, tensor, sequence or space ranks", "pipeline", "tensor", "sequence", "space")
-BESIDE_SPACE = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 PARAMETER_SIDES = with_sides("pipeline, tensor or expert ranks", *OWN_PARAMETERS)
 EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other sides than `data`", *SIDES[1:])
+CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
@@ -377,6 +382,10 @@ RULES = (
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
     needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
+    needs(LOSS, NO_NUMBERS, "numbers to predict with it, found {it}; omit it"),
+    excludes(
+        ROLLOUT, CUT_NETWORK, "ranks that each have the whole network with {it}; sharding and recomputation save memory"
+    ),
     needs(
         BUILT_FOR,
         OTHER_TASK,
@@ -471,7 +480,7 @@ RULES = (
         "a loss that is a sum over single positions with {it}, since a rank has only a part of each sequence; if yours "
         "is, say so by Task(..., positionwise=True)",
     ),
-    excludes(SPACE, BESIDE_SPACE, "only data ranks beside space; to divide the parameters, shard them"),
+    excludes(SPACE, CUT_NETWORK, "only data ranks beside space; to divide the parameters, shard them"),
     excludes(SPACE, OWN_MODELS, "sync with {it}, since the slabs of a field need one model"),
     needs(SPACE, WHOLE_BATCH, "a mesh without space with {it}, since a rank has only a slab of each sample"),
     needs(SPACE, OWN_COLLECTIVES, "a mesh without space with {it}; such a module divides its fields itself"),

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
 
-from mpitrain import Trainer, nn, virtual
+from mpitrain import Trainer, grad, nn, virtual
 from mpitrain.data import Stream
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
@@ -89,6 +89,25 @@ def test_a_classifier_whose_head_sees_whole_fields(model):
     same(model((9, 8, 2), 3), Fields((9, 8, 2), (), classes=3), mesh="space=3", tolerance=1e-8)
 
 
+class Forces(nn.Module):
+    """Predicts the gradient of an energy of the field, so that its training needs second derivatives."""
+
+    def __init__(self, *layers):
+        self.energy = nn.Sequential(*layers)
+
+    def __call__(self, x):
+        return grad(lambda x: (self.energy(x) ** 2).sum())(x)
+
+
+@pytest.mark.parametrize(("axes", "ranks"), [(1, 3), thorough(2, 2), (2, 8), thorough(3, 5)])
+def test_second_derivatives(axes, ranks):
+    first = getattr(nn, f"Conv{axes}d")(2, 4, 3, 2, 1, padding_mode="reflect")
+    last = getattr(nn, f"ConvTranspose{axes}d")(4, 4, 3, 2) if axes > 1 else nn.Identity()
+    model = Forces(first, nn.GroupNorm(2, 4), nn.Tanh(), nn.Dropout(0.2), last, nn.LayerNorm(4), nn.Linear(4, 1))
+    shape = (7, *[4] * (axes - 1), 2)
+    same(model, Fields(shape, shape), NUMBERS, mesh=f"space={ranks}", tolerance=1e-8, lr=1e-4)
+
+
 def test_a_frozen_beginning():
     same(mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=2", freeze=["0", "1"])
 
@@ -134,7 +153,7 @@ def results_of(trainer):
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_metrics_details_and_predictions(whole, kind):
-    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole)
+    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole)
     samples = Fields((7, 5, 2), (7, 5, 2))
     setting = mixed_network, NUMBERS.with_metrics(worst), samples.as_arrays() if kind == "arrays" else samples
     (expected,) = on("data=1", results_of, *setting).results
@@ -156,10 +175,10 @@ def test_the_network_itself_predicts_afterwards():
 
 def test_a_rank_sends_one_row_to_each_neighbour_forward_and_backward():
     def sent(trainer):
-        events = []
-        trainer.world.observe(events.append)
+        messages, start_send = [], trainer.world.start_send
+        trainer.world.start_send = lambda x, peer, tag: messages.append((peer, x.nbytes)) or start_send(x, peer, tag)
         trainer.step()
-        return sorted((event.peer, event.nbytes) for event in events if event.collective == "send")
+        return sorted(messages)
 
     def model():
         return nn.Sequential(nn.Linear(2, 2), nn.Conv2d(2, 2, 3, padding=1))
