@@ -66,7 +66,9 @@ class FunctionLoss:
             return numbers if mask is None else np.where(constant(xp.asarray(mask)), numbers, 0), weight
 
         def scaled(watched: dict[int, Array]) -> tuple[Array, Any]:
-            numbers, weight = total(self.function, [watched.get(at, mapped(constant, one)) for at, one in enumerate(wide)])
+            numbers, weight = total(
+                self.function, [watched.get(at, mapped(constant, one)) for at, one in enumerate(wide)]
+            )
             return numbers.sum() * ((scale or 0.0) * weight), _sum(numbers, weight)
 
         score_sum = 0.0 if self.score is None else _sum(*total(self.score, mapped(constant, wide)))

@@ -179,6 +179,7 @@ EXAMPLES = [
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
     example("TENSOR WHOLE_MATRICES", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
+    example("SPACE OWN_COLLECTIVES", "", layer=partial(Holding, 2), mesh="space=2", ranks=2),
     example("OWN_COLLECTIVES OWN_PACE", "", layer=partial(Holding, 2), strategy="adpsgd", ranks=2),
     example("OWN_COLLECTIVES REPRODUCIBLE", "", SAME_BITS, layer=partial(Holding, 2), ranks=2),
     example("OWN_COLLECTIVES GRAPHS", "", GRAPHED, layer=partial(StaticHolding, 2), ranks=2),

@@ -21,7 +21,19 @@ from mpitrain.nn.modules.recording import Paused, Recording, fitted, like_parame
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
-from mpitrain.tape.traced import Distributed, Operand, Traced, constant, flattened, is_array, is_inexact, local_part, mapped, plain, resolved
+from mpitrain.tape.traced import (
+    Distributed,
+    Operand,
+    Traced,
+    constant,
+    flattened,
+    is_array,
+    is_inexact,
+    local_part,
+    mapped,
+    plain,
+    resolved,
+)
 
 SEED_STEP = 0x9E3779B97F4A7C15
 """Between the seeds of two calls of one layer in one forward: odd, and far from any seed that people choose."""

@@ -59,8 +59,9 @@ class Learning:
 
     def within(self, member: Member) -> tuple[Gradients, bool]:
         """Return the gradients of a layer, and whether it shares one of them with a later layer."""
-        if (found := self._members.get(id(member))) is None:
-            found = self._members[id(member)] = _learning(member.holders), any(map(_is_shared, member.holders))
+        holders = member.holders  # which live as long as the outline, unlike a member whose layer was adapted
+        if (found := self._members.get(id(holders))) is None:
+            found = self._members[id(holders)] = _learning(holders), any(map(_is_shared, holders))
         return found
 
 

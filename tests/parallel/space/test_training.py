@@ -6,15 +6,13 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
 
-from mpitrain import Trainer, grad, nn, virtual
-from mpitrain.data import Stream
+from mpitrain import Trainer, grad, nn
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.trainer.state import load_state, state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
@@ -68,7 +66,7 @@ def test_norms_dropout_and_branches(mesh):
 @pytest.mark.parametrize("in_module", [thorough(False), True])
 def test_beside_sharding_and_recomputation(shard, in_module):
     model = Around(mixed_network()) if in_module else mixed_network()
-    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1}
+    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1, "steps": 4}
     same(model, Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="data=2,space=2", **options)
 
 
@@ -153,13 +151,15 @@ def results_of(trainer):
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_metrics_details_and_predictions(whole, kind):
-    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole)
+    worst = Metric(
+        "worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole
+    )
     samples = Fields((7, 5, 2), (7, 5, 2))
     setting = mixed_network, NUMBERS.with_metrics(worst), samples.as_arrays() if kind == "arrays" else samples
     (expected,) = on("data=1", results_of, *setting).results
     for metrics, details, predicted in on("data=2,space=3", results_of, *setting).results:
         assert metrics == pytest.approx(expected[0])
-        assert details["baseline"] == pytest.approx(expected[1]["baseline"])
+        assert all(details[key] == pytest.approx(expected[1][key]) for key in ("predictions", "guess", "mae", "r2"))
         np.testing.assert_allclose(predicted, expected[2], atol=1e-10)
 
 
