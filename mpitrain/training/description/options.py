@@ -15,6 +15,7 @@ from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Recipe
+from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
 from mpitrain.optim import OPTIMISERS
@@ -110,6 +111,21 @@ class FileOptions:
         "x.",
         UTF8,
     )
+    lead: int | None = option(
+        COLUMNS,
+        None,
+        "Learn a forecast from NetCDF, HDF5 or Zarr files with a time axis: the target lies so many steps later.",
+        POSITIVE,
+    )
+    history: int | None = option(
+        COLUMNS, None, "Steps in the inputs of a forecast, each --lead after the one before. Default: 1.", POSITIVE
+    )
+    rollout: int | None = option(
+        COLUMNS,
+        None,
+        "Predictions in a row, each from the one before. Default: 1, or as in the run that is used.",
+        POSITIVE,
+    )
     separator: str | None = option(
         FILES, None, 'What stands between the cells of a CSV file, such as ";", tab or space.'
     )
@@ -199,8 +215,9 @@ class Subject:
         FIRST,
         None,
         "A file or folder: a table, images, arrays, text, sounds, series or ratings; `mpitrain data PATH` shows how "
-        "it is read. Or a name. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, "
-        "idx, cifar10, cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.",
+        "it is read. Or a pattern of NetCDF, HDF5 or Zarr files, in quotes: 'runs/*.nc'. Or a name. Included: "
+        "fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx, cifar10, cifar100, arrays, "
+        "safetensors, drive, wav, text, series and ratings. Default: the model's own.",
         UTF8,
     )
 
@@ -356,6 +373,13 @@ class Options(DataOptions, Subject):
         Range("a number above 0, or 0 for no limit", NOT_NEGATIVE.holds),
         resume=NOTED,
         keyword=True,
+    )
+    loss: str | None = option(
+        OPTIMISATION,
+        None,
+        "The loss for numbers to predict, on normalised targets. Default: huber, which is squared up to an error of 1, "
+        "and absolute beyond.",
+        choices=REGRESSION_LOSSES,
     )
     class_weights: str | None = option(
         OPTIMISATION,

@@ -18,6 +18,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph
 from mpitrain.log import logger
+from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
@@ -139,6 +140,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         describe_start(start)
     samples = start.samples
     shown = known_by(world, samples)
+    if (schema := schema_in(samples)) is not None and not run.own_step:
+        given = given._replace(model=(model := unrolled(model, schema.forecast)))
     try:
         first = _first_sample(samples, options, mesh, given.task)
         if isinstance(first.inputs, Graph):
@@ -223,6 +226,7 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
         decays=given.decays,
         class_weights=loss.class_weights is not None,
         whole_matrices=needs_of(given.optimiser).whole_matrices,
+        repeated_passes=needs_of(given.optimiser).repeated_passes,
     )
     return replace(
         run,
@@ -242,7 +246,9 @@ def _with_made(run: Description, making: Callable[..., Strategy], strategy: Stra
     """Return the description with the strategy and the optimiser as they were made."""
     made = strategy.update.plain
     settings = {name: value for name, value in settings_of(made).items() if name not in FOLLOWING_THE_MESH}
-    learner = run.learners[0]._replace(optimiser=Component(type(made).__name__, settings))
+    learner = run.learners[0]._replace(
+        optimiser=Component(type(made).__name__, settings), repeated_passes=strategy.update.repeats_passes
+    )
     return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy))
 
 
@@ -257,7 +263,7 @@ def task_for(task: Task, samples: Any) -> Task:
             f"mpitrain.models.embedding(texts={found})",
             agreed=True,
         )
-    return task.in_unit(schema.target_deviation)
+    return with_lead_times(task, schema.forecast).in_unit(schema.target_deviation)
 
 
 def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> FirstSample:
