@@ -154,7 +154,7 @@ PROMISED = {
 }
 """What the examples of the library print, and between which numbers that lies."""
 
-LONGER = {"heat_surrogate.py": 64, "molecules.py": 75}
+LONGER = {"heat_surrogate.py": 64, "molecules.py": 76}
 """The lines of those that compute their data from a physical model."""
 
 IN_THE_GATE = ("gated_layer.py", "two_towers.py")
