@@ -1,5 +1,6 @@
 """`mpitrain data PATH`: what training would read, and how."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -9,6 +10,8 @@ from cyclopts import Parameter
 from mpitrain.data import DescribedSamples
 from mpitrain.data.account import account_of
 from mpitrain.data.catalogue import notes_of
+from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
+from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.escaping import one_line
@@ -34,7 +37,7 @@ def data(
     Parameters
     ----------
     path
-        File or folder, or a name that --data takes.
+        File, folder or pattern, or a name that --data takes.
     data_dir
         Folder or file, if the data are given by a name.
     model
@@ -71,6 +74,8 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
         ("samples", f"{samples.count:,} to train on, {samples.test_count:,} held out ({report.split})"),
         ("inputs", _inputs(schema)),
     ]
+    if schema.forecast is not None:
+        return [*lines[:2], *_forecast(schema, schema.forecast)]
     if schema.kind in ("features", "table"):
         shown = schema.columns[:MOST_COLUMNS]
         width = max((len(column.name) for column in shown), default=0)
@@ -99,6 +104,31 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
     return lines
 
 
+def _forecast(schema: Schema, forecast: Forecast) -> list[tuple[str, str]]:
+    """Return the lines on the grid, the steps and the variables of a forecast."""
+
+    def names(variables: Sequence[Variable]) -> str:
+        return listed((one.name for one in variables), MOST_COLUMNS)
+
+    history = f"{forecast.history} steps, {forecast.lead_time()} apart" if forecast.history > 1 else "one step"
+    constants = f"; constant: {names(forecast.constants)}" * bool(forecast.constants)
+    rollout = f", and on to {forecast.lead_time(forecast.rollout)} in {forecast.rollout} predictions"
+    step = duration_text(forecast.step, forecast.step_unit)
+    lines = [
+        ("grid", f"{sides_of(schema.shape[:-1])} ({', '.join(schema.axes)})"),
+        ("time step", "unknown: the files have no times" if forecast.step_unit == "steps" else step),
+        ("inputs", f"{names(forecast.varying)} at {history}{constants}"),
+        ("target", f"{names(forecast.targets)} after {forecast.lead_time()}{rollout * (forecast.rollout > 1)}"),
+    ]
+    scales = zip(schema.mean + schema.target_mean, schema.deviation + schema.target_deviation, strict=True)
+    shown = list(dict(zip(forecast.channels + forecast.targets, scales, strict=True)).items())[:MOST_COLUMNS]
+    width = max(len(one.name) for one, _ in shown)
+    for one, (mean, deviation) in shown:
+        unit = f", in {one.unit}" * bool(one.unit)
+        lines.append(("", f"  {one.name:<{width}}  mean {mean:.6g}, deviation {deviation:.6g}{unit}"))
+    return lines
+
+
 def _of_text(schema: Schema) -> str:
     if schema.preprocessing is not None and schema.preprocessing.takes == "whole text":
         return "the masked words"
@@ -108,6 +138,8 @@ def _of_text(schema: Schema) -> str:
 def _inputs(schema: Schema) -> str:
     name, shape = f"{', '.join(schema.inputs)}: " * bool(schema.inputs), schema.shape
     within = ", from {:.6g} to {:.6g}".format(*schema.value_range) if schema.value_range else ""
+    if schema.kind == "images" and len(shape) > 3:
+        return f"{name}volumes of {sides_of(shape[:-1])} with {counted(shape[-1], 'channel')}{within}"
     if schema.kind == "images":
         return f"{name}images of {shape[0]} x {shape[1]} pixels with {counted(shape[2], 'colour')}{within}"
     if schema.kind == "series":

@@ -11,13 +11,16 @@ from typing import Annotated, Any
 import numpy as np
 from cyclopts import Parameter
 
+from mpitrain.cli import netcdf_output
 from mpitrain.cli.options import with_other_data
 from mpitrain.cli.table_output import WRITERS, OutputTable, write_table
 from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.samples.report import Keys, Predictions, likeliest
+from mpitrain.data.loading.folders import stores_in
+from mpitrain.data.samples.protocols import sides_of
+from mpitrain.data.samples.report import Grid, Keys, Predictions, likeliest
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import function_named
-from mpitrain.data.wording import counted
+from mpitrain.data.wording import counted, listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
@@ -25,6 +28,8 @@ from mpitrain.files import check_writable, write_asked
 from mpitrain.training.command.flags import DeviceName, FileFlags
 
 DEFAULTS = FileFlags()
+AXES = ((), ("step",), ("row", "column"), ("layer", "row", "column"))
+"""The names of the axes of a sample's predictions, by their number."""
 
 
 def predict(
@@ -44,16 +49,18 @@ def predict(
     After a training on tags it prints each word with its tag; on pairs of texts, each text's vector; on preferences,
     log(model / reference) of both answers; on transcripts, the text of each sound.
 
+    After a training with --lead it forecasts from each step of the inputs, --rollout times in a row.
+
     Parameters
     ----------
     run
         Folder of a run.
     inputs
-        File or folder of samples, in any format that training takes. They need no classes or targets.
+        File, folder or pattern of samples, in any format that training takes. They need no classes or targets.
     output
         Write to this file instead. A .csv, .tsv, .xlsx, .parquet or .jsonl gets a table, with a row for each sample,
-        pixel or step, and the probability of each predicted class; any other name a .npy array of the network's
-        outputs: for classes, one number for each.
+        pixel or step, and the probability of each predicted class; a .nc gets NetCDF, with the coordinates of the
+        inputs; any other name a .npy array of the network's outputs: for classes, one number for each.
     best
         Use the weights of the run's best evaluation, not its last ones.
     device
@@ -64,7 +71,7 @@ def predict(
 
     if output is not None:
         check_writable("--output", output)
-        if output.exists() and inputs.exists() and output.samefile(inputs):
+        if output.exists() and any(one.exists() and output.samefile(one) for one in {inputs, *stores_in(inputs)}):
             raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
     network, world = trained(run, best, device=device), SoloWorld()
     schema = schema_of(world, network.config, run, network.checkpoint) or Schema.of_form(network.form)
@@ -78,6 +85,8 @@ def predict(
     samples: Any = samples_for(world, config, run, schema, "predict")
     for note in notes_of(samples):
         print(note, file=sys.stderr)
+    if schema.forecast is not None:
+        schema = samples.schema  # with the rollout that is asked for
     blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
     keys = samples.report.keys
     if schema._task and schema._task.predictions:
@@ -85,6 +94,7 @@ def predict(
         _show_sequences(schema, keys, found, output)
         return 0
     positions = samples.shape[:-1] if schema.per_position else ()
+    rollout = () if schema.forecast is None or schema.forecast.rollout == 1 else (schema.forecast.rollout,)
     if output is None and positions:
         for sample in chain.from_iterable(blocks):
             answers = _answers(schema, sample)
@@ -95,9 +105,11 @@ def predict(
             shown = one_line(answer[0]) if schema.classes else " ".join(answer)
             print(f"{one_line(key[0])}\t{shown}" if named else shown)
     elif output.suffix.lower() in WRITERS:
-        table = _table(schema, keys, blocks, samples.test_count, positions)
+        table = _table(schema, keys, blocks, samples.test_count, positions, rollout)
         write_table(output, table)
         print(f"{output}: {counted(table.row_count, 'row')}")
+    elif output.suffix.lower() in netcdf_output.ENDINGS:
+        _write_netcdf(output, schema, samples, blocks, (samples.test_count, *rollout, *positions))
     else:
         write_asked("--output", output, _npy(samples.test_count, blocks))
     return 0
@@ -131,10 +143,10 @@ def _in_own_unit(schema: Schema, outputs: np.ndarray) -> np.ndarray:
     return outputs * np.array(schema.target_deviation) + np.array(schema.target_mean) if scaled else outputs
 
 
-def _keys_of_positions(samples: int, sides: tuple[int, ...]) -> Keys:
-    """Return keys that number the samples and their steps or pixels, from 1."""
-    names = ("sample", "step") if len(sides) == 1 else ("sample", "row", "column")
-    return Keys(names, lambda: product(*(range(1, side + 1) for side in (samples, *sides))))
+def _keys_of_positions(samples: int, sides: tuple[int, ...], rollout: tuple[int, ...]) -> Keys:
+    """Return keys that number the samples, their steps or pixels, and the predictions of a `rollout`, from 1."""
+    names = ("sample", *AXES[len(sides)], *["lead"] * len(rollout))
+    return Keys(names, lambda: product(*(range(1, side + 1) for side in (samples, *sides, *rollout))))
 
 
 def _answers(schema: Schema, outputs: np.ndarray) -> list[list[str]]:
@@ -155,26 +167,66 @@ def _rows(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> It
 
 
 def _table(
-    schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray], samples: int, positions: tuple[int, ...]
+    schema: Schema,
+    keys: Keys | None,
+    blocks: Iterable[np.ndarray],
+    samples: int,
+    positions: tuple[int, ...],
+    rollout: tuple[int, ...] = (),
 ) -> OutputTable:
     """Return the table of predictions: a row for each sample, or for each of its `positions`, that begins with keys."""
     key_type = str if keys and not positions else int
     if positions:
-        keys, blocks = _keys_of_positions(samples, positions), chain.from_iterable(blocks)
-    names = list(schema.targets)
-    if schema.kind == "table":
-        names = ["probability_liked"]
-    elif schema.classes:
-        names = [names[0] if schema.columns else "class", "probability"]
-    elif schema.task and not names:
+        keys, blocks = _keys_of_positions(samples, positions, rollout), chain.from_iterable(blocks)
+    names = _names(schema)
+    if schema.task and not names:
         first = next(rest := iter(blocks))
         names, blocks = [f"value_{number}" for number in range(1, first.shape[1] + 1)], chain([first], rest)
-    elif len(names) != len(schema.target_mean) and not schema.task:
-        names = [f"{names[0] if names else 'value'}_{number}" for number in range(1, len(schema.target_mean) + 1)]
     types: list[type] = [str, float] if schema.classes and schema.kind != "table" else [float] * len(names)
     key_names = [name or "index" for name in (keys.names if keys else ["row"])]
     rows = ([*key, *answer] for key, answer in _rows(schema, keys, blocks))
-    return OutputTable([*key_names, *names], [key_type] * len(key_names) + types, rows, samples * math.prod(positions))
+    return OutputTable(
+        [*key_names, *names], [key_type] * len(key_names) + types, rows, samples * math.prod(positions + rollout)
+    )
+
+
+def _names(schema: Schema) -> list[str]:
+    """Return the names of the answers for one prediction; none if only the outputs tell how many there are."""
+    names = list(schema.targets)
+    if schema.kind == "table":
+        return ["probability_liked"]
+    if schema.classes:
+        return [names[0] if schema.columns else "class", "probability"]
+    if len(names) == len(schema.target_mean) or schema.task:
+        return names
+    return [f"{names[0] if names else 'value'}_{number}" for number in range(1, len(schema.target_mean) + 1)]
+
+
+def _write_netcdf(
+    path: Path, schema: Schema, samples: Any, blocks: Iterable[np.ndarray], shape: tuple[int, ...]
+) -> None:
+    """Write a variable of this `shape` for each target; for classes, the likeliest one and its probability."""
+    if schema.task or schema.kind == "table":
+        raise UsageError(f"--output {path}: expected a table or .npy for this run, since NetCDF is for fields")
+    forecast, grid = schema.forecast, samples.report.grid() if samples.report.grid else Grid(())
+    attributes: list[dict[str, Any]] = [{} for _ in _names(schema)]
+    if forecast is not None:
+        attributes = [{"units": one.unit} if one.unit else {} for one in forecast.targets]
+    elif schema.classes:
+        meanings = " ".join("_".join(name.split()) for name in schema.classes)
+        attributes[0] = {"flag_values": np.arange(len(schema.classes), dtype=np.int32), "flag_meanings": meanings}
+
+    def answers(outputs: np.ndarray) -> list[np.ndarray]:
+        if schema.classes:
+            probability = 1 / np.exp(outputs - outputs.max(axis=-1, keepdims=True)).sum(axis=-1)
+            return [outputs.argmax(axis=-1).astype(np.int32), probability]
+        outputs = np.moveaxis(outputs, -2, 1) if forecast is not None and forecast.rollout > 1 else outputs
+        return list(np.moveaxis(outputs, -1, 0).astype(np.float32))
+
+    grid = grid if grid.axes else Grid(("sample", *AXES[len(shape) - 1]))
+    variables = list(zip(_names(schema), attributes, strict=True))
+    netcdf_output.write_netcdf(path, grid, shape, variables, map(answers, blocks))
+    print(one_line(f"{path}: {listed(_names(schema))} of {sides_of(shape)} ({', '.join(grid.axes)})"))
 
 
 def _npy(samples: int, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:

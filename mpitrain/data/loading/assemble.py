@@ -19,10 +19,10 @@ from mpitrain.data.loading.holdout import BLOCKS, Chosen, Split, Subset, by_clas
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
-from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, WholeTexts
+from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
 from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
-from mpitrain.data.samples.protocols import Converted, Joined, Rows
+from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, bands
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import order_by_chunks
@@ -109,7 +109,9 @@ def assemble(request: Request, found: Found) -> Labelled:
     )
 
 
-def _class_of(schema: Schema) -> type[Images | Series | Texts]:
+def _class_of(schema: Schema) -> type[Labelled]:
+    if schema.kind == "images" and len(schema.shape) == len(Volumes.axes):
+        return Volumes
     return (CLASSES_OF if schema.preprocessing is None else FOR_PUBLISHED)[schema.kind]
 
 
@@ -198,7 +200,7 @@ def _with_classes(request: Request, found: Found, parts: list[Part]) -> tuple[li
     def renumbered(codes: np.ndarray) -> np.ndarray:
         return np.where(codes == IGNORED, IGNORED, numbers[np.maximum(codes, 0)])
 
-    parts = [part._replace(targets=Converted(_both(part)[1], renumbered)) for part in parts]
+    parts = [part._replace(targets=Converted(_both(part)[1], renumbered, shift=0)) for part in parts]
     return parts, np.bincount(numbers, counts, len(schema.classes)).astype(int).tolist()
 
 
@@ -244,9 +246,9 @@ def _copied(request: Request, found: Found, held_out: Rows, chunked: Chunked) ->
     """Return a copy of the held-out inputs of a chunked file: else each evaluation would read all chunks again."""
     row_bytes = math.prod(held_out.shape[1:]) * held_out.dtype.itemsize
     step = max(1, SMALL // row_bytes, chunked.rows)
-    fill = ("inputs", "copying the held-out samples", held_out.shape, held_out.dtype, held_out.__getitem__, step)
+    copy = ("inputs", "copying the held-out samples", held_out, step)
     what = ["held out", found.identity, held_out.shape]
-    return request.prepared(what, lambda draft: draft.fill(*fill)).arrays["inputs"]
+    return request.prepared(what, lambda draft: draft.copy(*copy)).arrays["inputs"]
 
 
 def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | None) -> Schema:
@@ -258,7 +260,8 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
         if found.schema.kind != "texts" and found.schema.preprocessing is None:
             some = sampled(inputs, bounds) if request.rules.samples_statistics else inputs
             mean, deviation = _statistics(request, some)
-            if found.schema.kind == "images" and request.rules.computes_order and np.isnan(some[:1]).any():
+            may_be_missing = found.schema.kind == "images" and request.rules.computes_order
+            if may_be_missing and any(np.isnan(band[:1]).any() for band in bands(some)):
                 request.note("the images have NaN: these pixels count as missing, and become the mean")
             plain = np.array([not name for name in found.channels] or False)
             mean, deviation = np.where(plain, 0, mean), np.where(plain, 1, deviation)
@@ -296,4 +299,4 @@ def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:
         few = min(chunks, max(64, chunks * most // len(rows)))
         starts = np.arange(few) * chunks // few
         chosen = np.concatenate([np.arange(bounds[c], min(bounds[c + 1], bounds[c] + 1 + most // few)) for c in starts])
-    return Converted(chosen, rows.__getitem__)
+    return Picked(rows, chosen)

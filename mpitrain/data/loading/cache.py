@@ -29,6 +29,7 @@ import numpy as np
 
 from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
+from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 from mpitrain.sizes import format_size
 
@@ -125,11 +126,11 @@ class Draft:
 
         self.team.once(create)
 
-    def write(self, name: str, start: int, rows: np.ndarray) -> None:
-        """Write rows into an allocated array, from row `start` on."""
+    def write(self, name: str, start: int, rows: np.ndarray, within: int = 0) -> None:
+        """Write rows into an allocated array, from row `start` on; or a part of that row, after `within` elements."""
         shape, dtype = self.arrays[name]
         rows = np.ascontiguousarray(rows, dtype)
-        offset = start * math.prod(shape[1:]) * rows.itemsize
+        offset = (start * math.prod(shape[1:]) + within) * rows.itemsize
         with self.writing(), (self.folder / name).open("r+b") as file:
             with suppress(OSError):  # NFS may lose one of two writes to a page without a lock; Lustre may have no locks
                 fcntl.lockf(file, fcntl.LOCK_EX, max(1, rows.nbytes), offset)
@@ -164,6 +165,22 @@ class Draft:
             self.write(name, start, rows(slice(start, min(start + step, shape[0]))))
 
         self.team.map(title, task, range(0, shape[0], step))
+
+    def copy(self, name: str, title: str, rows: Rows, step: int = 0, together: int = 1) -> None:
+        """Make an array of `rows`, as `fill` does. Large fields are copied in bands, as `bands` cuts them."""
+        parts = bands(rows, together)
+        if len(parts) == 1:
+            self.fill(name, title, rows.shape, rows.dtype, rows.__getitem__, step)
+            return
+        self.allocate(name, rows.shape, rows.dtype)
+        step = step or 1
+
+        def task(number: int) -> None:
+            start, band = number // len(parts) * step, number % len(parts)
+            for row, values in enumerate(parts[band][start : start + step], start):
+                self.write(name, row, values, band * math.prod(parts[0].shape[1:]))
+
+        self.team.map(title, task, range(math.ceil(len(rows) / step) * len(parts)))
 
     def stream(self, name: str, title: str, dtype: Any, blocks: Callable[[], Iterable[Any]]) -> None:
         """Make an array of one dimension from blocks that must come in order. One member of the team writes it."""

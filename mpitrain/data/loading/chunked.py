@@ -7,7 +7,7 @@ needs next. `stores.py` opens the files.
 import math
 import threading
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -37,15 +37,19 @@ def library_faults(where: str) -> Iterator[None]:
 
 
 class Chunked:
-    """The rows of an array of h5py or Zarr. A chunk here is all of the file's chunks that hold the same rows."""
+    """The rows of an array of h5py or Zarr. A chunk here is all of the file's chunks that hold the same rows.
+
+    With a `box`, only that part of each axis after the first is read.
+    """
 
     in_files = True
 
-    def __init__(self, where: str, array: Any):
+    def __init__(self, where: str, array: Any, box: Sequence[range] | None = None):
         self.where, self.array = where, array
-        self.shape, self.dtype = tuple(array.shape), np.dtype(array.dtype)
+        self.box = tuple(map(range, array.shape[1:]) if box is None else box)
+        self.shape, self.dtype = (array.shape[0], *map(len, self.box)), np.dtype(array.dtype)
         stored = (array.chunks or (1,))[0]
-        row_bytes = max(1, math.prod(self.shape[1:]) * self.dtype.itemsize)
+        row_bytes = max(1, math.prod(array.shape[1:]) * self.dtype.itemsize)
         self.rows = stored * max(1, min(SMALLEST // row_bytes, len(self) // MOST_LANES, 32) // stored)
         self.lanes = min(MOST_LANES, KEPT // (2 * min(self.rows, len(self)) * row_bytes))
         self.reads = 0  # chunks so far
@@ -61,9 +65,11 @@ class Chunked:
         return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
+        if 0 in self.shape[1:]:
+            return np.empty((len(positions(indices, len(self))), *self.shape[1:]), self.dtype)
         if isinstance(indices, slice):
             with library_faults(self.where):
-                return np.asarray(self.array[indices])
+                return np.asarray(self.array[(indices, *(slice(part.start, part.stop) for part in self.box))])
         chunks, within = np.divmod(positions(indices, len(self)), self.rows)
         found = np.empty((len(chunks), *self.shape[1:]), self.dtype)
         with self._lock:
@@ -71,6 +77,11 @@ class Chunked:
                 here = chunks == chunk
                 found[here] = self._chunk(chunk)[within[here]]
         return found
+
+    def window(self, axis: int, part: range) -> "Chunked":
+        """Return the rows with only this part of an axis of space."""
+        box = [own[part.start : part.stop] if place == axis else own for place, own in enumerate(self.box, 1)]
+        return Chunked(self.where, self.array, box)
 
     def _chunk(self, number: int) -> np.ndarray:
         if number not in self._kept:
@@ -80,6 +91,12 @@ class Chunked:
             self.reads += 1
         self._kept.move_to_end(number)
         return self._kept[number]
+
+
+def chunk_sides(rows: Any) -> tuple[int, int]:
+    """Return how many rows are best read together, and how much of a field's first axis. (0, 1) without chunks."""
+    chunked = chunked_in(rows)
+    return (0, 1) if chunked is None else (chunked.rows, (*(chunked.array.chunks or ()), 1, 1)[1])
 
 
 def chunked_in(rows: Any) -> Chunked | None:

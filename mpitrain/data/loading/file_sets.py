@@ -1,4 +1,4 @@
-"""The NetCDF, HDF5 and Zarr files of a folder or a pattern: what each holds, and the steps of a variable in all of them.
+"""The NetCDF, HDF5 and Zarr files of a folder or a pattern: what each holds, and a variable's steps in all.
 
 The team looks at each file once, and the cache keeps what it has found. After that a rank opens only the files from
 which it reads, and few at a time.
@@ -26,6 +26,7 @@ from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.team import Team
 from mpitrain.data.readers.npy_files import check_members, open_npz
 from mpitrain.data.samples.protocols import Indices, positions
+from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import folded
 from mpitrain.errors import UsageError
 
@@ -82,7 +83,7 @@ def _alone(path: Path) -> Request:
 
 def open_store(path: Path, request: Request | None = None) -> Store:
     """Open one file of a set, without the other ranks."""
-    if ending(path) == ".npz":
+    if ending(path) == ".npz" and path.is_file():
         return Store(open_npz(path), partial(check_members, path))
     return (open_zarr if path.is_dir() else open_hdf5)(request or _alone(path))
 
@@ -106,6 +107,18 @@ def axes_of(store: Store, name: str) -> list[str]:
     if name in store.coordinates and dimensions == 1:
         return [name.rpartition("/")[2]]
     return list(store.axes(name) or [""] * dimensions) if dimensions else []
+
+
+def coordinates_of(store: Store, name: str, axes: Collection[str]) -> dict[str, Coordinate]:
+    """Return the coordinates of a variable that lie along these axes, also those of several, such as lat(y, x)."""
+    named = attribute_text(getattr(store.raw(name)[0], "attrs", {}).get("coordinates", "")).split()
+    found = {}
+    for other in store.arrays:
+        short = other.rpartition("/")[2]
+        is_coordinate = (other in store.coordinates or short in named) and store.raw(other)[0].dtype.kind in "iuf"
+        if is_coordinate and set(own := axes_of(store, other)) <= set(axes):
+            found[short] = Coordinate(own, values_of(store, other), attributes_of(store, other))
+    return found
 
 
 def survey(request: Request, paths: Sequence[Path], wanted: Collection[str]) -> list[File]:

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.normalise import Statistics, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
-from mpitrain.data.samples.protocols import Converted, Rows
+from mpitrain.data.samples.protocols import Converted, Joined, Rows, bands, window_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import DATA_TASKS
 from mpitrain.data.wording import counted, folded, listed
@@ -61,7 +61,7 @@ def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
     if schema.kind == "images" and request.rules.fits_new_data:
         factor = request.once(lambda: _factor(request, schema, parts[0]))
         if factor != 1:
-            parts = [Converted(rows, lambda images: images.astype(np.float32) * np.float32(factor)) for rows in parts]
+            parts = [Converted(rows, lambda some: some.astype(np.float32) * np.float32(factor), 0) for rows in parts]
     request.once(lambda: compare_ranges(request, schema, parts[0], found.channels))
     return parts
 
@@ -107,6 +107,8 @@ def _factor(request: Request, schema: Schema, images: Rows) -> float:
 
 def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Sequence[str]) -> None:
     """Note the channels whose numbers are far from those of the training."""
+    if len(parts := bands(inputs)) > 1:  # of a large field, a line from the middle of each band
+        inputs = Joined([window_of(part, 1, range(part.shape[1] // 2, part.shape[1] // 2 + 1)) for part in parts])
     row_bytes = max(1, math.prod(inputs.shape[1:]) * inputs.dtype.itemsize)
     few = max(1, min(len(inputs), 1024, COMPARED // row_bytes))
     some = np.asarray(inputs[np.arange(few) * len(inputs) // few])

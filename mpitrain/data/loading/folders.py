@@ -99,7 +99,7 @@ def stores_in(path: Path) -> list[Path]:
 
 
 def parts_of_stores(source: Path, stores: Sequence[Path]) -> list[str]:
-    """Return for each file of a folder or pattern the part that it or its folder is named for: one of `HELD`, or train."""
+    """Return the part that each file of a folder or pattern, or its folder, is named for: one of `HELD`, or train."""
     depth = len(root_of(source).parts)
     names = (store.with_suffix("").parts[depth:] if store != source else () for store in stores)
     return [next((part_named(name) for name in own if is_only_a_part(name)), "train") for own in names]

@@ -15,13 +15,14 @@ between two others would be known.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED
-from mpitrain.data.samples.protocols import Indices, Rows, in_files, positions
+from mpitrain.data.samples.protocols import Indices, Rows, bands, in_files, positions, window_of
 from mpitrain.data.samples.shuffle import hashed
 
 BLOCKS = 10
@@ -121,8 +122,8 @@ class Chosen(NamedTuple):
 def class_counts(labels: Rows, classes: int, step: int = 1) -> np.ndarray:
     """Return how many of the labels each class has; with a `step` of 10, how many in every tenth sample."""
     counts, rows = np.zeros(classes, np.int64), max(1, AT_ONCE // math.prod(labels.shape[1:])) * step
-    for start in range(0, len(labels), rows):
-        some = np.asarray(labels[start : start + rows])[step - 1 :: step].astype(np.intp)
+    for band, start in product(bands(labels), range(0, len(labels), rows)):
+        some = np.asarray(band[start : start + rows])[step - 1 :: step].astype(np.intp)
         counts += np.bincount(some[some != IGNORED], minlength=classes)
     return counts
 
@@ -154,7 +155,7 @@ class Subset:
     """The rows to train on, or those held out, of rows that hold both."""
 
     def __init__(self, rows: Rows, split: Split | Chosen, held_out: bool):
-        self.rows, self.split = rows, split
+        self.rows, self.split, self.held_out = rows, split, held_out
         self.shape = (split.test_count if held_out else split.train_count, *rows.shape[1:])
         self.dtype = rows.dtype
         self.in_files = in_files(rows)
@@ -165,3 +166,7 @@ class Subset:
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         return np.asarray(self.rows[self._place(positions(indices, len(self)))])
+
+    def window(self, axis: int, part: range) -> Rows:
+        """Return the rows with only this part of an axis of space."""
+        return Subset(window_of(self.rows, axis, part), self.split, self.held_out)

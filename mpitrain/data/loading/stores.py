@@ -336,7 +336,7 @@ def _decoded(request: Request, name: str, rows: Rows, described: Described) -> R
         request.once(look)
     elif doubts or coding != today:
         request.prepared(["doubts", name], lambda draft: request.once(look))
-    return Converted(rows, coding.decode) if coding.gives_floats or coding.dtype != rows.dtype else rows
+    return Converted(rows, coding.decode, shift=0) if coding.gives_floats or coding.dtype != rows.dtype else rows
 
 
 def _marked(coding: Coding, doubt: Coding, stored: np.ndarray) -> np.ndarray:

@@ -19,6 +19,7 @@ from mpitrain.data.loading.calendars import DAY, Clock
 from mpitrain.data.loading.file_sets import MEMBER, TIME, Array, File, OpenFiles, Steps
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import bands
+from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 
@@ -52,6 +53,12 @@ class Timeline(NamedTuple):
     clock: Clock
     precision: float
 
+    def coordinate(self, axes: Sequence[str], times: np.ndarray) -> Coordinate:
+        """Return some times with the attributes that say what they mean."""
+        is_whole = (times == np.rint(times)).all() and abs(times).max() < 2**63
+        attributes = {key: text for key, text in self.clock._asdict().items() if text}
+        return Coordinate(axes, times.astype(np.int64) if is_whole else times, attributes)
+
 
 def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
     """Return the files with their times in the units of the first. Raise `UsageError` if that cannot be done."""
@@ -68,7 +75,7 @@ def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
                 f"only files of one kind"
             )
         if times is not None:
-            file = file._replace(times=times[:-2], clock=clock, precision=abs(times[-1] - times[-2]))
+            file = file._replace(times=times[:-2].tolist(), clock=clock, precision=abs(times[-1] - times[-2]))
         found.append(file)
     return found
 

@@ -30,7 +30,7 @@ def without_times(request: Request, name: str, rows: Rows) -> Rows:
         return rows
     if rows.dtype.kind in "mM":
         request.note(f"{name} is read as {'days since 1970' if rows.dtype.kind == 'M' else 'seconds'}")
-        return Converted(rows, _numbers)
+        return Converted(rows, _numbers, shift=0)
     stored, decode = (rows.rows, rows.convert) if isinstance(rows, Converted) else (rows, np.asarray)
     if stored.dtype.name != "int64" or not decode(np.array([NAT]))[0] < 0:  # it is missing already, or unsigned
         return rows
@@ -41,7 +41,7 @@ def without_times(request: Request, name: str, rows: Rows) -> Rows:
     request.note(f"{name}: cells with {NAT}, which is NumPy's NaT, {how}")
     if not request.rules.decodes_as_xarray:
         return rows
-    return Converted(stored, lambda some: np.where(some == NAT, np.nan, decode(some)))
+    return Converted(stored, lambda some: np.where(some == NAT, np.nan, decode(some)), shift=0)
 
 
 def _numbers(times: np.ndarray) -> np.ndarray:

@@ -48,6 +48,6 @@ def _without(request: Request, target: str, rows: Rows, places: np.ndarray) -> R
     kept = Subset(rows, Chosen(len(rows), places - np.arange(len(places))), held_out=False)
     if (chunked := chunked_in(rows)) is None or rows.dtype.kind in "OT":
         return kept
-    fill = ("rows", "copying the samples that have a target", kept.shape, kept.dtype, kept.__getitem__)
+    copy = ("rows", "copying the samples that have a target", kept)
     identity = ["with targets", target, chunked.where, kept.shape, int(places.sum())]
-    return request.prepared(identity, lambda draft: draft.fill(*fill)).arrays["rows"]
+    return request.prepared(identity, lambda draft: draft.copy(*copy)).arrays["rows"]

@@ -2,6 +2,7 @@
 
 | name                             | holds                                                                  |
 | images                           | (n, height, width), with colours as the last or the second axis        |
+| images, of volumes               | (n, depth, height, width, channels), or with the channels second       |
 | series                           | (n, length) or (n, length, channels); NaN is missing                   |
 | features                         | (n, features); NaN is missing                                          |
 | x, inputs, data                  | any of these, told by its shape                                        |
@@ -24,6 +25,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -31,12 +33,14 @@ import numpy as np
 
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import SMALL
-from mpitrain.data.loading.chunked import FEWEST_LANES, chunked_in
+from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
+from mpitrain.data.loading.file_sets import coordinates_of
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
+from mpitrain.data.readers.joined_files import JoinedFiles
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
 from mpitrain.data.readers.tables.cells import (
@@ -50,7 +54,8 @@ from mpitrain.data.readers.tables.cells import (
 )
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Labelled
-from mpitrain.data.samples.protocols import Converted, Rows, SampleKind, described, sides_of
+from mpitrain.data.samples.protocols import Converted, Picked, Rows, SampleKind, Stacked, bands, described, sides_of
+from mpitrain.data.samples.report import Coordinate, Grid
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, find_name, listed, resolved
 from mpitrain.errors import UsageError
@@ -68,6 +73,9 @@ BETWEEN_GROUPS = r"(?P<before>.+/)(?P<part>{})/(?P<after>.+)"
 MOST_COLOURS = 4
 FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
 NO_LABEL = ("unknown", "unlabeled", "unlabelled")  # beside the words for a missing cell of a table
+
+Coordinates = Callable[[str, Sequence[str]], dict[str, Coordinate]]
+"""Returns the coordinates of the array of a name along some axes."""
 
 
 def read_npz(request: Request) -> Labelled:
@@ -104,7 +112,13 @@ def read_zarr(request: Request) -> Labelled:
     return _samples(request, open_zarr(request))
 
 
-def _samples(request: Request, store: Store) -> Labelled:
+def read_files(request: Request) -> Labelled:
+    """Read the files of a folder or a pattern like one file that holds all their samples."""
+    files = JoinedFiles(request)
+    return _samples(request, files.store, files.coordinates)
+
+
+def _samples(request: Request, store: Store, coordinates: Coordinates | None = None) -> Labelled:
     inputs, target, names = _chosen(request, store)
     store.check([name for part in names for name in part.values()])
     axes = {part[base]: tuple(store.axes(part[base])[1:]) for part in names for base in inputs}
@@ -139,7 +153,21 @@ def _samples(request: Request, store: Store) -> Labelled:
         parts, classes, per_position = _with_targets(request, target, by_name, parts)
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
-    return assemble(request, Found(schema, parts, identity, recorded=True))
+    samples = assemble(request, Found(schema, parts, identity, recorded=True))
+    if request.purpose != "predict" or len(parts) > 1:
+        return samples
+    name, sides = names[0][inputs[0]], samples.shape[:-1] if samples.per_position else ()
+    grid = partial(_grid, store, coordinates or partial(coordinates_of, store), name, opened[0][inputs[0]].shape, sides)
+    return replace(samples, report=samples.report._replace(grid=grid))
+
+
+def _grid(store: Store, coordinates: Coordinates, name: str, shape: tuple[int, ...], sides: tuple[int, ...]) -> Grid:
+    """Return the axes of the samples and of these `sides` as the input `name` of this `shape` has them, if it does."""
+    axes, first = store.axes(name), 1 if shape[1 : 1 + len(sides)] == sides else 2
+    if not axes or not all(axes) or len(set(axes)) < len(axes):
+        return Grid(())
+    axes = [axes[0], *axes[first : first + len(sides)]]
+    return Grid(axes, coordinates(name, axes))
 
 
 # Which arrays are used.
@@ -176,6 +204,12 @@ def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list
     known = schema.targets if schema else ()
     target = _named(request, "--target", options.target, known, TARGETS, bases, objects, labelled)
     rest = [base for base in bases if base not in target]
+    named = [name for text in options.inputs for name in ([text] if find_name(text, bases) else text.split(","))]
+    if both := [name for name in named if find_name(name, bases) in target]:
+        raise UsageError(
+            f"--target {both[0]}: it is among the --inputs, too, expected another array, since the network would only "
+            f"copy it; to predict it at a later step, add --lead 1"
+        )
     inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, objects, True)
     if len(target) > 1:
         raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
@@ -259,8 +293,8 @@ def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
         return rows
     if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
         return np.ascontiguousarray(rows[:])
-    fill = ("rows", f"copying {name}", rows.shape, rows.dtype, rows.__getitem__, chunked.rows if chunked else 0)
-    return request.prepared(["rows first", name], lambda draft: draft.fill(*fill)).arrays["rows"]
+    copy = ("rows", f"copying {name}", rows, *chunk_sides(rows))
+    return request.prepared(["rows first", name], lambda draft: draft.copy(*copy)).arrays["rows"]
 
 
 def _joined(request: Request, arrays: dict[str, Rows]) -> Rows:
@@ -271,14 +305,8 @@ def _joined(request: Request, arrays: dict[str, Rows]) -> Rows:
     for name, other in others:
         if other.shape != rows.shape:
             raise UsageError(f"{request.path}: {name} of shape {other.shape}, expected {rows.shape} like {first}")
-    dtype = np.result_type(*(array.dtype for array in arrays.values()))
-
-    def stacked(part: slice) -> np.ndarray:
-        return np.stack([array[part] for array in arrays.values()], axis=-1)
-
-    chunked = chunked_in(rows)
-    fill = ("rows", "joining the arrays", (*rows.shape, len(arrays)), dtype, stacked, chunked.rows if chunked else 0)
-    return request.prepared(["joined", list(arrays)], lambda draft: draft.fill(*fill)).arrays["rows"]
+    copy = ("rows", "joining the arrays", Stacked(list(arrays.values())), *chunk_sides(rows))
+    return request.prepared(["joined", list(arrays)], lambda draft: draft.copy(*copy)).arrays["rows"]
 
 
 def _with_axes(request: Request, name: str, base: str, rows: Rows, stacked: bool, kind: SampleKind) -> Rows:
@@ -286,14 +314,15 @@ def _with_axes(request: Request, name: str, base: str, rows: Rows, stacked: bool
     sides, schema = rows.shape[1:], request.schema
     by_name = KINDS.get(base.rpartition("/")[2].lower())
     fewest, most = {"images": (2, 3), "series": (1, 2), "features": (0, 1)}[kind]
-    if not fewest <= len(sides) <= most:
+    is_volume = len(sides) == 4 and request.takes is None and (request.options.per_step or not request.kinds)
+    if not fewest <= len(sides) <= most and not (kind == "images" and is_volume):
         if schema is not None:
             return rows  # its shape is reported
         raise UsageError(
             f"{request.path}: {name}: {described(rows)}, expected {fewest + 1} or {most + 1} dimensions for {kind}"
         )
     if len(sides) == fewest:
-        return _viewed(rows, lambda some: some[..., np.newaxis])
+        return _viewed(rows, lambda some: some[..., np.newaxis], shift=0)
     if schema is not None and schema.preprocessing is None:  # else its shape is not that of the arrays
         first = sides[-1] != schema.shape[-1] and sides[0] == schema.shape[-1]
     elif kind == "images":
@@ -303,11 +332,11 @@ def _with_axes(request: Request, name: str, base: str, rows: Rows, stacked: bool
     if stacked or not first:
         return rows
     request.note(f"{name} of shape {rows.shape} is taken to have its {counted(sides[0], 'channel')} first")
-    return _viewed(rows, lambda some: np.moveaxis(some, 1, -1))
+    return _viewed(rows, lambda some: np.moveaxis(some, 1, -1), shift=1)
 
 
-def _viewed(rows: Rows, view: Callable[[np.ndarray], np.ndarray]) -> Rows:
-    return view(rows) if isinstance(rows, np.ndarray) else Converted(rows, view)
+def _viewed(rows: Rows, view: Callable[[np.ndarray], np.ndarray], shift: int) -> Rows:
+    return view(rows) if isinstance(rows, np.ndarray) else Converted(rows, view, shift)
 
 
 def _kind(request: Request, name: str, base: str, rows: Rows, stacked: bool, target: tuple[int, ...]) -> SampleKind:
@@ -340,8 +369,8 @@ def _kind(request: Request, name: str, base: str, rows: Rows, stacked: bool, tar
 
 def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
     step = max(1, AT_ONCE // (math.prod(rows.shape[1:]) * max(1, rows.dtype.itemsize // 16)))  # strings may be long
-    for start in range(0, len(rows), step):
-        yield start, np.asarray(rows[start : start + step])
+    for start, band in product(range(0, len(rows), step), bands(rows, chunk_sides(rows)[1])):
+        yield start, np.asarray(band[start : start + step])
 
 
 def _with_targets(
@@ -356,11 +385,12 @@ def _with_targets(
     for name, rows in arrays.items():
         if chunked_in(rows) is not None and math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
             arrays[name] = rows[:]  # they are read several times
-    view, per_position = _values_last(request, base, first_name, first, parts[0].inputs.shape[1:-1])
+    view, shift = _values_last(request, base, first_name, first, parts[0].inputs.shape[1:-1])
+    per_position = shift is not None
     parts = [part._replace(targets=rows) for part, rows in zip(parts, arrays.values(), strict=True)]
     labelled = _labelled(request, dict(zip(arrays, parts, strict=True)), per_position)
     arrays = {name: part.targets for name, part in labelled.items() if part.targets is not None}
-    targets, classes = _targets(request, base, arrays, view, per_position)
+    targets, classes = _targets(request, base, arrays, view, shift)
     return [Part(part.inputs, own) for part, own in zip(labelled.values(), targets, strict=True)], classes, per_position
 
 
@@ -381,7 +411,7 @@ def _labelled(request: Request, parts: dict[str, Part], per_position: bool) -> d
             request.note(f"{counted(len(places), 'sample')} left out, since {name} is missing")
         if has_training and name == first_name:
             return places
-        if per_position and len(_labels(rows[:1])) > 1:
+        if per_position and len(_labels(Picked(rows, np.arange(1)))) > 1:
             return places
         marks = _marks(_labels(rows), known, all_alike=has_training and len(rows) > 1)
         marked = places_where(rows, partial(_have_only, marks)) if marks else places[:0]
@@ -437,40 +467,40 @@ def _is_one_hot_array(rows: Rows) -> bool:
 
 
 def _targets(
-    request: Request, base: str, arrays: dict[str, Rows], view: Callable[[Any], np.ndarray], per_position: bool
+    request: Request, base: str, arrays: dict[str, Rows], view: Callable[[Any], np.ndarray], shift: int | None
 ) -> tuple[list[Rows], tuple[str, ...]]:
     """Return the targets of each part, and the names of the classes; none for numbers. `view` gives their shape."""
-    first = next(iter(arrays.values()))
-    viewed: dict[str, Rows] = {name: Converted(rows, view) for name, rows in arrays.items()}
+    first, per_position = next(iter(arrays.values())), shift is not None
+    viewed: dict[str, Rows] = {name: Converted(rows, view, shift) for name, rows in arrays.items()}
     classes = request.once(lambda: _classes(request, base, viewed, described(first)), "reading the targets")
     if classes is None:
         kept = [
-            view(rows) if per_position and _reads_fast(rows) else _kept(request, name, Converted(rows, view))
+            view(rows) if per_position and _reads_fast(rows) else _kept(request, name, Converted(rows, view, shift))
             for name, rows in arrays.items()
         ]
         return kept, ()
     numbers = {name: number for number, name in enumerate(classes)}
     dtype = np.min_scalar_type(-len(classes)) if per_position else np.dtype(np.int32)  # masks are large
     encode = partial(_class_numbers, numbers, dtype)
-    kept = [_kept(request, name, Converted(rows, encode), classes) for name, rows in viewed.items()]
+    kept = [_kept(request, name, Converted(rows, encode, shift=0), classes) for name, rows in viewed.items()]
     return kept, tuple(classes)
 
 
 def _values_last(
     request: Request, base: str, name: str, rows: Rows, sides: tuple[int, ...]
-) -> tuple[Callable[[Any], np.ndarray], bool]:
-    """Return what gives targets the shape (n, values) or (n, *sides, values), and whether it is the second."""
+) -> tuple[Callable[[Any], np.ndarray], int | None]:
+    """Return what gives targets the shape (n, *sides, values), and its `Converted.shift`; or (n, values), and None."""
     shape, strings = tuple(rows.shape[1:]), rows.dtype.kind in "SUOT"
     if len(shape) <= 1 and not (shape == sides and _are_steps(request, base, name, rows)):
         if not strings or math.prod(shape) == 1:
-            return lambda some: some.reshape(len(some), math.prod(shape)), False
+            return lambda some: some.reshape(len(some), math.prod(shape)), None
     elif sides and shape == sides:
-        return lambda some: some[..., np.newaxis], True
+        return lambda some: some[..., np.newaxis], 0
     elif sides and shape[:-1] == sides and (shape[-1] == 1 or not strings):
-        return np.asarray, True
+        return np.asarray, 0
     elif sides and shape[1:] == sides and (shape[0] == 1 or not strings):
         request.note(f"{name} of shape {rows.shape} is taken to have its {counted(shape[0], 'channel')} first")
-        return lambda some: np.moveaxis(some, 1, -1), True
+        return lambda some: np.moveaxis(some, 1, -1), 1
     each = f", or for each of its {sides_of(sides)} {'steps' if len(sides) == 1 else 'pixels'}" * bool(sides)
     found = f"{described(rows)}{f', {sides_of(shape)} for a sample' * bool(sides)}"
     raise UsageError(f"{request.path}: {name}: {found}, expected a class or a row of numbers for each sample{each}")
@@ -506,8 +536,8 @@ def _kept(request: Request, name: str, rows: Converted, classes: Sequence[str] =
     if max(math.prod(rows.shape) * rows.dtype.itemsize, math.prod(rows.rows.shape)) <= SMALL:
         return rows[:]
     step = max(1, AT_ONCE // math.prod(rows.rows.shape[1:]))
-    fill = ("targets", f"reading {name}", rows.shape, rows.dtype, rows.__getitem__, step)
-    return request.prepared(["targets", name, classes, rows.shape], lambda draft: draft.fill(*fill)).arrays["targets"]
+    copy = ("targets", f"reading {name}", rows, step, chunk_sides(rows)[1])
+    return request.prepared(["targets", name, classes, rows.shape], lambda draft: draft.copy(*copy)).arrays["targets"]
 
 
 def _class_names(labels: np.ndarray) -> tuple[list[str], np.ndarray]:

@@ -7,6 +7,7 @@
 Of `FEWEST_SIMULATIONS` or more, a tenth is held out whole. Of fewer, the last tenth of each.
 """
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,7 +18,7 @@ import numpy as np
 
 from mpitrain.data.loading.calendars import Clock
 from mpitrain.data.loading.chunked import KEPT, MOST_LANES
-from mpitrain.data.loading.file_sets import Steps, bytes_of
+from mpitrain.data.loading.file_sets import Steps, bytes_of, coordinates_of, open_store
 from mpitrain.data.loading.fitting import compare_ranges
 from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
@@ -31,10 +32,11 @@ from mpitrain.data.readers.simulations import (
     paths_of,
     simulations_in,
 )
-from mpitrain.data.samples.fields import Forecasts, Windows
-from mpitrain.data.samples.forecast import Forecast, Variable
+from mpitrain.data.samples.fields import Forecasts
+from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, parts_of
-from mpitrain.data.samples.protocols import Rows
+from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
+from mpitrain.data.samples.report import Coordinate, Grid
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, order_by_chunks
 from mpitrain.data.wording import counted, listed
@@ -53,15 +55,17 @@ def read_forecasts(request: Request) -> Forecasts:
     later = forecast.rollout if request.purpose != "predict" else 0
     span = (forecast.history - 1 + later) * forecast.lead
     starts = _starts(request, found.timeline, step, span)
+    simulations = counted(len(found.timeline.bounds) - 1, "simulation")
+    request.format = f"{counted(len(paths), 'file')} with {counted(len(found.timeline.times), 'step')} of {simulations}"
     train, test, how = starts, starts, "all"
     if request.purpose == "train":
         train, test, how = _split(request, paths, found.timeline, starts, span)
     kept = KEPT // len(found.variables)
     rows = {name: fit_to_shuffle(request, steps, kept) for name, steps in found.variables.items()}
     if request.schema is None:
-        schema, complete = _measured(request, found, rows, forecast, _steps_of(train, span, forecast.lead))
+        schema = _measured(request, found, rows, forecast, _steps_of(train, span, forecast.lead))
     else:
-        schema, complete = replace(request.schema, forecast=forecast), False
+        schema = replace(request.schema, forecast=forecast)
     parts = [windows for some in (train, test) for windows in _windows(forecast, rows, some, bool(later))]
     if run and request.purpose != "train":
         names = [one.name for one in forecast.channels]
@@ -71,10 +75,10 @@ def read_forecasts(request: Request) -> Forecasts:
         None,
         *parts,
         schema=schema,
-        report=request.report(how),
+        report=request.report(how)._replace(grid=partial(_grid, found, forecast, test, step)),
         own_order=_order(list(rows.values()), train),
         from_path=True,
-        complete=complete,
+        complete=not later or _are_complete(request, [found.variables[one.name] for one in forecast.targets]),
     )
 
 
@@ -151,15 +155,12 @@ def _as_in_run(
                 )
             found.variables[other.name] = found.variables[one.name]
     wanted = Clock(clock.unit, clock.calendar).converted(np.array(run.step), Clock(run.step_unit, clock.calendar))
-    if wanted is None:
-        if step is not None:
-            request.note(
-                f"steps of {own.step:g} {own.step_unit} are taken for the run's, of {run.step:g} {run.step_unit}"
-            )
-    elif step is not None and abs(step - wanted) > tolerance_of(found.timeline, wanted):
+    ours_apart, theirs_apart = (duration_text(one.step, one.step_unit) for one in (own, run))
+    if step is not None and wanted is None:
+        request.note(f"steps of {ours_apart} are taken for those of the run, of {theirs_apart}")
+    elif step is not None and wanted is not None and abs(step - wanted) > tolerance_of(found.timeline, wanted):
         raise UsageError(
-            f"{request.path}: steps of {f'{own.step:g} {own.step_unit}'.strip()}, expected "
-            f"{f'{run.step:g} {run.step_unit}'.strip()} as in the run; resample the data"
+            f"{request.path}: steps of {ours_apart}, expected {theirs_apart} as in the run; resample the data"
         )
     return replace(run, rollout=options.rollout or run.rollout), step or (None if wanted is None else float(wanted))
 
@@ -167,7 +168,7 @@ def _as_in_run(
 def _starts(request: Request, timeline: Timeline, step: float, span: int) -> np.ndarray:
     """Return the steps after which `span` more follow without a gap. Raise `UsageError` if there are none."""
     bounds, simulations = stretches(timeline, step), len(timeline.bounds) - 1
-    gaps, usual = np.setdiff1d(bounds, timeline.bounds), "{:g} {}".format(*timeline.clock.duration(step)).strip()
+    gaps, usual = np.setdiff1d(bounds, timeline.bounds), duration_text(*timeline.clock.duration(step))
     if len(gaps) and span:
         apart = timeline.times[gaps] - timeline.times[gaps - 1]
         if (
@@ -224,14 +225,47 @@ def _steps_of(starts: np.ndarray, span: int, lead: int) -> np.ndarray:
 
 def _windows(forecast: Forecast, rows: dict[str, Rows], starts: np.ndarray, labelled: bool) -> tuple[Rows, Rows]:
     """Return the inputs and the targets of the samples at `starts`. Unless they are `labelled`, targets are zeros."""
-    steps = [number * forecast.lead for number in range(forecast.history + forecast.rollout * labelled)]
-    sources = [(rows[one.name], later) for later in steps[: forecast.history] for one in forecast.varying]
-    sources += [(rows[one.name], 0) for one in forecast.constants]
-    inputs = Windows(sources, starts, (len(sources),))
+    steps = [starts + number * forecast.lead for number in range(forecast.history + forecast.rollout * labelled)]
+    varying = [Picked(rows[one.name], places) for places in steps[: forecast.history] for one in forecast.varying]
+    inputs = Stacked(varying + [Picked(rows[one.name], starts) for one in forecast.constants])
     if not labelled:
         return inputs, np.broadcast_to(np.int8(0), (*inputs.shape[:-1], len(forecast.targets)))
-    sources = [(rows[one.name], later) for later in steps[forecast.history :] for one in forecast.targets]
-    return inputs, Windows(sources, starts, (forecast.rollout,) * (forecast.rollout > 1) + (len(forecast.targets),))
+    later = steps[forecast.history :]
+    targets = Stacked([Picked(rows[one.name], places) for places in later for one in forecast.targets])
+    last = (*[forecast.rollout] * (forecast.rollout > 1), len(forecast.targets))
+    return inputs, Converted(targets, lambda some: some.reshape(*some.shape[:-1], *last), shift=0)
+
+
+def _grid(found: Simulations, forecast: Forecast, starts: np.ndarray, step: float) -> Grid:
+    """Return the coordinates of the predictions from `starts`: the `start` of each, and the `time` that it is for."""
+    timeline, variable = found.timeline, found.variables[forecast.varying[0].name]
+    newest = starts + (forecast.history - 1) * forecast.lead
+    ahead = forecast.lead * np.arange(1, forecast.rollout + 1)
+    bounds = stretches(timeline, step)
+    last = bounds[np.searchsorted(bounds, newest, "right"), np.newaxis] - 1
+    later = newest[:, np.newaxis] + ahead
+    times = timeline.times[np.minimum(later, last)] + np.maximum(later - last, 0) * step  # the data's, if they have it
+    files, members, _ = variable.places[newest].T
+    several = len(timeline.bounds) > 2
+    first = "sample" if several else "start" if forecast.rollout > 1 else "time"
+    axes = (first, "lead")[: 1 + (forecast.rollout > 1)]
+    coordinates = {
+        "start": timeline.coordinate([first], timeline.times[newest]),
+        "time": timeline.coordinate(axes, times.reshape(times.shape[: len(axes)])),
+    }
+    if forecast.rollout > 1:
+        units = {"units": forecast.step_unit} if forecast.step_unit else {}
+        coordinates["lead"] = Coordinate(["lead"], ahead * forecast.step, units)
+    if several:
+        folder = os.path.commonpath(variable.files.paths)
+        names = [os.path.relpath(path, folder).encode(errors="replace") for path in variable.files.paths]
+        coordinates["simulation"] = Coordinate([first], np.searchsorted(timeline.bounds, newest, "right") - 1)
+        if len(names) > 1:
+            coordinates["file"] = Coordinate([first], np.array([names[file] for file in files], object))
+        if members.any():
+            coordinates["member"] = Coordinate([first], members)
+    coordinates |= coordinates_of(open_store(variable.files.paths[files[0]]), variable.name, found.space)
+    return Grid((*axes, *found.space), coordinates)
 
 
 def _order(variables: Sequence[Rows], starts: np.ndarray) -> "partial[Order] | None":
@@ -246,26 +280,25 @@ def _order(variables: Sequence[Rows], starts: np.ndarray) -> "partial[Order] | N
 
 def _measured(
     request: Request, found: Simulations, rows: dict[str, Rows], forecast: Forecast, steps: np.ndarray
-) -> tuple[Schema, bool]:
-    """Return the schema with the statistics of the `steps` to train on, and whether no target is missing anywhere."""
+) -> Schema:
+    """Return the schema with the statistics of the `steps` to train on. Collective."""
     whole = next(iter(found.variables.values()))
     most = max(1, min(MEASURED, LOOKED_AT * len(whole) // bytes_of(whole)))
     some = np.sort(steps[epoch_order(len(steps), 0, 0)[:most]])  # even spacing might meet one hour of each day
 
-    def measure(name: str) -> tuple[float, float, bool]:
-        own = replace(rows[name], kept=0) if isinstance(rows[name], Steps) else rows[name]
+    def measure(name: str) -> tuple[float, float]:
+        own = rows[name]
+        own = replace(own, kept=0) if isinstance(own, Steps) else own
         try:
-            mean, deviation = Statistics.of(Windows([(own, 0)], some, (1,)))
+            mean, deviation = Statistics.of(Stacked([Picked(own, some)]))
         except UsageError as error:
             raise UsageError(f"{request.path}: {name}: {error}" if "infinite" in str(error) else str(error)) from None
-        every = Windows([(own, 0)], np.arange(len(own)), (1,))
-        is_complete = len(own) <= most and not any(np.isnan(part).any() for part in parts_of(every))
-        return float(mean[0]), float(deviation[0]), is_complete
+        return float(mean[0]), float(deviation[0])
 
     what = ["statistics", list(rows), found.space, forecast.lead, forecast.history, forecast.rollout]
     numbers = request.prepared(what, lambda draft: draft.team.map("measuring the variables", measure, list(rows))).about
-    mean, deviation, complete = (dict(zip(rows, column, strict=True)) for column in zip(*numbers, strict=True))
-    schema = Schema(
+    mean, deviation = (dict(zip(rows, column, strict=True)) for column in zip(*numbers, strict=True))
+    return Schema(
         kind="series" if len(found.space) == 1 else "images",
         shape=(*whole.shape[1:], len(forecast.channels)),
         mean=tuple(mean[one.name] for one in forecast.channels),
@@ -279,4 +312,15 @@ def _measured(
         per_position=True,
         forecast=forecast,
     )
-    return schema, all(complete[name] for name in schema.targets)
+
+
+def _are_complete(request: Request, targets: Sequence[Steps]) -> bool:
+    """Return whether no value of the targets is missing; False if they are too many to look at. Collective."""
+    if len(targets[0]) > MEASURED or bytes_of(targets[0]) > LOOKED_AT:
+        return False
+
+    def has_gaps(steps: Steps) -> bool:
+        return any(np.isnan(part).any() for part in parts_of(Stacked([steps])))
+
+    what = ["missing targets", [steps.name for steps in targets]]
+    return not any(request.prepared(what, lambda draft: draft.team.map("reading the targets", has_gaps, targets)).about)

@@ -27,7 +27,7 @@ from mpitrain.data.loading.folders import stores_in
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.timeline import Timeline, common_clock, joined
 from mpitrain.data.samples.protocols import Rows, sides_of
-from mpitrain.data.wording import listed, resolved
+from mpitrain.data.wording import counted, listed, resolved
 from mpitrain.errors import UsageError
 
 MEMBER_NAMES = (
@@ -100,7 +100,8 @@ def simulations_in(request: Request, paths: Sequence[Path], files: Sequence[File
         )
         for path, file in zip(paths, files, strict=True)
     ]
-    opened, timelines, constants = OpenFiles(paths), {}, []
+    opened, constants = OpenFiles(paths), []
+    timelines: dict[str, Timeline] = {}
     having = {name: [number for number, file in enumerate(files) if name in file.arrays] for name in names}
     for name, numbers in having.items():
         check_alike(paths, files, name, numbers, first, space)
@@ -185,14 +186,14 @@ def check_alike(
             known = grid.get(axis, values) if axis in space else values
             if values != known and not np.allclose(values, known, 1e-6, 1e-5 * np.ptp(known), equal_nan=True):
                 raise UsageError(
-                    f"{path}: {axis} runs from {values[0]:g} over {values[1]:g} to {values[2]:g}, expected {known[0]:g} "
-                    f"over {known[1]:g} to {known[2]:g} as in {paths[first]}; interpolate the files to one grid"
+                    f"{path}: {axis} runs from {values[0]:g} over {values[1]:g} to {values[2]:g}, expected "
+                    f"{known[0]:g} over {known[1]:g} to {known[2]:g} as in {paths[first]}; interpolate to one grid"
                 )
 
 
 def _check_times(request: Request, name: str, own: Timeline, other: str, theirs: Timeline) -> None:
     if not np.array_equal(own.bounds, theirs.bounds):
-        found = f"{len(own.times):,} steps in {len(own.bounds) - 1:,} simulations"
+        found = f"{counted(len(own.times), 'step')} in {counted(len(own.bounds) - 1, 'simulation')}"
         expected = f"{len(theirs.times):,} in {len(theirs.bounds) - 1:,}"
     elif not np.allclose(own.times, theirs.times, rtol=0, atol=2 * max(own.precision, theirs.precision)):
         place = abs(own.times - theirs.times).argmax()
@@ -208,7 +209,7 @@ def _places_of_constant(paths: Sequence[Path], name: str, arrays: dict[int, Arra
     """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own."""
     sources = np.arange(len(paths))
     for number in sorted(set(places[:, 0].tolist()) - arrays.keys()):
-        shared = {other: len(commonprefix([str(paths[number]), str(paths[other])])) for other in arrays}
+        shared = {other: len(commonprefix([str(paths[number]), str(paths[other])])) for other in arrays}  # noqa: RUF071
         sources[number] = max(shared, key=shared.__getitem__)
     found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
     for number, member in np.unique(found[:, :2], axis=0).tolist():
@@ -226,9 +227,13 @@ def fit_to_shuffle(request: Request, steps: Steps, kept: int) -> Rows:
     """Return the steps with `kept` bytes of memory; or their copy in the cache, if chunks hold too many. Collective."""
     if steps.steps_in_chunk == 1 or bytes_of(steps) <= kept or lanes_of(steps, kept) >= FEWEST_LANES:
         return replace(steps, kept=kept)
+    return copied(request, steps)
+
+
+def copied(request: Request, steps: Steps) -> Rows:
+    """Return the copy of these steps in the cache, from which single ones are read quickly. Collective."""
     at_once = min(steps.steps_in_chunk, max(1, KEPT * len(steps) // bytes_of(steps)))
     arrays = {number: array._replace(chunks=[at_once] * len(array.axes)) for number, array in steps.arrays.items()}
-    read = replace(steps, arrays=arrays).__getitem__
-    fill = ("steps", f"copying {steps.name}", steps.shape, steps.dtype, read, at_once)
+    copy = ("steps", f"copying {steps.name}", replace(steps, arrays=arrays), at_once)
     what = ["steps first", steps.name, list(steps.box), steps.shape, str(steps.dtype), sorted(arrays)]
-    return request.prepared(what, lambda draft: draft.fill(*fill)).arrays["steps"]
+    return request.prepared(what, lambda draft: draft.copy(*copy)).arrays["steps"]

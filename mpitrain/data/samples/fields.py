@@ -1,8 +1,7 @@
-"""The samples of a forecast: windows over the steps of some variables. Each step is stored once."""
+"""The samples of a forecast: fields, with the same fields at later steps as their targets."""
 
 import math
-from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import Any
 
@@ -11,48 +10,7 @@ import numpy as np
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
-from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files, positions, window_of
-
-
-@dataclass(frozen=True, eq=False)
-class Windows:
-    """Rows of the shape (*space, *last), whose elements come from several variables at several steps.
-
-    Attributes:
-        sources: For each element of `last`, in order: the steps of a variable, and how far it is after the start.
-        starts: The step at which each row starts.
-        last: The shape of the channels.
-    """
-
-    sources: Sequence[tuple[Rows, int]]
-    starts: np.ndarray
-    last: tuple[int, ...]
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return (len(self.starts), *self.sources[0][0].shape[1:], *self.last)
-
-    @property
-    def dtype(self) -> Any:
-        return self.sources[0][0].dtype
-
-    @property
-    def in_files(self) -> bool:
-        return any(in_files(steps) for steps, _ in self.sources)
-
-    def __len__(self) -> int:
-        return len(self.starts)
-
-    def __getitem__(self, indices: Indices) -> np.ndarray:
-        starts = self.starts[positions(indices, len(self))]
-        found = np.empty((len(starts), *self.sources[0][0].shape[1:], len(self.sources)), self.dtype)
-        for channel, (steps, later) in enumerate(self.sources):
-            found[..., channel] = steps[starts + later]
-        return found.reshape(len(starts), *self.shape[1:])
-
-    def window(self, axis: int, part: range) -> "Windows":
-        """Return the rows with only this part of an axis of space."""
-        return replace(self, sources=[(window_of(steps, axis, part), later) for steps, later in self.sources])
+from mpitrain.data.samples.protocols import SampleKind
 
 
 @dataclass(frozen=True, eq=False)

@@ -19,6 +19,12 @@ class Variable(NamedTuple):
     unit: str = ""
 
 
+def duration_text(time: float, unit: str) -> str:
+    """Return a time with its unit, such as "1 day" or "12 hours"."""
+    is_one = f"{time:g}" == "1" and unit.endswith(("steps", "years", "months", "days", "hours", "minutes", "seconds"))
+    return f"{time:g} {unit[:-1] if is_one else unit}".rstrip()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Forecast:
     """The variables and the steps of a forecast, as a schema stores them.
@@ -56,9 +62,7 @@ class Forecast:
 
     def lead_time(self, predictions: int = 1) -> str:
         """Return how far ahead so many predictions in a row reach, such as "12 hours"."""
-        time = f"{predictions * self.lead * self.step:.6g}"
-        is_one = time == "1" and self.step_unit.endswith(("steps", "days", "hours", "minutes", "seconds"))
-        return f"{time} {self.step_unit[:-1] if is_one else self.step_unit}".rstrip()
+        return duration_text(predictions * self.lead * self.step, self.step_unit)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields, for JSON."""
@@ -67,5 +71,7 @@ class Forecast:
     @classmethod
     def from_dict(cls, content: dict[str, Any]) -> "Forecast":
         """Return the forecast of `content`, which is `to_dict` after a way through JSON."""
-        variables = {key: tuple(Variable(*one) for one in content[key]) for key in ("varying", "constants", "targets")}
-        return cls(**content | variables)
+        fields = dict(content)
+        for key in ("varying", "constants", "targets"):
+            fields[key] = tuple(Variable(*one) for one in content[key])
+        return cls(**fields)

@@ -1,9 +1,11 @@
 """Inputs with their classes or with numbers to predict, to train on and held out: what images and series share."""
 
+import copy
 import math
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property, partial
+from itertools import product
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -12,7 +14,7 @@ from mpitrain.data.samples.augment import crop_and_flip, reflect_and_flip
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.preprocessing import Preprocessing
-from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files, sides_of
+from mpitrain.data.samples.protocols import BAND, Indices, Rows, SampleKind, bands, in_files, sides_of, window_of
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, order_of_many
@@ -62,11 +64,7 @@ class Labelled:
             if len(inputs) != len(targets):
                 raise UsageError(f"{self.name}: {len(inputs)} inputs {part}, but {len(targets)} targets")
             if isinstance(targets, np.ndarray) and targets.dtype.kind == "f":
-                with np.errstate(over="ignore"):
-                    infinite = ~np.isfinite(targets.astype(np.float32, copy=False))
-                if infinite.any():
-                    place = int(np.argwhere(infinite)[0][0])
-                    raise UsageError(f"{self.name}: target {place} {part} is not a finite float32 number, expected one")
+                self._check_finite(part, targets)
             if self.classes is not None and isinstance(targets, np.ndarray) and len(targets):
                 self._check_labels(part, targets, self.classes)
         trained, held_out = (self._positions(targets) for targets in (self.train_targets, self.test_targets))
@@ -75,6 +73,16 @@ class Labelled:
                 f"{self.name}: targets of shape {self.train_targets.shape} to train on, but {self.test_targets.shape} "
                 f"held out, expected one shape for all samples"
             )
+
+    def _check_finite(self, part: str, targets: np.ndarray) -> None:
+        """Raise `UsageError` for a target that is no finite float32. Look at few at a time: they may be in a file."""
+        step = max(1, BAND // max(1, targets[:1].nbytes))
+        for start, band in product(range(0, len(targets), step), bands(targets)):
+            with np.errstate(over="ignore"):
+                infinite = ~np.isfinite(band[start : start + step].astype(np.float32, copy=False))
+            if infinite.any():
+                place = start + int(np.argwhere(infinite)[0][0])
+                raise UsageError(f"{self.name}: target {place} {part} is not a finite float32 number, expected one")
 
     def _check_labels(self, part: str, labels: np.ndarray, classes: int) -> None:
         """Raise `UsageError` unless the labels are classes: one for each sample, or for each pixel or step."""
@@ -141,11 +149,34 @@ class Labelled:
 
     def batch(self, indices: Indices) -> tuple[Any, ...]:
         """Return the training samples at `indices`: their inputs as normalised float32, and their targets."""
-        return self._batch(self.train_inputs[indices], self._targets(self.train_targets[indices]))
+        inputs, targets = self._sources[:2]
+        return self._batch(inputs[indices], self._targets(targets[indices]))
 
     def test_batch(self, indices: Indices) -> tuple[Any, ...]:
         """Return the inputs and targets of the held-out samples at `indices`, normalised as in training."""
-        return self._batch(self.test_inputs[indices], self._targets(self.test_targets[indices]))
+        inputs, targets = self._sources[2:]
+        return self._batch(inputs[indices], self._targets(targets[indices]))
+
+    @cached_property
+    def _sources(self) -> tuple[Rows, ...]:
+        """The rows that batches are read from: the inputs and targets to train on, and those held out."""
+        return self.train_inputs, self.train_targets, self.test_inputs, self.test_targets
+
+    def _slab(self, rows: range) -> Self | None:
+        """Return these samples with batches that read only some `rows` of axis 1; None if they cannot.
+
+        Targets are cut, too, if they have that axis. All else stays that of the whole samples.
+        """
+        own = (type(self).batch, type(self).test_batch) == (Labelled.batch, Labelled.test_batch)
+        if not own or len(self.shape) < 2 or getattr(self, "augment", False) or self.statistics is None:
+            return None
+        cuts_targets = self._positions(self.train_targets)[:1] == self.shape[:1]
+        slab = copy.copy(self)
+        vars(slab)["_sources"] = tuple(
+            window_of(source, 1, rows) if cut else source
+            for source, cut in zip(self._sources, (True, cuts_targets) * 2, strict=True)
+        )
+        return slab
 
     @cached_property
     def statistics(self) -> Statistics:
@@ -250,6 +281,14 @@ class Images(Labelled):
         moved = partial(reflect_and_flip, samples=samples, seed=seed, epoch=epoch)
         counted = None if batch.target_mask is None else moved(batch.target_mask)
         return batch._replace(inputs=moved(batch.inputs), targets=moved(batch.targets), target_mask=counted)
+
+
+@dataclass(frozen=True, eq=False)
+class Volumes(Labelled):
+    """Fields of three dimensions with targets. They count as images."""
+
+    kind: ClassVar[SampleKind] = "images"
+    axes: ClassVar[tuple[str, ...]] = ("depth", "height", "width", "channels")
 
 
 # Series, and rows of features, with their classes or with numbers to predict, to train on and held out.

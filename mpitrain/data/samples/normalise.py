@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.samples.protocols import Rows
+from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 
@@ -66,18 +66,23 @@ def spread(rows: Rows) -> list[float]:
     """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
-    some = np.asarray(rows[np.arange(few) * len(rows) // few])
-    return [float(np.nan_to_num(float(extreme.reduce(some, axis=None)))) for extreme in (np.fmin, np.fmax)]
+    low = high = np.nan
+    for band in bands(rows):
+        some = np.asarray(band[np.arange(few) * len(rows) // few])
+        low = np.fmin(low, float(np.fmin.reduce(some, axis=None)))
+        high = np.fmax(high, float(np.fmax.reduce(some, axis=None)))
+    return [float(np.nan_to_num(extreme)) for extreme in (low, high)]
 
 
 def parts_of(rows: Rows) -> Iterator[np.ndarray]:
-    """Rows to look at, some at a time, as (values, channels)."""
+    """Yield the rows to look at as (values, channels): some at a time, or a large field in bands."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = min(len(rows), max(1, LOOKED_AT // row_bytes))
     looked_at = np.arange(few) * len(rows) // few
     step = max(1, AT_ONCE // row_bytes)
-    for start in range(0, few, step):
-        yield rows[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
+    for band in bands(rows):
+        for start in range(0, few, step):
+            yield band[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
 
 
 def _of_bytes(rows: Rows) -> Statistics:

@@ -133,7 +133,8 @@ class Form(NamedTuple):
     @classmethod
     def of(cls, samples: DescribedSamples) -> "Form":
         """Return the form of these `samples`."""
-        statistics, target = getattr(samples, "statistics", None), samples.test_batch(slice(0, 1))[1]
+        thin = samples._slab(range(0)) if hasattr(samples, "_slab") else None  # a whole field may be too large
+        statistics, target = getattr(samples, "statistics", None), (thin or samples).test_batch(slice(0, 1))[1]
         return cls(
             samples.kind, samples.shape, samples.classes, target.shape[-1] if target.ndim > 1 else 1,
             tuple(getattr(samples, "cardinalities", ())),
@@ -236,6 +237,45 @@ class Joined:
         return Joined([window_of(array, axis, part) for array in self.arrays])
 
 
+class Picked:
+    """The rows at some places of other rows."""
+
+    def __init__(self, rows: Rows, places: np.ndarray):
+        self.rows, self.places = rows, places
+        self.shape, self.dtype = (len(places), *rows.shape[1:]), rows.dtype
+        self.in_files = in_files(rows)
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, indices: Indices) -> np.ndarray:
+        return np.asarray(self.rows[self.places[positions(indices, len(self))]])
+
+    def window(self, axis: int, part: range) -> Rows:
+        """Return the rows with only this part of an axis of space."""
+        return Picked(window_of(self.rows, axis, part), self.places)
+
+
+class Stacked:
+    """Several arrays of one shape as the channels of one."""
+
+    def __init__(self, arrays: Sequence[Rows]):
+        self.arrays = arrays
+        self.shape = (*arrays[0].shape, len(arrays))
+        self.dtype = np.result_type(*{np.dtype(array.dtype) for array in arrays})
+        self.in_files = any(map(in_files, arrays))
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, indices: Indices) -> np.ndarray:
+        return np.stack([array[indices] for array in self.arrays], axis=-1)
+
+    def window(self, axis: int, part: range) -> Rows:
+        """Return the rows with only this part of an axis of space."""
+        return Stacked([window_of(array, axis, part) for array in self.arrays])
+
+
 def window_of(rows: Rows, axis: int, part: range) -> Rows:
     """Return rows with only a `part` of an axis after the first. Arrays, and rows with a `window`, read no more."""
     if isinstance(rows, np.ndarray):
@@ -251,12 +291,15 @@ def _cut_after_reading(rows: Rows, axis: int, part: range) -> Rows:
 BAND = 1 << 22  # bytes
 
 
-def bands(rows: Rows) -> list[Rows]:
-    """Return fields cut along their first axis, so that one row of each part has about `BAND` bytes at most."""
+def bands(rows: Rows, together: int = 1) -> list[Rows]:
+    """Return fields cut along their first axis, so that one row of each part has about `BAND` bytes at most.
+
+    The length of a part is a multiple of `together`.
+    """
     row_bytes = math.prod(rows.shape[1:]) * np.dtype(rows.dtype).itemsize
     if len(rows.shape) < 3 or row_bytes <= BAND:
         return [rows]
-    length, step = rows.shape[1], max(1, BAND * rows.shape[1] // row_bytes)
+    length, step = rows.shape[1], max(1, BAND * rows.shape[1] // row_bytes // together) * together
     return [window_of(rows, 1, range(start, min(start + step, length))) for start in range(0, length, step)]
 
 

@@ -13,6 +13,21 @@ class Keys(NamedTuple):
     rows: Callable[[], Iterable[Sequence[Any]]]
 
 
+class Coordinate(NamedTuple):
+    """The values that label some `axes`, with attributes such as their units."""
+
+    axes: Sequence[str]
+    values: np.ndarray
+    attributes: Mapping[str, str] = {}
+
+
+class Grid(NamedTuple):
+    """Where predictions are: the names of the axes of the samples, of a rollout if any, and of space."""
+
+    axes: Sequence[str]
+    coordinates: Mapping[str, Coordinate] = {}
+
+
 class Report(NamedTuple):
     """How data were read, for people."""
 
@@ -21,6 +36,7 @@ class Report(NamedTuple):
     notes: tuple[str, ...] = ()  # all that was left out, converted or decided
     class_counts: tuple[int, ...] = ()
     keys: Keys | None = None
+    grid: Callable[[], Grid] | None = None  # reads the coordinates of the held-out samples, for `predict`
 
 
 class Predictions(NamedTuple):
