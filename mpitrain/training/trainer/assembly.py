@@ -16,13 +16,16 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph
 from mpitrain.log import logger
+from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
+from mpitrain.nn.modules.graph_rows import check_takes_graphs
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.optim import Optimiser
@@ -51,7 +54,7 @@ from mpitrain.training.description.run import (
     TaskTraits,
 )
 from mpitrain.training.trainer.balance import BalancedPasses
-from mpitrain.training.trainer.capacity import check_memory
+from mpitrain.training.trainer.capacity import Activations, activations_of, check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
@@ -62,6 +65,7 @@ from mpitrain.training.trainer.purity import is_pure
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
 from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
+from mpitrain.training.trainer.slab_replica import SlabReplica
 from mpitrain.world import World
 
 
@@ -136,8 +140,14 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         describe_start(start)
     samples = start.samples
     shown = known_by(world, samples)
+    if (schema := schema_in(samples)) is not None and not run.own_step:
+        given = given._replace(model=(model := unrolled(model, schema.forecast)))
     try:
         first = _first_sample(samples, options, mesh, given.task)
+        if isinstance(first.inputs, Graph):
+            run = replace(run, graph_samples=True)
+            agreed(world, lambda: rules.check(run))
+            check_takes_graphs(model)
         partition = _partition(run, given, mesh, device, first.inputs, start.weights)
         making = given.strategy
         if options.reproducible:
@@ -145,12 +155,14 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
             making = partial(making, **algorithm_for(making, mesh, learning))
         dtype = np.dtype(PRECISIONS[options.precision].dtype)
         types = frozen_types(partition.whole.only(set(run.learners[0].frozen)), start.weights, dtype)
-        strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types)
+        fields = activations_of(model, first.inputs, mesh, options, 0 if types else run.task.global_batch)
+        strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types, fields)
         run = _with_made(run, making, strategy)
         agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
         sharded = not run.exchange.keeps_values
         frozen = FrozenWeights(mesh, partition, types, device, strategy.values.dtype, options.seed, sharded)
-        replica = Replica(partition, task_for(given.task, samples), strategy.values, device, frozen)
+        kind = Replica if partition.slabs is None else SlabReplica
+        replica = kind(partition, task_for(given.task, samples), strategy.values, device, frozen)
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
@@ -214,6 +226,7 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
         decays=given.decays,
         class_weights=loss.class_weights is not None,
         whole_matrices=needs_of(given.optimiser).whole_matrices,
+        repeated_passes=needs_of(given.optimiser).repeated_passes,
     )
     return replace(
         run,
@@ -233,7 +246,9 @@ def _with_made(run: Description, making: Callable[..., Strategy], strategy: Stra
     """Return the description with the strategy and the optimiser as they were made."""
     made = strategy.update.plain
     settings = {name: value for name, value in settings_of(made).items() if name not in FOLLOWING_THE_MESH}
-    learner = run.learners[0]._replace(optimiser=Component(type(made).__name__, settings))
+    learner = run.learners[0]._replace(
+        optimiser=Component(type(made).__name__, settings), repeated_passes=strategy.update.repeats_passes
+    )
     return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy))
 
 
@@ -248,7 +263,7 @@ def task_for(task: Task, samples: Any) -> Task:
             f"mpitrain.models.embedding(texts={found})",
             agreed=True,
         )
-    return task.in_unit(schema.target_deviation)
+    return with_lead_times(task, schema.forecast).in_unit(schema.target_deviation)
 
 
 def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> FirstSample:
@@ -258,7 +273,7 @@ def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> Fir
     if options.parts:  # which parts this rank has does not matter here
         kind = partial(PartBatches, turns=Turns(options.parts, [None]))
     batches = batches_of(kind, samples, options, mesh, task.ignored_label)
-    first = batches.checked(samples.test_batch(slice(0, 1)))
+    first = batches.example()
     length = 0 if first.mask is None else first.mask.shape[1]
     return FirstSample(first.inputs, batches.predictions or length or 1, length)
 
@@ -283,7 +298,13 @@ def _partition(
 
 
 def _strategy(
-    options: Options, given: Ingredients, mesh: Mesh, device: Device, partition: ModelPartition, frozen: Types
+    options: Options,
+    given: Ingredients,
+    mesh: Mesh,
+    device: Device,
+    partition: ModelPartition,
+    frozen: Types,
+    fields: Activations,
 ) -> Strategy:
     """Make the strategy, which makes the vectors and the optimiser."""
     precision = PRECISIONS[options.precision]
@@ -300,7 +321,9 @@ def _strategy(
         reproducible=bool(options.reproducible),
     )
     if device.on_host:
-        check_memory(mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0, frozen)
+        check_memory(
+            mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0, frozen, fields
+        )
     strategy = given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
     if not device.on_host and isinstance(strategy.values, np.ndarray):
         raise UsageError(
@@ -328,6 +351,7 @@ def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample
         replica.recompute()
     replica.forget_below_lowest()
     partition.stage.parts = [replica.frozen.asking(strategy.asking(part)) for part in partition.stage.parts]
+    replica.prepare_parts()
 
 
 def checked_group(group: ParameterGroup) -> tuple[Any, ...]:

@@ -12,16 +12,18 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, counted_targets, has_target_rows, unpacked_targets
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
-from mpitrain.models.task import Metric, SequenceMetric
+from mpitrain.graph import Graph, arrays_of, number_rows, row_counts
+from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
-from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
+from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
@@ -29,7 +31,7 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
-from mpitrain.training.trainer.details import Details, details_of
+from mpitrain.training.trainer.details import Details, details_of, with_forecast
 from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.training.trainer.tallies import Tallies
 from mpitrain.world import Work, World
@@ -73,6 +75,7 @@ class Evaluation(_LossAndScore):
     terms: Mapping[str, float] = {}
     expert_loads: Mapping[str, list[int]] = {}
     _tallies: Tallies | None = None
+    _lead_times: np.ndarray | None = None  # the total of a forecast's `LeadTimeMetric`
 
     def __new__(cls, loss: float, score: float, metrics: Mapping[str, float] | None = None) -> Self:
         evaluation = super().__new__(cls, loss, score)
@@ -91,15 +94,18 @@ class Evaluation(_LossAndScore):
             trainer: The trainer that has made this evaluation.
 
         Returns:
-            The same on all ranks. None for a task with a score of your own, or with none.
+            The same on all ranks. None for a task with a score of your own, or with none, unless it is a forecast.
         """
-        if self._tallies is None or self._tallies.kind is None:
+        if self._tallies is None or (self._tallies.kind is None and self._lead_times is None):
             return None
         world, task, details = trainer.world, trainer.task, None
         if (tally := self._tallies.total(world)) is not None:
             loss = self.loss - sum(self.terms.values())
             details = details_of(tally, task.score, loss, self.score, schema_in(trainer.samples))
             details |= {} if task._loss.class_weights is None else {"class_weights": True}
+        if self._lead_times is not None:
+            field = _first_field(trainer)
+            details = with_forecast(details, self._lead_times, field, trainer.scaling) if world.rank == 0 else None
         text = np.frombuffer(json.dumps(details).encode(), np.uint8)
         text = np.resize(text, world.bcast(np.array([len(text)])))
         return json.loads(world.bcast(text).tobytes())
@@ -110,37 +116,35 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     samples, batches, task = trainer.samples, trainer.batches, trainer.task
     if not samples.test_count:
         raise UsageError(f"{batches.name}: nothing is held out, expected a held_out batch to evaluate", agreed=True)
-    if trainer.mesh.sides["sequence"] > 1 and any(isinstance(metric, SequenceMetric) for metric in task.metrics):
+    if trainer.mesh.sides["sequence"] > 1 and any(metric.whole for metric in task.metrics):
         raise UsageError("sequence: a metric needs whole sequences, expected a mesh without sequence", agreed=True)
     parts = 1 if trainer.parts is None else trainer.parts.turns.parts
     totals: defaultdict[int, np.ndarray] = defaultdict(lambda: np.zeros(3))
-    sums, loads = MetricSums(task.metrics, parts), dict[str, Array]()
-    tallies, unscaled = Tallies(task), trainer.scaling.outputs
+    sums, loads = MetricSums(task.metrics, trainer.scaling, parts), dict[str, Array]()
+    tallies = Tallies(task, trainer.scaling)
 
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         predictions = batches.predictions if call.positions is None else None
-        totals[part][2] += count_targets(batch, predictions)
+        if has_target_rows(batch):  # tallies know each row by a number
+            counts = row_counts(batch.inputs)["targets"]
+            call = call._replace(samples=number_rows(counts, np.asarray(call.samples), samples.test_count))
+        totals[part][2] += batches.own_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
-        if task.metrics and batch.targets.size:  # before the loss, which may overwrite the output
-            whole = widened_copy(output)
-            sums.add(*_counted_rows(trainer, whole, batch), part, (whole, _with_ignored(batch)))
-        if tallies.reads_outputs and batch.targets.size:
-            tallies.add(unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets)), call, part)
-        else:
-            tallies.add(output, batch, call, part)
+        judged = trainer.replica.judged(output, batch, call, any(metric.whole for metric in task.metrics))
+        sums.add(*judged[:2], part)  # before the loss, which may overwrite the output
+        tallies.add(*judged, part)
         return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
-
-    def read(part: slice) -> Batch:
-        return batches.checked(samples.test_batch(part))
 
     def in_whole_batches() -> Dealt:
         """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
         size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
         for start in range(0, samples.test_count, size):
             window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
-            yield from _microbatches(trainer, window, read, partial(_keep, pieces), not batches.fixed, loads)
+            yield from _microbatches(
+                trainer, window, batches.held_out, partial(_keep, pieces), not batches.fixed, loads
+            )
             if pieces.like is not None:
                 whole = joined(list(pieces.gathered(sharing).values()))
                 if sharing.rank == 0:
@@ -149,7 +153,8 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
                     totals[0][:2] += float(found.loss_sum), float(found.score_sum)
 
     trainer.replica.terms.begin()
-    in_shares = _microbatches(trainer, range(samples.test_count), read, score, not batches.fixed, loads)
+    batches.count_held_out()
+    in_shares = _microbatches(trainer, range(samples.test_count), batches.held_out, score, not batches.fixed, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
@@ -160,7 +165,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     main = task.score.beside_terms(loss_sum / count, score_sum / count, sum(terms.values()))
     evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world) | terms)
     evaluation.terms = terms
-    evaluation._tallies = tallies
+    evaluation._tallies, evaluation._lead_times = tallies, sums.total_of_batches
     evaluation.expert_loads = {
         path: trainer.world.allreduce(np.zeros(layer.experts, np.int64) + loads.get(path, 0)).tolist()
         for path, layer in mixtures(trainer.model).items()
@@ -168,21 +173,21 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     return evaluation
 
 
-def _with_ignored(batch: Batch) -> np.ndarray:
-    """Return the targets; if they are labels, with `IGNORED` for all that do not count."""
-    targets, counted = batch.targets, batch.target_mask
-    if counted is None or counted.shape != targets.shape or targets.dtype.kind not in "iu":
-        return targets
-    return np.where(counted, targets.astype(np.int64), IGNORED)
-
-
 def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, output: Any) -> Scored:
     assert call.samples is not None
     return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
 
 
-def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
-    """Do the work of `Trainer.predict`."""
+def _first_field(trainer: "BaseTrainer") -> tuple[Batch, np.ndarray]:
+    """Return the first held-out sample, and the network's output for it; both normalised. Collective."""
+    batch = trainer.batches.checked(trainer.samples.test_batch(slice(0, 1)))
+    with trainer._main.statistics_kept():
+        return batch, flattened(predict(trainer, batch.inputs, None, Scaling()))[0][0]
+
+
+def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | None = None) -> Any:
+    """Do the work of `Trainer.predict`, by default with the trainer's `scaling`."""
+    scaling = trainer.scaling if scaling is None else scaling
     inputs, mask, count = checked_inputs(inputs, mask)
     world, own = trainer.world, list[Any]()
     said = texts(world, f"predict {_checksum(inputs, mask)}")
@@ -196,22 +201,25 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
         )
 
     def read(part: slice) -> Batch:
-        return Batch(trainer.scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
+        return Batch(scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        output = widened_copy(output)
+        output = widened_copy(trainer.replica.gathered(output))
         own.append(output if call.positions is None else mapped(partial(_joined, call.positions), output))
         return Scored(0.0, 0.0, None)
 
     with trainer.replica.computing_all():
-        _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None))
+        _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None, pixels=pixels_in(inputs)))
     trainer.replica.terms.begin()
     outputs = concatenated(own) if own else None  # only last stages have any
-    arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
+    arrays = [
+        array[: 0 if trainer.mesh.place(("sequence", "space")) else None] for array in flattened(outputs)[0] if own
+    ]
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
-    whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
-    return trainer.scaling.outputs(nested(whole))
+    expected = None if isinstance(inputs, Graph) else count
+    whole = [_gathered(world, arrays[number] if own else None, expected) for number in range(len(others))]
+    return scaling.outputs(nested(whole))
 
 
 def _sketch(outputs: Any) -> Any:
@@ -223,19 +231,19 @@ def _sketch(outputs: Any) -> Any:
     return None
 
 
-def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
-    """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
+def _gathered(world: World, outputs: np.ndarray | None, count: int | None) -> np.ndarray:
+    """Return the rows of all ranks, `count` if known, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
     counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
-    if (found := int(counts.sum())) != count:
+    if (found := int(counts.sum())) != count and count is not None:
         raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
     sizes = (counts * math.prod(shape)).tolist()
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
-    return every.reshape(count, *shape)
+    return every.reshape(found, *shape)
 
 
 def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -278,8 +286,11 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
+    inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
-    return " ".join(f"{one.shape} {np.nansum(np.abs(one[:: len(one) // 64 + 1], dtype=float)):.4g}" for one in arrays)
+    some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]
+    sums = (np.nansum(np.abs(rows, dtype=float)) for rows in some)
+    return " ".join(f"{one.shape} {total:.4g}" for one, total in zip(arrays, sums, strict=True))
 
 
 def _microbatches(
@@ -289,11 +300,13 @@ def _microbatches(
     finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
     masked: bool,
     loads: dict[str, Array] | None = None,
+    pixels: int = 0,
 ) -> Dealt:
     """Deal a `window` of samples to the ranks, and yield this rank's microbatches with their parts; as many on all.
 
     `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
-    count the tokens of experts; without them, the batches have no targets.
+    count the tokens of experts; without them, the batches have no targets. `pixels` are those of a sample, if it may be
+    larger than the held-out ones.
     """
     batches, replica, count = trainer.batches, trainer.replica, len(window)
 
@@ -323,9 +336,7 @@ def _microbatches(
         shares, turns, dealing = trainer.parts.turns.parts, 1, Dealing(trainer.parts.turns.parts)
         rows = [[part] for part in share(shares, batches.place, batches.ranks)]
         rows += [[shares]] * (math.ceil(shares / batches.ranks) - len(rows))  # beyond the samples
-    at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
-    if trainer.partition.whole.size > LARGE and batches.global_batch:
-        at_once = min(at_once, math.ceil(dealing.largest(batches.global_batch) / turns))
+    at_once = _at_once(trainer, math.ceil(dealing.largest(batches.global_batch) / turns), max(pixels, batches.pixels))
     largest = max(1, dealing.largest(count))
     for row in rows:
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
@@ -337,9 +348,28 @@ def _microbatches(
     replica.check_bound()
 
 
-def _counted_rows(trainer: "BaseTrainer", output: Any, batch: Batch) -> tuple[Any, Any]:
-    """Return outputs and targets as metrics get them: in their own unit, and only the predictions that count."""
-    output, targets = map(trainer.scaling.outputs, (output, batch.targets))
+def _at_once(trainer: "BaseTrainer", in_step: int, pixels: int) -> int:
+    """Return how many samples of so many `pixels` a rank takes at once. A microbatch has `in_step`; 0 if unknown."""
+    most = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
+    if trainer.partition.whole.size > LARGE and in_step:
+        most = min(most, in_step)
+    trained = trainer.batches.pixels if trainer.form is None else pixels_in(np.empty((0, *trainer.form.shape)))
+    return samples_at_once(most, pixels, trainer.device.on_host, in_step * trained)
+
+
+def _with_gaps(batch: Batch) -> Any:
+    """Return the targets with `IGNORED` for each label that does not count, and NaN for each such number."""
+    targets, counted = batch.targets, counted_targets(batch)
+    if batch.target_mask is None or targets.dtype.kind not in "iuf":
+        return unpacked_targets(targets)
+    if targets.dtype.kind == "f":
+        return np.where(counted, targets, np.nan)
+    return np.where(counted, targets.astype(np.int64), IGNORED)
+
+
+def _counted_rows(output: Any, batch: Batch) -> tuple[Any, Any]:
+    """Return outputs and targets with a row for each prediction that counts."""
+    targets = batch.targets
     if not isinstance(output, np.ndarray):  # one without a row for each prediction keeps a row for each sample
         rows = [_rows_of_output(one, targets, batch.target_mask, strict=False) for one in flattened(output)[0]]
         return flattened(output)[1](one for one, _ in rows), min((own for _, own in rows), key=np.ndim)
@@ -364,15 +394,31 @@ def _rows_of_output(
 class MetricSums:
     """This rank's sums of each metric so far, for each of some `parts` of the samples."""
 
-    def __init__(self, metrics: Sequence[Metric], parts: int = 1):
-        self.metrics, self.parts = metrics, parts
+    def __init__(self, metrics: Sequence[Metric], scaling: Scaling, parts: int = 1):
+        self.metrics, self.scaling, self.parts = metrics, scaling, parts
         self.sums: defaultdict[str, dict[int, np.ndarray]] = defaultdict(dict)
         self.shapes: set[tuple[str, tuple[int, ...]]] = set()
+        self.total_of_batches: np.ndarray | None = None  # after `values`: that of the metric that reads batches
 
-    def add(self, output: Any, targets: np.ndarray, part: int, sequences: tuple[Any, np.ndarray]) -> None:
-        """Add the sums of one batch: of the rows that count, or for a `SequenceMetric` of the whole `sequences`."""
-        for metric in self.metrics if len(targets) else ():
-            given = sequences if isinstance(metric, SequenceMetric) else (output, unpacked_targets(targets))
+    def add(self, output: Any, batch: Batch, part: int) -> None:
+        """Add the sums of one batch, given the network's output. Only what some metric takes is made of these."""
+        if not (self.metrics and batch.targets.size) or not (batch.target_mask is None or batch.target_mask.any()):
+            return
+
+        @cache
+        def in_units() -> tuple[Any, Batch]:
+            unscaled = self.scaling.outputs
+            return unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets))
+
+        @cache
+        def taken(whole: bool) -> tuple[Any, Any]:
+            if whole:
+                return in_units()[0], _with_gaps(in_units()[1])
+            outputs, targets = _counted_rows(*in_units())
+            return outputs, unpacked_targets(targets)
+
+        for metric in self.metrics:
+            given = (output, batch) if metric._reads_batch else taken(metric.whole)
             sums = np.array(metric.sums(*given), np.float64)
             self.shapes.add((metric.name, sums.shape))
             if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:
@@ -397,6 +443,8 @@ class MetricSums:
                     agreed=True,
                 )
             total = sum_of_parts(world, self.sums[metric.name], self.parts, math.prod(shape)).reshape(shape)
+            if metric._reads_batch:
+                self.total_of_batches = total
             with np.errstate(divide="ignore", invalid="ignore"):  # 0 / 0 is NaN: not defined yet
                 found[metric.name] = float(metric.value(total))
         return found
