@@ -88,6 +88,7 @@ def predict(
     if schema.forecast is not None:
         schema = samples.schema  # with the rollout that is asked for
     blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
+    blocks = blocks if schema.forecast is None else samples.masked(blocks)
     keys = samples.report.keys
     if schema._task and schema._task.predictions:
         found = function_named(schema._task.predictions)(schema, samples, chain.from_iterable(blocks))

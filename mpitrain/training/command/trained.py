@@ -13,10 +13,12 @@ from mpitrain.compat.tables import resize
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
+from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
@@ -176,7 +178,9 @@ class Trained:
         _bind(self.model, weights, checkpoint.path, device)
 
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
-        """Yield the network's outputs for the held-out samples, some at a time."""
+        """Yield the network's outputs for the held-out samples, some at a time; of a forecast, its whole rollout."""
+        schema = schema_in(samples)
+        network = unrolled(self.model, None if schema is None else schema.forecast)
         at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
         if samples.test_count:
             at_once = samples_at_once(at_once, pixels_in(samples.test_batch(slice(0, 1))[0]), self.device.on_host)
@@ -190,6 +194,6 @@ class Trained:
                 inputs = placed(self.device, inputs, np.dtype(np.float32))
                 mask = None if mask is None else self.device.array(np.ascontiguousarray(mask))
             call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=mask)
-            outputs = widened_copy(self.model.forward(inputs, call)[0])
+            outputs = widened_copy(network.forward(inputs, call)[0])
             raise_bad_index()
             yield outputs
