@@ -32,6 +32,7 @@ class Loss:
         class_weights: The weight of each class in training, if they differ.
         ignored: The label that a `partial` gives it as `ignore`, if any.
         samples_in_row: It takes the samples in rows of so many, such as an anchor and its positive; 0 if it has none.
+        takes_columns: If it gets single numbers in the place of rows, it needs their `columns`: the target of each.
     """
 
     function: Callable[..., Scored]
@@ -44,6 +45,7 @@ class Loss:
     class_weights: np.ndarray | None = None
     ignored: int | None = None
     samples_in_row: int = 0
+    takes_columns: bool = False
 
     def __call__(self, *arguments: Any, **options: Any) -> Scored:
         weights = {} if self.class_weights is None else {"weights": self.class_weights}

@@ -329,7 +329,9 @@ class Replica:
             check_outputs(one.shape, counted)
         rows = [one.reshape(counted.size, *one.shape[counted.ndim :]) for one in outputs]
         chosen = self.device.array(np.flatnonzero(counted))
-        scored = self.objective(nested(one[chosen] for one in rows), self._placed_targets(targets[counted]), scale)
+        by_number = self.objective.takes_columns and counted.ndim == targets.ndim
+        loss = partial(self.objective, columns=chosen % targets.shape[-1]) if by_number else self.objective
+        scored = loss(nested(one[chosen] for one in rows), self._placed_targets(targets[counted]), scale)
         gradients = [namespace(one).zeros_like(one) for one in rows]
         for gradient, found in zip(gradients, flattened(scored.gradient)[0], strict=True):
             gradient[chosen] = 0 if found is None else found
