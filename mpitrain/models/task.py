@@ -326,17 +326,18 @@ class Task(NamedTuple):
         unit = math.hypot(*deviation) / math.sqrt(len(deviation))  # so that the sums stay small enough for any type
         score = self.score._replace(of=lambda loss, squares: unit * self.score.of(loss, squares / len(deviation)))
 
-        def loss(output: Array, targets: Array, scale: float) -> Any:
+        def loss(output: Array, targets: Array, scale: float, columns: Array | None = None) -> Any:
             xp, errors = namespace(output), output.astype("float32") - targets
+            each = (errors[..., i] if columns is None else errors * (columns == i) for i in range(len(deviation)))
             squares = sum(
-                (errors[..., i] * errors[..., i]).sum(dtype="float64") * (one / unit) ** 2
-                for i, one in enumerate(deviation)
+                (own * own).sum(dtype="float64") * (one / unit) ** 2 for own, one in zip(each, deviation, strict=True)
             )
             return self.loss(output, targets, scale)._replace(
                 score_sum=float(squares) if xp.__name__ == "numpy" else squares
             )
 
-        return self._replace(score=score, loss=self.loss if len(deviation) == 1 else replace(self._loss, function=loss))
+        weighing = replace(self._loss, function=loss, takes_columns=True)
+        return self._replace(score=score, loss=self.loss if len(deviation) == 1 else weighing)
 
 
 ACCURACY = Score("accuracy", "accuracy", lambda loss, right: right, ".2%", higher_is_better=True)

@@ -225,8 +225,9 @@ def test_each_variable_has_its_errors_beside_persistence(options, ranks):
     newest = {0: inputs[..., -2:-1] * 0.5, 2: inputs[..., -3:-2] * 100 + 10}
     for target, one in enumerate(forecast["variables"]):
         assert one["rmse"] == pytest.approx(rmse(predicted[..., target], target), rel=1e-5)
-        expected = rmse(newest[target], target) if target in newest else [None] * shape[-2]
-        assert one["persistence"] == pytest.approx(expected, rel=1e-5)
+        if target in newest:
+            assert one["persistence"] == pytest.approx(rmse(newest[target], target), rel=1e-5)
+    assert forecast["variables"][1]["persistence"] == [None] * shape[-2] and forecast["persistence"] is None
     at = (0, *[1] * (len(shape) == 6), ..., -1, 0)
     np.testing.assert_allclose(np.array(forecast["field"]["truth"], float), truth[at], rtol=1e-5)
     shown = np.where(np.isnan(truth[at]), np.nan, predicted[at])

@@ -101,9 +101,9 @@ class Given:
     test_batch = batch
 
 
-def evaluated(samples, task, ranks, **options):
+def evaluated(samples, task, ranks, model=lambda: nn.Linear(2, 2), **options):
     def main(world):
-        with Trainer(world, nn.Linear(2, 2), task, samples, lr=0.1, global_batch=2, **options) as trainer:
+        with Trainer(world, model(), task, samples, lr=0.1, global_batch=2, **options) as trainer:
             held_out = trainer.evaluate()
             return held_out.metrics, held_out.details(trainer), trainer.predict(samples.all.inputs)
 
@@ -147,7 +147,7 @@ def test_whole_labels_that_do_not_count_are_ignored():
 def test_sequence_ranks_have_no_whole_fields():
     task = NUMBERS.with_metrics(Metric("count", lambda *_: 1, float, whole=True))
     with pytest.raises(UsageError, match="sequence: a metric needs whole sequences, expected a mesh without sequence"):
-        evaluated(Given(INPUTS[:, :, 0], TRUTH[:, :, 0]), task, 2, mesh="sequence=2")
+        evaluated(Given(INPUTS[:, :, 0], TRUTH[:, :, 0]), task, 2, lambda: nn.Sequential(nn.Attention(2, 1)), mesh="sequence=2")
 
 
 def test_a_metric_stays_a_tuple_of_four_and_keeps_its_trait():
