@@ -19,13 +19,13 @@ from task_data import write_task_data
 
 from mpitrain import Learner, Network, StepTrainer, Trainer, fit, nn, virtual
 from mpitrain.cli.options import train_options
-from mpitrain.data import Features, Stream, load
+from mpitrain.data import Features, Graph, Stream, from_dataset, load
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Task, embedding, pretrained
-from mpitrain.optim import SGD, Muon, ParameterGroup
+from mpitrain.optim import LBFGS, SGD, Muon, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.command.train import train
@@ -39,6 +39,7 @@ LABELS = (POINTS[:, 0] > 0).astype(np.int64)
 SAMPLES = Features("signs", 2, POINTS[8:], LABELS[8:], POINTS[:8], LABELS[:8])
 
 # Options of the command line.
+SEARCH = "--optimiser lbfgs"
 LLAMA = "--model tiny/llama --data signs.npz"
 ON_GPU = "--device emulated --graphs"
 TINY = "--data signs.npz --hidden 4 4 --global-batch 8"
@@ -51,11 +52,13 @@ GPU = {"device": "emulated"}
 GRAPHED = GPU | {"graphs": True}
 SAME_BITS = {"reproducible": True}
 STREAM = {"samples": Stream(lambda step: (POINTS, LABELS), 2, held_out=(POINTS, LABELS)), "global_batch": None}
+OF_GRAPHS = {"samples": from_dataset([(Graph(POINTS[:count], []), 0) for count in range(1, 12)])}
 OWN_LOSS = CLASSES._replace(loss=lambda *arguments, **options: CLASSES.loss(*arguments, **options))
 SUMMED = partial(nn.SyncBatchNorm, 4)
 MIXTURE = partial(nn.MixtureOfExperts, 4, 4, 2)
 TOP_K = strategy_named("sync", "topk")
 ROUNDED = strategy_named("sync", "bf16")
+SEARCHING = {"optimiser": LBFGS}
 SHARING = {"strategy": SharedWeights}
 STAGES = {"mesh": "pipeline=2", "ranks": 2}
 ALL_SHARDED = {"strategy": SHARDED["parameters"]}
@@ -131,7 +134,21 @@ EXAMPLES = [
     example("OWN_STEP GRAPHS", "", GRAPHED, own_step=True),
     example("OWN_STEP REPRODUCIBLE", "", SAME_BITS, own_step=True),
     example("OWN_STEP BALANCE", balance=True, own_step=True),
+    example("LINE_SEARCH OWN_STEP", "", SEARCHING, own_step=True),
+    example("LINE_SEARCH COMPRESS", f"{SEARCH} --compress bf16", SEARCHING, strategy=ROUNDED),
+    example("LINE_SEARCH STRATEGY", f"{SEARCH} --strategy local", SEARCHING, strategy="local"),
+    example("LINE_SEARCH CLIP", f"{SEARCH} --clip 1", SEARCHING, clip=1.0),
+    example("LINE_SEARCH HALF", f"{SEARCH} --precision fp16", SEARCHING, precision="fp16"),
+    example("LINE_SEARCH GROUPS", "", SEARCHING, groups=[ParameterGroup("fc1", lr_scale=2)]),
+    example("LINE_SEARCH GRAPHS", f"{SEARCH} {ON_GPU}", SEARCHING, GRAPHED),
+    example("LINE_SEARCH BALANCE", f"{SEARCH} --balance", SEARCHING, balance=True),
+    example("LINE_SEARCH EXPERTS", f"{SEARCH} --model gpt --experts 2", SEARCHING, layer=MIXTURE),
+    example("LINE_SEARCH PARAMETER_SIDES", f"{SEARCH} --mesh pipeline=2", SEARCHING, STAGES),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
+    example("GRAPH_SAMPLES MODEL_SIDES", "", OF_GRAPHS, STAGES),
+    example("GRAPH_SAMPLES GRAPHS", "", OF_GRAPHS, GRAPHED),
+    example("GRAPH_SAMPLES WHOLE_BATCH", "", OF_GRAPHS, COUPLED),
+    example("GRAPH_SAMPLES OWN_STEP", "", OF_GRAPHS, own_step=True),
     example("MICROBATCHES SMALLER_BATCH", "--global-batch 8 --microbatches 9", microbatches=9),
     example("TF32 NO_CUDA", "--precision tf32", precision="tf32"),
     example("GRAPHS CPU", "--graphs", graphs=True),
@@ -169,6 +186,9 @@ EXAMPLES = [
     example("WHOLE_BATCH OWN_MODELS", "", COUPLED, strategy="local"),
     example("WHOLE_BATCH SEQUENCE", "", COUPLED, mesh="sequence=2", ranks=2),
     example("SEQUENCE OWN_MODELS", "--mesh sequence=2 --strategy local", strategy="local", mesh="sequence=2", ranks=2),
+    example("SPACE CUT_NETWORK", "--mesh pipeline=2,space=2", mesh="pipeline=2,space=2", ranks=4),
+    example("SPACE OWN_MODELS", "--mesh space=2 --strategy local", strategy="local", mesh="space=2", ranks=2),
+    example("SPACE WHOLE_BATCH", "", COUPLED, mesh="space=2", ranks=2),
     example("SEQUENCE LOSS_OF_WHOLE_SEQUENCES", "", task=OWN_LOSS, mesh="sequence=2", ranks=2),
     example("MESH OTHER_RANKS", f"{TINY} --mesh tensor=2 --virtual 5", mesh="tensor=2", ranks=5),
     example("REPRODUCIBLE COMPRESS", "--reproducible --compress bf16", SAME_BITS, strategy=ROUNDED),
@@ -203,8 +223,8 @@ def examples(caller):
     return [pytest.param(one, id=one.traits.replace(" ", "-")) for one in EXAMPLES if getattr(one, caller)]
 
 
-def with_own_step(world, model, task, samples, lr, **options):
-    return StepTrainer(world, {"only": Learner(model, SGD, lr=lr)}, lambda batch: None, samples, **options)
+def with_own_step(world, model, task, samples, lr, optimiser=SGD, **options):
+    return StepTrainer(world, {"only": Learner(model, optimiser, lr=lr)}, lambda batch: None, samples, **options)
 
 
 def with_task(name, task, data):

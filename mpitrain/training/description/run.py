@@ -43,6 +43,7 @@ class LearnerDescription(NamedTuple):
         decays: Which parameters decay: "all", or "weights".
         class_weights: Whether its loss weighs the classes. The weights may follow the data, and so change.
         whole_matrices: Whether its optimiser needs them.
+        repeated_passes: Whether its optimiser needs these.
         name: What a run with a step of its own calls it; else empty.
         options: In such a run, the options that it has for itself, such as `lr`.
     """
@@ -54,6 +55,7 @@ class LearnerDescription(NamedTuple):
     decays: str = "all"
     class_weights: bool = False
     whole_matrices: bool = False
+    repeated_passes: bool = False
     name: str = ""
     options: Mapping[str, Any] = {}
 
@@ -152,6 +154,7 @@ class Description:
         steps: The steps of all its epochs; None until its data are read.
         own_step: Whether a program has written its step.
         stream: Whether each rank brings batches of its own.
+        graph_samples: Whether its samples are `Graph`s; False until one is read.
         task: What it learns.
     """
 
@@ -163,6 +166,7 @@ class Description:
     steps: int | None = None
     own_step: bool = False
     stream: bool = False
+    graph_samples: bool = False
     task: TaskTraits = field(default_factory=TaskTraits)
 
     def named(self, name: str) -> str:

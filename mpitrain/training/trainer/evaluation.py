@@ -12,11 +12,12 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, counted_targets, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, counted_targets, has_target_rows, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, arrays_of, number_rows, row_counts
 from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
@@ -125,22 +126,25 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         predictions = batches.predictions if call.positions is None else None
-        totals[part][2] += count_targets(batch, predictions)
+        if has_target_rows(batch):  # tallies know each row by a number
+            counts = row_counts(batch.inputs)["targets"]
+            call = call._replace(samples=number_rows(counts, np.asarray(call.samples), samples.test_count))
+        totals[part][2] += batches.own_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
-        sums.add(output, batch, part)  # before the loss, which may overwrite the output
-        tallies.add(output, batch, call, part)
+        judged = trainer.replica.judged(output, batch, call, any(metric.whole for metric in task.metrics))
+        sums.add(*judged[:2], part)  # before the loss, which may overwrite the output
+        tallies.add(*judged, part)
         return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
-
-    def read(part: slice) -> Batch:
-        return batches.checked(samples.test_batch(part))
 
     def in_whole_batches() -> Dealt:
         """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
         size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
         for start in range(0, samples.test_count, size):
             window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
-            yield from _microbatches(trainer, window, read, partial(_keep, pieces), not batches.fixed, loads)
+            yield from _microbatches(
+                trainer, window, batches.held_out, partial(_keep, pieces), not batches.fixed, loads
+            )
             if pieces.like is not None:
                 whole = joined(list(pieces.gathered(sharing).values()))
                 if sharing.rank == 0:
@@ -149,7 +153,8 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
                     totals[0][:2] += float(found.loss_sum), float(found.score_sum)
 
     trainer.replica.terms.begin()
-    in_shares = _microbatches(trainer, range(samples.test_count), read, score, not batches.fixed, loads)
+    batches.count_held_out()
+    in_shares = _microbatches(trainer, range(samples.test_count), batches.held_out, score, not batches.fixed, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
@@ -199,7 +204,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
         return Batch(scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        output = widened_copy(output)
+        output = widened_copy(trainer.replica.gathered(output))
         own.append(output if call.positions is None else mapped(partial(_joined, call.positions), output))
         return Scored(0.0, 0.0, None)
 
@@ -207,10 +212,13 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
         _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None, pixels=pixels_in(inputs)))
     trainer.replica.terms.begin()
     outputs = concatenated(own) if own else None  # only last stages have any
-    arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
+    arrays = [
+        array[: 0 if trainer.mesh.place(("sequence", "space")) else None] for array in flattened(outputs)[0] if own
+    ]
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
-    whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
+    expected = None if isinstance(inputs, Graph) else count
+    whole = [_gathered(world, arrays[number] if own else None, expected) for number in range(len(others))]
     return scaling.outputs(nested(whole))
 
 
@@ -223,19 +231,19 @@ def _sketch(outputs: Any) -> Any:
     return None
 
 
-def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
-    """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
+def _gathered(world: World, outputs: np.ndarray | None, count: int | None) -> np.ndarray:
+    """Return the rows of all ranks, `count` if known, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
     counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
-    if (found := int(counts.sum())) != count:
+    if (found := int(counts.sum())) != count and count is not None:
         raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
     sizes = (counts * math.prod(shape)).tolist()
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
-    return every.reshape(count, *shape)
+    return every.reshape(found, *shape)
 
 
 def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -278,6 +286,7 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
+    inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
     some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]
     sums = (np.nansum(np.abs(rows, dtype=float)) for rows in some)

@@ -63,15 +63,15 @@ class Passes:
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
+        self.make_call: type[Call] = Call  # a line search watches what the layers read of it
 
     def _accumulator(self) -> GradientAccumulator:
         return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
-        return batches_of(
-            StreamBatches if isinstance(samples, Stream) else Batches, samples, self.options, self.mesh, ignored
-        )
+        kind = StreamBatches if isinstance(samples, Stream) else Batches
+        return batches_of(kind, samples, self.options, self.mesh, ignored)
 
     def weight(self) -> float:
         """Return how much this replica's running statistics count in the mean of all; 1 for an even share."""
@@ -153,7 +153,7 @@ class Passes:
         # Operations were counted for one sample; a batch without its spare padding has another length.
         work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
         positions, taken = replica.own_positions(taken, self.computed)
-        call = Call(
+        call = self.make_call(
             True,
             self.options.seed,
             step,
@@ -162,7 +162,7 @@ class Passes:
             mask=mask,
             counts=counts,
             positions=positions,
-            sample_weight=scale / (counted.samples or 1),
+            sample_weight=scale / (counted.samples or 1) / self.mesh.sides["space"],
         )
         microbatch = Microbatch(
             len(samples),
