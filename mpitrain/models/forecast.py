@@ -1,4 +1,4 @@
-"""Forecasts: a network of one step that runs on its own predictions, and the errors at each lead time.
+"""Forecasts: networks that predict changes or run on their own predictions, and the errors at each lead time.
 
     inputs --> network --> output 1 --> network --> output 2 --> ...        the same weights in each step
 
@@ -18,12 +18,15 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric, Task
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.modules.module import Module
+from mpitrain.nn.modules.module import Module, Weight
 from mpitrain.nn.predict import widened_copy
 from mpitrain.tape.traced import flattened
 
 NORMALISED_RMSE = "normalised_rmse"
 """The score by which forecasts are compared: the RMSE, with each variable divided by its standard deviation."""
+
+FIRST_GAIN = 0.1
+"""The factor of the changes that a new network predicts, so that it begins near persistence."""
 
 
 def rollout_of(schema: Schema | None) -> int:
@@ -42,6 +45,27 @@ def next_inputs(forecast: Forecast, inputs: Array, output: Array) -> Array:
     parts += [output] if is_in_order else [output[..., target : target + 1] for target in order]
     parts += [inputs[..., forecast.history * width :]] if forecast.constants else []
     return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
+
+
+class FromPersistence(Module):
+    """Lets a network predict how the targets change: it adds its output, times a learnt gain, to their newest inputs.
+
+    Where little changes in a step, a network that must rebuild the whole field hardly beats persistence.
+    """
+
+    static = True
+
+    def __init__(self, network: Layer, forecast: Forecast):
+        self.changes, self._newest = network, forecast.newest
+        self.gain = Weight([1.0 if channel is None else FIRST_GAIN for channel in self._newest])
+
+    def __call__(self, x: Array) -> Array:
+        first, count = self._newest[0], len(self._newest)
+        if first is not None and self._newest == tuple(range(first, first + count)):
+            newest = x[..., first : first + count]
+        else:
+            newest = np.concatenate([0 * x[..., :1] if at is None else x[..., at : at + 1] for at in self._newest], -1)
+        return newest + self.changes(x) * self.gain
 
 
 def unrolled(network: Layer, forecast: Forecast | None) -> Layer:

@@ -23,6 +23,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
+from mpitrain.models.forecast import FromPersistence
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import meant
 from mpitrain.nn.layer import Layer
@@ -106,9 +107,12 @@ class Config(Options):
         return UNFETCHED if self.is_published else MODELS[self._model]
 
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
-        """Build the network for data of this `form`, whose classes the `schema` names."""
+        """Build the network for data of this `form`, whose classes the `schema` names, or whose forecast it has."""
         assert not self.is_published, "see published.with_model"
-        return self.entry.build(form, self.recipe)
+        network, forecast = self.entry.build(form, self.recipe), schema.forecast if schema else None
+        if forecast is None or all(channel is None for channel in forecast.newest):
+            return network
+        return FromPersistence(network, forecast)
 
     @property
     def recipe(self) -> Recipe:

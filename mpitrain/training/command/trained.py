@@ -172,7 +172,7 @@ class Trained:
         self.device = device
         self.config, self.checkpoint, self.weights = config, checkpoint, weights
         self.form = checkpoint.origin.samples or Form.of(config.load(edition=1))
-        self.model = model or config.build_network(self.form, read_schema(checkpoint) if config.is_published else None)
+        self.model = model or config.build_network(self.form, read_schema(checkpoint))
         _bind(self.model, weights, checkpoint.path, device)
 
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
