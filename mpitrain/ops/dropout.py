@@ -72,14 +72,14 @@ def philox_key(seed: int, path: str) -> tuple[int, int]:
     return int.from_bytes(digest[:4], "little"), int.from_bytes(digest[4:8], "little")
 
 
-def random_words(samples: np.ndarray, blocks: int, key: tuple[int, int], step: int) -> np.ndarray:
-    """Return the words of so many `blocks` of each sample at a step: (4, samples, blocks), uint64 below 2^32."""
+def random_words(samples: np.ndarray, blocks: int, key: tuple[int, int], step: int, first: int = 0) -> np.ndarray:
+    """Return the words of so many `blocks` of each sample, from the `first`: (4, samples, blocks), uint64 < 2^32."""
     words = empty((4, len(samples), blocks), np.uint64)
-    if 0 <= step < 1 << 32 and (kernels := compiled()):
+    if not first and 0 <= step < 1 << 32 and (kernels := compiled()):
         kernels.random_words(np.require(samples, np.int64, ("C", "A")), words.view(np.int64), *key, int(step))
         return words
     ids = np.asarray(samples).astype(np.uint64)[:, np.newaxis]
-    words[0], words[1], words[2], words[3] = np.arange(blocks), ids & MASK, ids >> HALF, step
+    words[0], words[1], words[2], words[3] = np.arange(first, first + blocks), ids & MASK, ids >> HALF, step
     return philox(words.reshape(4, -1), key).reshape(words.shape)
 
 

@@ -46,7 +46,7 @@ def sides_of(text: str) -> dict[str, int]:
 
 
 def meshes(ranks: int) -> list[dict[str, int]]:
-    """Return the sizes of the sides of every mesh with this many ranks."""
+    """Return the sizes of the sides of every mesh with this many ranks. Space ranks stand only beside data ranks."""
     sizes = [size for size in range(1, ranks + 1) if ranks % size == 0]
     found = [{"data": ranks}]
     for side in SIDES[1:]:
@@ -54,7 +54,7 @@ def meshes(ranks: int) -> list[dict[str, int]]:
             mesh | {"data": mesh["data"] // size, side: size}
             for mesh in found
             for size in sizes
-            if mesh["data"] % size == 0
+            if mesh["data"] % size == 0 and (side != "space" or size == 1 or mesh["data"] == ranks)
         ]
     return found
 

@@ -101,7 +101,7 @@ class Timer:
             self._play_last_backwards(arrangement, plays)
         else:
             plays[0].play_all()
-        agreeing = [OWN_PARAMETERS, *[REPLICAS] * (arrangement.shard is not None)]
+        agreeing: list[tuple[str, ...]] = [OWN_PARAMETERS, *[REPLICAS] * (arrangement.shard is not None)]
         agreeing += [SIDES] * (sides.size(OWN_PARAMETERS) > 1)
         agreed = sum(self._price("allreduce", sides, along, 32).duration.seconds for along in agreeing)
         seconds = max(play.clock.now for play in plays) + agreed + max(play.update() for play in plays)

@@ -152,7 +152,7 @@ class Batches:
         self._of_step: list[Batch] = []
         self._held_out: list[Batch] = []
         self.slab = SlabSamples.of(samples, self.mesh)
-        self._source = samples if self.slab is None else self.slab.samples
+        self._source: Any = samples if self.slab is None else self.slab.samples
         self._held_out = [self._masked(self._source.test_batch(slice(0, 1)))] if samples.test_count else []
         self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample

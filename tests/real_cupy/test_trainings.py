@@ -72,6 +72,7 @@ MESHES = [
     f"{GPT} --mesh data=2,pipeline=2 --microbatches 2 --shard optimiser --precision bf16",
     f"{GPT} --mesh pipeline=2,tensor=2 --microbatches 2",
     f"{GPT} --experts 3 --dropout 0.1 --mesh expert=2,sequence=2",
+    "--model unet --data masks.npz --channels 4 4 --global-batch 4 --mesh data=2,space=2",
 ]
 TRANSPORTS = {"nccl": "", "staged": "nccl=0", "cuda_aware": "nccl=0 aware=1"}
 """The mock on which mpitrain should choose each."""

@@ -4,10 +4,11 @@ from functools import partial
 
 import numpy as np
 import pytest
+from fields import Fields, mixed_network
 
 from mpitrain.data import Features, load
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.models import CLASSES, MODELS, mlp
+from mpitrain.models import CLASSES, MODELS, NUMBERS, mlp
 from mpitrain.models.gpt import gpt
 from mpitrain.models.recipe import Size
 from mpitrain.nn.container import Sequential
@@ -167,7 +168,7 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
     """On the mesh with as many sides as these ranks can have, that one among them."""
     model = partial(gpt, Size(2, 24, 4, 16), 256, 0.1, 8 if side == "expert" else None)
     samples = load(MODELS["gpt"].recipe.data, sequence=16)
-    possible = [sides for sides in meshes(world.size) if fits(model(), sides)]
+    possible = [sides for sides in meshes(world.size) if sides["space"] == 1 and fits(model(), sides)]
     sides = max(possible, key=lambda sides: (sides[side] > 1, sum(size > 1 for size in sides.values())))
 
     def trained(mesh):
@@ -180,6 +181,20 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
     np.testing.assert_allclose(losses, expected, rtol=1e-10)
     for name, array in alone.items():
         np.testing.assert_allclose(weights[name], array, atol=1e-9, err_msg=f"{name} on {sides}")
+
+
+def test_ranks_that_share_a_field_do_what_one_does(world):
+    samples = Fields((7, 5, 2), (7, 5, 2)).as_arrays()
+
+    def results(mesh):
+        options = {"lr": 0.01, "global_batch": 3, "precision": "fp64", "mesh": mesh}
+        with Trainer(mesh.world, mixed_network(), NUMBERS, samples, strategy=ShardedOptimiser, **options) as trainer:
+            losses = [trainer.step().loss for _ in range(2)]
+            return [*losses, *trainer.evaluate(), *trainer.predict(samples.test_inputs[:1]).ravel()]
+
+    mesh = Mesh(world, space=world.size // 2 if world.size in (4, 8) else world.size)
+    np.testing.assert_allclose(results(mesh), results(Mesh(SoloWorld())), atol=1e-10)
+    mesh.close()
 
 
 @pytest.mark.parametrize(("shard", "precision"), [(None, "fp32"), ("optimiser", "bf16"), ("parameters", "fp32")])

@@ -27,8 +27,16 @@ class RandomNumbers:
     and `predict` repeat theirs; a module that is called by itself goes on to new ones.
     """
 
-    def __init__(self, call: Call, next_name: Callable[[], str], like: Array | None, graph: GraphRows | None = None):
+    def __init__(
+        self,
+        call: Call,
+        next_name: Callable[[], str],
+        like: Array | None,
+        graph: GraphRows | None = None,
+        field: Any = None,
+    ):
         self._call, self._next_name, self._graph = call, next_name, graph
+        self._field = field  # an input that space ranks share: numbers of its length are split as it is
         self._like = np.empty(0, np.float32) if like is None else like
 
     def uniform(self, shape: Any) -> Array:
@@ -95,12 +103,17 @@ class RandomNumbers:
         samples = self._samples(shape, name)
         is_part = call.positions is not None and shape[1:2] == (sum(map(len, call.positions.pieces)),)
         whole = (len(samples), call.positions.length, *shape[2:]) if call.positions and is_part else shape
-        each = math.prod(whole[1:])
-        blocks = -(-each // 4)
-        words = random_words(samples, blocks, philox_key(call.seed, name), call.step)
+        field, start = self._field, 0
+        if is_split := field is not None and len(shape) > 2 and (field.axis, field.length) == (1, shape[1]):
+            own = field.slabs.own(field.length)
+            whole, start = (shape[0], len(own), *shape[2:]), own.start * math.prod(shape[2:])
+        each, (first, lead) = math.prod(whole[1:]), divmod(start, 4)
+        blocks = -(-(lead + each) // 4)
+        words = random_words(samples, blocks, philox_key(call.seed, name), call.step, first)
         numbers = convert(words.reshape(4, -1))
-        numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, :each].reshape(whole)
+        numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, lead : lead + each].reshape(whole)
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers
         dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype
         numbers = namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype))
-        return numbers if RECORDING.get() is None else constant(numbers)
+        numbers = numbers if RECORDING.get() is None else constant(numbers)
+        return field.like(numbers) if is_split else numbers

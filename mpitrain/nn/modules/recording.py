@@ -32,10 +32,12 @@ from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import (
     Operand,
+    Distributed,
     Overwritten,
     Traced,
     alias,
     constant,
+    first_distributed,
     flattened,
     is_array,
     is_inexact,
@@ -78,6 +80,7 @@ class Recording:
         counts: The calls of each layer so far, and the draws of each module.
         like: An array with the device and the type of the network.
         rows: The number of samples.
+        field: On space ranks: how the first split input is split. It has no numbers.
         orders: In training on several samples: how the code has moved their rows. Else None.
         graph_rows: For a batch of graphs: the numbers of its nodes, edges and graphs. Else None.
         learning: In a loss: the addresses of the layers of the network that is trained.
@@ -96,6 +99,7 @@ class Recording:
         self.counts: dict[str, int] = {}
         self.like: Array | None = None
         self.rows = 0
+        self.field: Distributed | None = None
         self.orders: RowOrders | None = None
         self.graph_rows: GraphRows | None = None
         self.learning: Collection[int] = ()
@@ -119,6 +123,8 @@ class Recording:
             )
         elif call.training and call.samples is not None and recording.rows > 1:
             recording.orders = RowOrders(recording.rows)
+        if conditions.adapt is not None and (field := first_distributed(*flattened(x, local=False)[0])) is not None:
+            recording.field = field.like(None)
         known = [*map(like_parameter, outline.whole.holders[:1]), *(one for one in arrays if is_inexact(one.dtype))]
         if known or arrays:
             like = (known or arrays)[0]
@@ -175,6 +181,7 @@ class Recording:
         other = Recording(self.outline, call, conditions, tape)
         other.counts, other.like, other.rows = dict(self.counts), self.like, self.rows
         other.orders, other.graph_rows = copy(self.orders), self.graph_rows
+        other.field = self.field
         return other
 
     # For the layers that its code calls
@@ -332,7 +339,9 @@ class Recording:
         if self.outline is None:  # called by itself, as to draw samples: no call may repeat the numbers of another
             return RandomNumbers(self.call, partial(_next_draw, module), self.like)
         path = self.member(module).layer.path
-        return RandomNumbers(self.call, lambda: f"{path} draw {self.count(f'{path} draw')}", self.like, self.graph_rows)
+        return RandomNumbers(
+            self.call, lambda: f"{path} draw {self.count(f'{path} draw')}", self.like, self.graph_rows, self.field
+        )
 
     def add_loss(self, module: Layer, name: str, term: Any) -> None:
         """Do the work of `Module.add_loss`. The terms of a network beside this one belong to another loss."""

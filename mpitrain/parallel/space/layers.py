@@ -282,7 +282,8 @@ class BranchesOnSlabs(OnSlabs):
         return y if split is None else Split(y, *split, self.slabs), (container, context)
 
     def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
-        return backward(*context, dy)
+        container, own = context
+        return backward(container, own, dy)
 
 
 class Branch(OnSlabs):

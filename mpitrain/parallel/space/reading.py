@@ -42,7 +42,7 @@ class SlabSamples(NamedTuple):
         return batch._replace(inputs=Split(batch.inputs, 1, self.length, self.slabs))
 
     def outline(self, batch: Batch) -> Batch:
-        """Return a batch with the shapes that one of its batches has on one rank. Its fields are zeros, in no memory."""
+        """Return a batch with the shapes that one of its batches has on one rank, and zeros that take no memory."""
 
         def whole(array: Any) -> Any:
             if array is None or array.ndim < 2:

@@ -216,7 +216,7 @@ class Slabs:
 
     def _exchange(self, x: Array, axis: int, going: tuple[Move, ...], coming: tuple[Move, ...]) -> list[Array]:
         """Send some rows of `x` to other ranks, and return what comes from other ranks."""
-        going, coming = ([move for move in moves if move.peer != self.rank] for moves in (going, coming))
+        going, coming = (tuple(move for move in moves if move.peer != self.rank) for moves in (going, coming))
         buffers = [empty(with_length(x.shape, axis, move.rows), x.dtype, namespace(x)) for move in (*coming, *going)]
         works = []
         for number, (move, buffer) in enumerate(zip((*coming, *going), buffers, strict=True)):

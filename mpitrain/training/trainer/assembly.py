@@ -139,7 +139,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     if world.rank == 0:
         describe_start(start)
     samples = start.samples
-    shown = known_by(world, samples)
+    shown = known_by(world, samples, mesh)
     if (schema := schema_in(samples)) is not None and not run.own_step:
         given = given._replace(model=(model := unrolled(model, schema.forecast)))
     try:

@@ -117,7 +117,7 @@ class BaseTrainer(ABC):
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
-        shown = known_by(self.world, samples)
+        shown = known_by(self.world, samples, self.mesh)
         for learner in self._learners.values():
             learner.take(samples, shown)
         self._connect()

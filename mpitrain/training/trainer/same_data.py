@@ -1,6 +1,7 @@
 """Whether all ranks have the same data, and by which numbers these are known."""
 
 import hashlib
+import math
 from typing import Any
 
 import numpy as np
@@ -11,10 +12,15 @@ from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph, arrays_of, as_graph
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
 from mpitrain.world import World
+
+LARGE_FIELD = 1 << 18
+"""Numbers in the inputs of one sample."""
 
 
 def _stated(targets: np.ndarray) -> np.ndarray:
@@ -32,15 +38,21 @@ def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
 
 
-def known_by(world: World, samples: Any) -> tuple[float, ...]:
+def known_by(world: World, samples: Any, mesh: Mesh | None = None) -> tuple[float, ...]:
     """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
     train on what others hold out.
 
-    Held-out samples are normalised by all of those to train on, so that they tell of both.
+    Held-out samples are normalised by all of those to train on, so that they tell of both. The space ranks of a
+    `mesh` each read only their slab of files.
     """
     sums = []
+    slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
     if samples.test_count:
-        sums = _sums(samples.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+        source = samples if slab is None else slab.samples
+        sums = _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+    if slab is not None and sums:
+        total = slab.slabs.world.allreduce(np.array(sums)).tolist()
+        sums = total if slab.cuts_targets else [total[0], *sums[1:]]
     own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
     first = []
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
@@ -57,8 +69,13 @@ def known_by(world: World, samples: Any) -> tuple[float, ...]:
     return tuple(own.tolist())
 
 
-def fingerprint(samples: Any, shown: tuple[float, ...]) -> str:
-    """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over."""
+def fingerprint(samples: Any, shown: tuple[float, ...], whole: bool = False) -> str:
+    """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over.
+
+    Of large fields only the middle row is read. Runs of 0.4.0 and before have read them `whole`.
+    """
+    if not whole and isinstance(samples, Labelled) and math.prod(samples.shape) > LARGE_FIELD:
+        samples = samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
     digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
     if not isinstance(samples, Stream):
         spread = np.arange(0, samples.count, -(-samples.count // 256))
@@ -74,5 +91,5 @@ def fingerprint(samples: Any, shown: tuple[float, ...]) -> str:
 
 def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str) -> bool:
     """Return whether rank 0's samples have another `fingerprint` than a stored `checksum`, if any. Collective."""
-    differ = world.rank == 0 and checksum not in ("", fingerprint(samples, shown))
-    return bool(world.allreduce(np.array([int(differ)]), "max")[0])
+    differ = world.rank == 0 and checksum and all(checksum != fingerprint(samples, shown, one) for one in (False, True))
+    return bool(world.allreduce(np.array([int(bool(differ))]), "max")[0])

@@ -80,7 +80,7 @@ class SlabReplica(Replica):
                     f"space: the output has {found} and the targets shape {self._whole_shape(batch)}, expected a "
                     f"target for each position along axis 1; or write the loss with Task.from_function"
                 )
-        targets, counted = self._split(batch.targets), self._split(batch.target_mask)
+        targets, counted = self._split(batch.targets), self._split_mask(batch)
         if counted is not None:  # a loss decides by the mask which samples count, and all ranks must decide alike
             targets, counted = self.gathered((targets, counted))
         scored = super().loss(output, Batch(None, targets, None, counted), scale, training, predictions)
@@ -96,7 +96,7 @@ class SlabReplica(Replica):
             inputs = mapped(local_part, split_fields(batch.inputs, self.slabs), local=False)
             return own[0], own[1]._replace(inputs=inputs), call._replace(positions=SlabPositions(output))
         output, inputs, targets, counted = self.gathered(
-            (output, batch.inputs, self._split(batch.targets), self._split(batch.target_mask))
+            (output, batch.inputs, self._split(batch.targets), self._split_mask(batch))
         )
         rows = slice(0 if self.slabs.rank else None)
         return mapped(lambda one: one[rows], output), Batch(inputs, targets, None, counted).rows(rows), call
@@ -119,6 +119,18 @@ class SlabReplica(Replica):
 
     def _whole_shape(self, batch: Batch) -> tuple[int, ...]:
         return tuple(self._split(batch.targets).shape)
+
+    def _split_mask(self, batch: Batch) -> Any:
+        """Return the mask of the targets as `_split` does. Collective: a slab in which all count may have none."""
+        counted = batch.target_mask
+        if self.target_length is None:
+            return counted
+        axes = int(self.slabs.world.allreduce(np.array([0 if counted is None else counted.ndim]), "max")[0])
+        if not axes:
+            return None
+        counted = np.ones((), bool) if counted is None else counted
+        counted = counted.reshape(counted.shape + (1,) * (axes - counted.ndim))
+        return self._split(np.broadcast_to(counted, batch.targets.shape[:axes]))
 
     def _split(self, array: np.ndarray | None) -> Any:
         """Return the targets of a batch or their mask as a split array, if the batch has only a slab of them."""

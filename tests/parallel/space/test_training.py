@@ -7,12 +7,14 @@ import pytest
 from fields import Fields, mixed_network, on
 
 from mpitrain import Trainer, grad, nn
+from mpitrain.data import Stream
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
-from mpitrain.optim import AdamW
+from mpitrain.optim import LBFGS, SGD, AdamW
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
+from mpitrain.training.trainer.state import load_state, state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
@@ -205,3 +207,49 @@ class Smooth(nn.Layer):
 def test_what_would_see_a_slab_alone_is_refused(layer, words):
     with pytest.raises(Exception, match=words):
         on("space=2", Trainer.step, lambda: nn.Sequential(layer()), NUMBERS, Fields((7, 2), (7, 2)))
+
+
+def test_a_stream_gives_all_slabs_the_same_batch():
+    samples = Fields((5, 4, 2), (5, 4, 2))
+
+    def losses(mesh, rows):
+        stream = partial(Stream, lambda step: samples.batch(rows(step)), 2, held_out=samples.test_batch(slice(None)))
+        run = on(
+            mesh,
+            lambda one: (one.step().loss, one.evaluate().loss),
+            mixed_network,
+            NUMBERS,
+            stream(),
+            global_batch=None,
+        )
+        return run.results[-1]
+
+    assert losses("space=3", lambda step: [step, 3]) == pytest.approx(losses("data=1", lambda step: [step, 3]))
+    calls = iter(range(6))
+    with pytest.raises(UsageError, match="space ranks have different batches in step 1"):
+        losses("space=2", lambda step: [next(calls)])
+
+
+@pytest.mark.parametrize(("first", "second"), [("space=3", "data=2"), thorough("data=1", "data=2,space=2")])
+def test_a_checkpoint_continues_on_another_mesh(first, second):
+    setting = mixed_network, NUMBERS, Fields((7, 5, 2), (7, 5, 2))
+    options = {"optimiser": partial(SGD, momentum=0.9), "strategy": SHARDED["optimiser"]}
+
+    def stopped(trainer):
+        trainer.step()
+        return state_of(trainer)
+
+    def continued(trainer):
+        load_state(trainer, *states)
+        return [trainer.step().loss for _ in range(2)]
+
+    states = on(first, stopped, *setting, **options).results
+    (expected,) = on("data=1", lambda trainer: [trainer.step().loss for _ in range(3)], *setting, **options).results
+    assert on(second, continued, *setting, **options).results[0] == pytest.approx(expected[1:], rel=1e-9)
+
+
+@pytest.mark.thorough
+def test_a_line_search():
+    same(
+        mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=3", optimiser=LBFGS, lr=1.0, tolerance=1e-7
+    )
