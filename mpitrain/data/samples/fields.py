@@ -1,8 +1,8 @@
-"""The samples of a forecast: windows over the steps of some variables. Each step is stored once."""
+"""The samples of a forecast: fields, with the same fields at later steps as their targets."""
 
 import math
-from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import Any
 
@@ -11,48 +11,7 @@ import numpy as np
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
-from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files, positions, window_of
-
-
-@dataclass(frozen=True, eq=False)
-class Windows:
-    """Rows of the shape (*space, *last), whose elements come from several variables at several steps.
-
-    Attributes:
-        sources: For each element of `last`, in order: the steps of a variable, and how far it is after the start.
-        starts: The step at which each row starts.
-        last: The shape of the channels.
-    """
-
-    sources: Sequence[tuple[Rows, int]]
-    starts: np.ndarray
-    last: tuple[int, ...]
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return (len(self.starts), *self.sources[0][0].shape[1:], *self.last)
-
-    @property
-    def dtype(self) -> Any:
-        return self.sources[0][0].dtype
-
-    @property
-    def in_files(self) -> bool:
-        return any(in_files(steps) for steps, _ in self.sources)
-
-    def __len__(self) -> int:
-        return len(self.starts)
-
-    def __getitem__(self, indices: Indices) -> np.ndarray:
-        starts = self.starts[positions(indices, len(self))]
-        found = np.empty((len(starts), *self.sources[0][0].shape[1:], len(self.sources)), self.dtype)
-        for channel, (steps, later) in enumerate(self.sources):
-            found[..., channel] = steps[starts + later]
-        return found.reshape(len(starts), *self.shape[1:])
-
-    def window(self, axis: int, part: range) -> "Windows":
-        """Return the rows with only this part of an axis of space."""
-        return replace(self, sources=[(window_of(steps, axis, part), later) for steps, later in self.sources])
+from mpitrain.data.samples.protocols import SampleKind
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,6 +39,21 @@ class Forecasts(Labelled):
     def predictions(self) -> int | None:
         """Return the number of predictions for one sample, over all its steps; None if some targets may be missing."""
         return math.prod(self.train_targets.shape[1:-1]) if self.complete else None
+
+    def masked(self, blocks: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
+        """Yield the outputs for all held-out samples with NaN where the newest input of a target is missing.
+
+        The loss has never counted such places as land, so that the outputs there mean nothing.
+        """
+        assert self.schema is not None and self.schema.forecast is not None
+        start = 0
+        for outputs in blocks:
+            missing = np.isnan(self.test_inputs[start : start + len(outputs)])
+            for target, channel in enumerate(self.schema.forecast.newest):
+                if channel is not None:
+                    outputs[..., target][missing[..., channel]] = np.nan
+            start += len(outputs)
+            yield outputs
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         return rows  # `_batch` needs to see what is missing
