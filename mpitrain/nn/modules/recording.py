@@ -31,8 +31,8 @@ from mpitrain.tape.rows import ORDERS, RowOrders
 from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import (
-    Operand,
     Distributed,
+    Operand,
     Overwritten,
     Traced,
     alias,
