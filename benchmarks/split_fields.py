@@ -43,9 +43,9 @@ def memory(folder):
 
 def seconds_of_step(*trainings):
     """Run some trainings at the same time, and return the median time of a step of the slowest."""
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MPITRAIN_THREADS": "1"}
-    commands = ([sys.executable, "-m", "mpitrain", *map(str, one[3:] if one[2] == 1 else one)] for one in trainings)
-    commands = [[*one[:3], "train", *one[3:]] if one[3] != "run" else one for one in commands]
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    # One rank runs without a launcher, which would bind both copies to one core.
+    commands = [[sys.executable, "-m", "mpitrain", *map(str, one[3:] if one[2] == 1 else one)] for one in trainings]
     for process in [subprocess.Popen(one, env=environment, stdout=subprocess.DEVNULL) for one in commands]:
         if process.wait():
             sys.exit(f"{' '.join(process.args)} has failed")

@@ -1,5 +1,6 @@
 """Too little memory for a network: one line, before anything is allocated, with a remedy that fits."""
 
+import itertools
 import resource
 import subprocess
 import sys
@@ -8,9 +9,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, UsageError, virtual
-from mpitrain.data import Features
-from mpitrain.models import CLASSES, mlp
+from mpitrain import Trainer, UsageError, nn, virtual
+from mpitrain.data import Features, Images
+from mpitrain.models import CLASSES, NUMBERS, mlp
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED, frozen
 from mpitrain.training.trainer import capacity
@@ -108,3 +109,33 @@ def test_under_a_real_limit(tmp_path, options, start):
     )
     assert ended.returncode == 2 and "Traceback" not in ended.stderr
     assert ended.stderr.splitlines()[-1].startswith(start)
+
+
+def fault_of_fields(monkeypatch, ranks, free, **options):
+    """Return what all ranks say to 2 fields of 2^20 pixels, if each has so many MiB `free` for itself."""
+    fields = np.zeros((2, 1024, 1024, 1), np.float32)
+    samples = Images("fields", None, fields, fields, fields[:1], fields[:1])
+    keys = itertools.count()
+    monkeypatch.setattr(capacity.gc, "collect", lambda: 0)
+    monkeypatch.setattr(capacity, "limits", lambda: [Limit(str(next(keys)), "on node7", free * MIB)])
+
+    def program(world):
+        model = nn.Sequential(nn.Conv2d(1, 4, 3, padding=1), nn.Conv2d(4, 1, 1))
+        try:
+            Trainer(world, model, NUMBERS, samples, lr=1, global_batch=2, mesh=f"space={ranks}", **options)
+        except UsageError as error:
+            return error.agreed and str(error)
+        return None
+
+    (said,) = set(virtual.run(program, ranks).results)
+    return said
+
+
+def test_large_fields_count(monkeypatch):
+    """The two layers keep their inputs: 1 and 4 numbers of 4 bytes for each pixel."""
+    assert fault_of_fields(monkeypatch, 1, 30) == (
+        "too little memory for these fields: a rank needs at least 40 MiB in a step, and 30 MiB are free on node7; use "
+        "--microbatches 2"
+    )
+    assert "; use -n 4 --mesh space=4 on enough nodes" in fault_of_fields(monkeypatch, 1, 15)
+    assert fault_of_fields(monkeypatch, 4, 15) is None

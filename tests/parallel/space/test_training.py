@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
 
-from mpitrain import Trainer, grad, nn
-from mpitrain.data import Stream
+from mpitrain import Trainer, fit, grad, nn
+from mpitrain.data import Stream, load
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
@@ -253,3 +253,28 @@ def test_a_line_search():
     same(
         mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=3", optimiser=LBFGS, lr=1.0, tolerance=1e-7
     )
+
+
+@pytest.mark.thorough
+def test_a_whole_run_reads_only_each_ranks_slab_of_a_file(tmp_path, monkeypatch):
+    h5py = pytest.importorskip("h5py")
+    inputs, targets = np.random.default_rng(0).random((2, 6, 600, 500, 1), np.float32)
+    with h5py.File(tmp_path / "fields.h5", "w") as file:
+        file["x"], file["y"] = inputs, targets
+    samples, read = load(tmp_path / "fields.h5", inputs="x", target="y", validation=0.3), h5py.Dataset.__getitem__
+    rows = []
+
+    def counted(dataset, index, **options):
+        found = read(dataset, index, **options)
+        rows.append(found.shape[1] if found.size else 0)
+        return found
+
+    monkeypatch.setattr(h5py.Dataset, "__getitem__", counted)
+    on(
+        "space=3",
+        lambda one: fit(one, tmp_path / "run", progress="none"),
+        partial(nn.Conv2d, 1, 1, 1),
+        NUMBERS,
+        samples,
+    )
+    assert max(rows) == 200
