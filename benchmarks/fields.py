@@ -123,7 +123,7 @@ def torch_step(ours: mpitrain.Trainer, fields: np.ndarray, memory: torch.memory_
     inputs, targets = (torch.from_numpy(one).movedim(-1, 1).contiguous(memory_format=memory) for one in fields)
 
     def step() -> float:
-        loss = torch.nn.functional.huber_loss(model(inputs), targets)
+        loss = VARIABLES * torch.nn.functional.huber_loss(model(inputs), targets)  # ours sums over the variables
         optimiser.zero_grad(set_to_none=True)
         loss.backward()
         optimiser.step()

@@ -19,7 +19,8 @@ typedef struct {
     Argument top, left, mode_down, mode_across;
 } Border;
 
-#define BORDER_PARAMETERS {"top", INTEGER}, {"left", INTEGER}, {"mode_down", INTEGER}, {"mode_across", INTEGER}
+#define BORDER_PARAMETERS                                                                                              \
+    {"top", INTEGER}, {"left", INTEGER}, {"mode_down", INTEGER}, { "mode_across", INTEGER }
 
 /* out[image, top + y, left + x] = images[image, y, x], and the padding around it. `out` may be any band of its rows. */
 typedef struct {

@@ -5,7 +5,9 @@
    LANES                how many numbers of float32 a vector has
    TILE_VECTORS         how many vectors wide the register tile is: 2 with 16 registers, 4 with 32
    TARGET               the instruction sets, if the compiler's default is not enough
-   FUSED_MULTIPLY_ADD   a * b + c with one rounding, if the processor has it */
+   FUSED_MULTIPLY_ADD   a * b + c with one rounding, if the processor has it
+   LOAD_FIRST           the first n numbers at an address as a vector, if one instruction can load them
+   STORE_FIRST          the same for a store */
 
 #define PRAGMA_OF(text) _Pragma(#text)
 #define PRAGMA(text) PRAGMA_OF(text)
@@ -38,8 +40,10 @@ PRAGMA(GCC target(TARGET))
 #include "softplus.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
+#include "thin_convolution.c"
 #include "upsample.c"
 #include "winograd.c"
+#include "winograd_volumes.c"
 
 const Kernel *const KERNELS[] = {
     &ACTIVATION_BACKWARD,
@@ -78,9 +82,13 @@ const Kernel *const KERNELS[] = {
     &SQUARE_BINS,
     &SUM_OF_SQUARES,
     &SWIGLU,
+    &THIN_CONVOLUTION,
+    &THIN_WEIGHT_GRADIENT,
     &UPSAMPLE,
     &UPSAMPLE_GRADIENT,
     &WINOGRAD,
+    &WINOGRAD_VOLUMES,
+    &WINOGRAD_VOLUMES_WEIGHT_GRADIENT,
     &WINOGRAD_WEIGHT_GRADIENT,
     NULL,
 };

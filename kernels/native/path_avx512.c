@@ -16,6 +16,9 @@
 #else
 #define TARGET "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma"
 #define FUSED_MULTIPLY_ADD _mm512_fmadd_ps
+#define FIRST_LANES(n) ((1u << larger(0, smaller(n, LANES))) - 1)
+#define LOAD_FIRST(from, n) _mm512_maskz_loadu_ps(FIRST_LANES(n), from)
+#define STORE_FIRST(to, x, n) _mm512_mask_storeu_ps(to, FIRST_LANES(n), x)
 #endif
 
 #include "path.h"

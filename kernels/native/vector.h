@@ -19,7 +19,7 @@ typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
 
 INLINE Vector splat(float x) { return x - (Vector){0}; }
 
-static __attribute__((noinline)) void copy_few(void *to, const void *from, Size count) {
+static __attribute__((noinline, unused)) void copy_few(void *to, const void *from, Size count) {
     for (Size i = 0; i < smaller(count, LANES); i++) memcpy((char *)to + 4 * i, (const char *)from + 4 * i, 4);
 }
 
@@ -30,17 +30,25 @@ INLINE Vector load(const float *from, Size n) {
         memcpy(&whole, from, sizeof whole);
         return whole;
     }
+#ifdef LOAD_FIRST
+    return LOAD_FIRST(from, n);
+#else
     Vector part = {0};
     copy_few(&part, from, n);
     return part;
+#endif
 }
 
 INLINE void store(float *to, Vector x, Size n) {
     if (n == LANES) {
         memcpy(to, &x, sizeof x);
     } else {
+#ifdef STORE_FIRST
+        STORE_FIRST(to, x, n);
+#else
         Vector part = x;
         copy_few(to, &part, n);
+#endif
     }
 }
 

@@ -301,8 +301,7 @@ static void winograd_gradient_work(const void *job, Size task, Size next_task, v
     for (Size first = start; first < stop; first += SUMMED) {
         Size count = smaller(SUMMED, stop - first);
         for (Size i = 0; i < count; i++, next_patch(&patch)) {
-            find_pixels(grid_of(&given->x, &given->border), patch, 4, input, scratch->zeros,
-                        pixels);
+            find_pixels(grid_of(&given->x, &given->border), patch, 4, input, scratch->zeros, pixels);
             transform_input(pixels, inputs, v + i * sizes.v_step, sizes.inputs);
             find_pixels((Grid){&given->dy, 0, 0}, patch, 2, output, scratch->zeros, pixels);
             transform_gradient(pixels, outputs, z + i * TILE_COLUMNS, sizes.z_step);

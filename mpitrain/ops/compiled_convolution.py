@@ -10,7 +10,8 @@ any view for a matrix. So nothing is copied but the images into their border, a 
 With a stride, each pixel of the input lies under only some places of the kernel. The pixels that share their places are
 a phase, and each phase is a convolution of its own, without a stride. So no zeros are multiplied.
 
-Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c.
+Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c. Those with up to four outputs
+have kernels/native/thin_convolution.c.
 """
 
 import math
@@ -83,6 +84,10 @@ def add_weight_gradient(
             sums = np.empty(windows.shape[3:])
             kernels.depthwise_weight_gradient(windows, dy[part], sums)
             gradient[:, :, 0] = gradient[:, :, 0] + sums if adds else sums
+        elif groups == 1 and _is_thin(gradient):
+            sums = np.empty(gradient.swapaxes(2, 3).shape)
+            kernels.thin_weight_gradient(windows, dy[part], sums)
+            gradient[...] = gradient + sums.swapaxes(2, 3) if adds else sums.swapaxes(2, 3)
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
             slopes, out = _by_group(dy[part], groups), _by_group(gradient, groups)
@@ -102,11 +107,19 @@ def _suits_winograd(window: Window, weight: np.ndarray, shape: tuple[int, ...]) 
     return plain and min(weight.shape[2:]) >= 16 and min(height, width) >= 4 and batch * height * width >= least_pixels
 
 
+def _is_thin(weight: np.ndarray) -> bool:
+    """Return whether a weight has so few outputs that vectors had better hold its inputs, and enough to sum."""
+    down, across, inputs, outputs = weight.shape
+    return outputs <= 4 and inputs >= 16 and down * across > 1
+
+
 def _convolve(kernels: Any, windows: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray) -> None:
     """`weight` is (groups, kernel down, kernel across, inputs of a group, outputs of a group)."""
     groups = len(weight)
     if groups > 1 and weight.shape[3:] == (1, 1):
         kernels.depthwise(windows, np.ascontiguousarray(weight[..., 0, 0].transpose(1, 2, 0)), bias, out)
+    elif groups == 1 and _is_thin(weight[0]):
+        kernels.thin_convolution(windows, np.ascontiguousarray(weight[0].swapaxes(2, 3)), bias, out)
     else:
         kernels.matmul(_by_group(windows, groups), weight, _by_group(out, groups), bias, None, 0, False, False)
 

@@ -1,8 +1,8 @@
 """The three maps of a convolution of volumes (batch, depth, height, width, channels), by those of images.
 
 The slices under the kernel become the channels of one image, for a few slices of the result at a time. So volumes have
-all kernels of images, and need little scratch however large they are. Winograd's kernel reads the slices where they
-lie.
+all kernels of images, and need little scratch however large they are. Kernels of n x 3 x 3 without a stride have a
+twin that stacks nothing: kernels/native/winograd_volumes.c.
 
 `weight` is (kernel deep, kernel down, kernel across, inputs of a group, outputs).
 """
@@ -16,9 +16,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops import correlation
 from mpitrain.ops.cast import wide_type, widened
-from mpitrain.ops.convolution import DEVICE_SCRATCH, Window, source_of
+from mpitrain.ops.convolution import DEVICE_SCRATCH, MODES, Window, source_of, turned
 
 STACKED = 1 << 20  # elements of the slices that the host stacks at a time
 
@@ -49,7 +50,12 @@ def correlate(x: Array, weight: Array, window: VolumeWindow, groups: int = 1, bi
     shape = (len(x), *window.sides(x.shape[1:4]), weight.shape[-1])
     if window.deep.is_point:
         return correlation.correlate(as_slices(x), weight[0], window.plane, groups, bias).reshape(shape)
-    y, of_images = empty(shape, x.dtype, namespace(x)), _image_weight(weight)
+    y = empty(shape, x.dtype, namespace(x))
+    kernels = compiled(x, bias) and compiled(weight, strided=True)
+    if kernels and _suits_winograd(window, weight, groups, shape):
+        kernels.winograd_volumes(x, np.ascontiguousarray(weight), bias, y, *_border(window))
+        return y
+    of_images = _image_weight(weight)
     for part, images in _stacked(x, window.deep, groups):
         y[part] = correlation.correlate(images, of_images, window.plane, groups, bias).reshape(y[part].shape)
     return y
@@ -60,6 +66,9 @@ def input_gradient(dy: Array, weight: Array, window: VolumeWindow, groups: int, 
     if window.deep.is_point:
         of_slices = (shape[0] * shape[1], *shape[2:])
         return correlation.input_gradient(as_slices(dy), weight[0], window.plane, groups, of_slices).reshape(shape)
+    if (deep := turned(window.deep)) and (plane := turned(window.plane)):
+        flipped = correlation.swapped(weight, groups)[::-1, ::-1, ::-1]
+        return correlate(dy, flipped, VolumeWindow(deep, plane), groups)
     places, channels, of_images = len(weight), shape[-1] // groups, _image_weight(weight)
     dx = empty((*shape[:4], groups, channels), wide_type(dy.dtype), namespace(dy))
     dx[...] = 0
@@ -82,6 +91,9 @@ def add_weight_gradient(
     if window.deep.is_point:
         correlation.add_weight_gradient(as_slices(x), as_slices(dy), gradient[0], window.plane, groups, accumulate)
         return
+    if _suits_winograd(window, gradient, groups, dy.shape) and (kernels := compiled(x, dy, gradient)):
+        kernels.winograd_volumes_weight_gradient(x, dy, gradient, *_border(window), bool(accumulate))
+        return
     xp, (deep, down, across, inputs, outputs) = namespace(dy), gradient.shape
     term = empty((down, across, deep * inputs, outputs), dy.dtype, xp)
     total = xp.zeros(term.shape, wide_type(dy.dtype))
@@ -90,6 +102,19 @@ def add_weight_gradient(
         total += widened(term)
     by_place = total.reshape(down, across, deep, inputs, outputs).transpose(2, 0, 1, 3, 4)
     gradient[...] = widened(gradient) + by_place if accumulate else by_place
+
+
+def _suits_winograd(window: VolumeWindow, weight: Array, groups: int, result: tuple[int, ...]) -> bool:
+    """Return whether the kernel is one for Winograd's method, and a result of this shape pays for its transforms."""
+    is_plain = all(one.stride == one.dilation == (1, 1) for one in window) and window.plane.kernel == (3, 3)
+    least_voxels = max(512, 8 * max(weight.shape[3:]))
+    return is_plain and groups == 1 and min(result[2:4]) >= 3 and math.prod(result[:4]) >= least_voxels
+
+
+def _border(window: VolumeWindow) -> tuple[int, ...]:
+    """Return the padding and its modes as the kernels take them."""
+    deep, plane = window
+    return deep.padding[0], MODES.index(deep.mode[0]), *plane.padding, *map(MODES.index, plane.mode)
 
 
 def _image_weight(weight: Array) -> Array:

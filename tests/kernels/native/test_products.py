@@ -9,7 +9,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from kernel_paths import LAYOUTS, POSITIVE, SIZES, compare, every_path, forced, laid_out
 
-from mpitrain.ops import compiled_convolution
+from mpitrain.ops import compiled_convolution, volumes
 from mpitrain.ops.attention import PLAIN, Variant, attention, attention_backward
 from mpitrain.ops.bias_activation import keeps_slope
 from mpitrain.ops.convolution import MODES, Window
@@ -155,7 +155,7 @@ def test_a_convolution_with_any_window(path, batch, image, window, groups, chann
     assume(all(image[axis] + 2 * window.padding[axis] >= window.reach[axis] for axis in (0, 1)))
     images = (batch, *image, groups * channels[0])
     called = compare(path, convolution(images, groups * channels[1], window, groups, layout, accumulate))
-    assert not batch or called & {"matmul", "depthwise"}
+    assert not batch or called & {"matmul", "depthwise", "thin_convolution"}
 
 
 @pytest.mark.parametrize(("groups", "kernels"), [(1, {"matmul"}), (24, {"depthwise", "depthwise_weight_gradient"})])
@@ -191,6 +191,38 @@ def test_winograd(path, image, padding, channels, accumulate, mode):
 def test_winograd_sums_many_patches_in_parts(path, accumulate):
     called = compare(path, convolution((11, 29, 27, 17), 19, Window.of(3, 1, 1), accumulate=accumulate))
     assert called == {"winograd", "winograd_weight_gradient"}
+
+
+@pytest.mark.parametrize(("outputs", "inputs", "mode"), [(1, 16, 0), (2, 37, 1), (3, 64, 1), (4, 17, 2)])
+@pytest.mark.parametrize(("kernel", "stride"), [(3, 1), ((2, 5), 2)])
+def test_few_outputs(path, outputs, inputs, mode, kernel, stride):
+    window = Window.of(kernel, stride, 1, mode=MODES[mode])
+    called = compare(path, convolution((2, 23, 29, inputs), outputs, window, accumulate=outputs == 3))
+    assert called >= {"thin_convolution", "thin_weight_gradient"}
+    assert "thin_convolution" in compare(path, convolution((1, 5, 9, outputs), inputs, window))  # the input's gradient
+
+
+@pytest.mark.parametrize(
+    ("shape", "outputs", "places", "padding", "mode"),
+    [
+        ((2, 17, 5, 7, 3), 16, 3, (1, 1, 1), ("zeros", "zeros", "zeros")),
+        ((1, 3, 19, 41, 17), 3, 3, (0, 1, 1), ("zeros", "periodic", "periodic")),
+        ((9, 4, 5, 6, 35), 33, 2, (1, 0, 2), ("reflect", "zeros", "reflect")),
+        ((67, 1, 3, 3, 16), 1, 5, (2, 1, 1), ("periodic", "reflect", "zeros")),
+    ],
+)
+def test_winograd_for_volumes(path, shape, outputs, places, padding, mode):
+    deep = Window.of((places, 1), padding=(padding[0], 0), mode=mode[0])
+    window = volumes.VolumeWindow(deep, Window.of(3, padding=padding[1:], mode=mode[1:]))
+
+    def compute(draw):
+        x, weight = draw(*shape), draw(places, 3, 3, shape[-1], outputs)
+        y = volumes.correlate(x, weight, window, 1, draw(outputs))
+        dy, gradient = draw(*y.shape), draw(*weight.shape)
+        volumes.add_weight_gradient(x, dy, gradient, window, 1, accumulate=shape[-1] % 2 == 1)
+        return y, volumes.input_gradient(dy, weight, window, 1, shape), gradient
+
+    assert compare(path, compute) >= {"winograd_volumes", "winograd_volumes_weight_gradient"}
 
 
 def attending(batch, queries, keys, heads, width, causal, masked, variant=PLAIN):
