@@ -7,7 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
+from mpitrain.nn.loss import (
+    Scored,
+    binary_cross_entropy,
+    huber,
+    mean_absolute_error,
+    mean_squared_error,
+    softmax_cross_entropy,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -25,6 +32,7 @@ class Loss:
         class_weights: The weight of each class in training, if they differ.
         ignored: The label that a `partial` gives it as `ignore`, if any.
         samples_in_row: It takes the samples in rows of so many, such as an anchor and its positive; 0 if it has none.
+        takes_columns: If it gets single numbers in the place of rows, it needs their `columns`: the target of each.
     """
 
     function: Callable[..., Scored]
@@ -37,6 +45,7 @@ class Loss:
     class_weights: np.ndarray | None = None
     ignored: int | None = None
     samples_in_row: int = 0
+    takes_columns: bool = False
 
     def __call__(self, *arguments: Any, **options: Any) -> Scored:
         weights = {} if self.class_weights is None else {"weights": self.class_weights}
@@ -69,4 +78,12 @@ BUILT_IN = (
     Loss(binary_cross_entropy, "binary_cross_entropy", is_built_in=True, scores_each_number=True),
     Loss(huber, "huber", is_built_in=True),
     Loss(mean_squared_error, "mean_squared_error", is_built_in=True),
+    Loss(mean_absolute_error, "mean_absolute_error", is_built_in=True),
 )
+
+REGRESSION_LOSSES: dict[str, Callable[..., Scored]] = {
+    "huber": huber,
+    "squared": mean_squared_error,
+    "absolute": mean_absolute_error,
+}
+"""The losses of a regression, by the names that `--loss` takes. The score of each is the sum of squared errors."""

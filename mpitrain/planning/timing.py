@@ -23,8 +23,8 @@ from mpitrain.parallel.strategies.sharded import rooms, staying
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.machine import Group, Machine, Price
 from mpitrain.planning.stages import Cuts, Row, Stage
-from mpitrain.planning.work import Work
-from mpitrain.scaling.step import Clock
+from mpitrain.planning.work import HALOS, Work
+from mpitrain.scaling.step import Clock, Duration
 
 UPDATE_FLOPS = 6
 """Operations of the update for each parameter, as the trainer counts them."""
@@ -101,7 +101,7 @@ class Timer:
             self._play_last_backwards(arrangement, plays)
         else:
             plays[0].play_all()
-        agreeing = [OWN_PARAMETERS, *[REPLICAS] * (arrangement.shard is not None)]
+        agreeing: list[tuple[str, ...]] = [OWN_PARAMETERS, *[REPLICAS] * (arrangement.shard is not None)]
         agreeing += [SIDES] * (sides.size(OWN_PARAMETERS) > 1)
         agreed = sum(self._price("allreduce", sides, along, 32).duration.seconds for along in agreeing)
         seconds = max(play.clock.now for play in plays) + agreed + max(play.update() for play in plays)
@@ -205,7 +205,11 @@ class Timer:
 
     def _blocked(self, transfer: Transfer, sides: Sides, samples: float) -> Spent:
         along = OWN_SAMPLES if transfer.along is None else transfer.along
-        price = self._price(transfer.collective, sides, along, transfer.fixed + samples * transfer.each)
+        nbytes = transfer.fixed + samples * transfer.each
+        if transfer.collective == HALOS:
+            price = Price(Duration(self.machine.to_neighbour(self.machine.group(sides, along), nbytes)), nbytes)
+        else:
+            price = self._price(transfer.collective, sides, along, nbytes)
         calling = self.machine.seconds(0.0, 2 * price.sent, WAIT_CALLS) if price.sent else 0.0
         return Spent(0.0, price.duration.seconds + calling, price.sent, price.duration.steps * (price.sent > 0))
 

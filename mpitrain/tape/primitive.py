@@ -23,6 +23,7 @@ from mpitrain.tape.refusals import users_line
 from mpitrain.tape.tape import OPEN, Pull, Step, Tape
 from mpitrain.tape.traced import (
     FUNCTIONS,
+    Distributed,
     Operand,
     Traced,
     alias,
@@ -76,7 +77,11 @@ def primitive(
             if type(x) is Traced and x.tape.recording:
                 wrapped = True
             elif type(x) is not float and type(x) is not int:
-                wrapped, is_ready = wrapped or isinstance(x, Operand), False
+                is_ready = False
+                if isinstance(x, Operand):
+                    if isinstance(x, Distributed):
+                        return x.apply(run, *operands, **options)
+                    wrapped = True
         if not (wrapped or shared):
             return compute(*operands, **options)
         values = prepared(operands, keeps) if wrapped and not is_ready else operands
@@ -237,9 +242,9 @@ def record_first_order(
 def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> StepPull:
     def refuse(gradients: list[Array], sink: Any) -> Any:
         raise UsageError(
-            f"{line}: {name} has no second derivative: expected NumPy's functions, Linear and activations in a "
-            f"function whose gradient is differentiated again; to treat that gradient as a constant, use "
-            f"nn.stop_gradient"
+            f"{line}: {name} has no second derivative: expected NumPy's functions, or the layers that "
+            f"docs/modules.md lists, in a function whose gradient is differentiated again; to treat that gradient as a "
+            f"constant, use nn.stop_gradient"
         )
 
     def guarded(gradients: list[Array], sink: Any) -> list[Array | None]:

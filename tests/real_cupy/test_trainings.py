@@ -46,7 +46,7 @@ ON_ONE_RANK = {
     "resnet56": [f"{MODEL['resnet56']} --lr 0.001"],  # so deep that it magnifies rounding; resnet20 has its layers
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
     "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
-    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip 1" for name in OPTIMISERS],
+    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip {int(name != 'lbfgs')}" for name in OPTIMISERS],
 }
 ON_TWO_RANKS = {
     "strategies": [f"{MLP} --strategy {name} --precision {kind}" for name in STRATEGIES for kind in ("fp32", "bf16")],
@@ -72,6 +72,7 @@ MESHES = [
     f"{GPT} --mesh data=2,pipeline=2 --microbatches 2 --shard optimiser --precision bf16",
     f"{GPT} --mesh pipeline=2,tensor=2 --microbatches 2",
     f"{GPT} --experts 3 --dropout 0.1 --mesh expert=2,sequence=2",
+    "--model unet --data masks.npz --channels 4 4 --global-batch 4 --mesh data=2,space=2",
 ]
 TRANSPORTS = {"nccl": "", "staged": "nccl=0", "cuda_aware": "nccl=0 aware=1"}
 """The mock on which mpitrain should choose each."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.samples.protocols import Rows
+from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 
@@ -66,25 +66,30 @@ def spread(rows: Rows) -> list[float]:
     """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
-    some = np.asarray(rows[np.arange(few) * len(rows) // few])
-    return [float(np.nan_to_num(float(extreme.reduce(some, axis=None)))) for extreme in (np.fmin, np.fmax)]
+    low = high = np.nan
+    for band in bands(rows):
+        some = np.asarray(band[np.arange(few) * len(rows) // few])
+        low = np.fmin(low, float(np.fmin.reduce(some, axis=None)))
+        high = np.fmax(high, float(np.fmax.reduce(some, axis=None)))
+    return [float(np.nan_to_num(extreme)) for extreme in (low, high)]
 
 
-def _parts(rows: Rows) -> Iterator[np.ndarray]:
-    """Rows to look at, some at a time, as (values, channels)."""
+def parts_of(rows: Rows) -> Iterator[np.ndarray]:
+    """Yield the rows to look at as (values, channels): some at a time, or a large field in bands."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = min(len(rows), max(1, LOOKED_AT // row_bytes))
     looked_at = np.arange(few) * len(rows) // few
     step = max(1, AT_ONCE // row_bytes)
-    for start in range(0, few, step):
-        yield rows[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
+    for band in bands(rows):
+        for start in range(0, few, step):
+            yield band[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
 
 
 def _of_bytes(rows: Rows) -> Statistics:
     """From the histogram, in whole numbers, so that they are exact and the same everywhere."""
     channels = rows.shape[-1]
     histogram = np.zeros((channels, 256), np.int64)
-    for part in _parts(rows):
+    for part in parts_of(rows):
         for channel in range(channels):
             histogram[channel] += np.bincount(part[:, channel], minlength=256)
     levels = np.arange(256)
@@ -98,7 +103,7 @@ def _of_numbers(rows: Rows) -> Statistics:
     """Moments part by part. T. Chan, G. Golub, R. LeVeque: Updating Formulae and a Pairwise Algorithm, 1979."""
     channels = rows.shape[-1]
     count, mean, squares = np.zeros(channels), np.zeros(channels), np.zeros(channels)
-    for part in _parts(rows):
+    for part in parts_of(rows):
         values = part.astype(np.float64)
         if np.isinf(values).any():
             raise UsageError("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")

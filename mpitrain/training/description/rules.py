@@ -16,7 +16,7 @@ from mpitrain.models.published.hub import TESTED
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import misfit, shown
+from mpitrain.parallel.mesh import OWN_PARAMETERS, SIDES, misfit, shown
 from mpitrain.training.description.options import AUTO, OPTIONS, Options
 from mpitrain.training.description.run import Description
 
@@ -130,15 +130,19 @@ def _of_the_network(option: str, words: str) -> Words:
     return lambda run: run.given(option) if getattr(run.options, option) else words
 
 
-def _needs_whole_matrices(run: Description) -> bool:
-    if run.learners:
-        return any(learner.whole_matrices for learner in run.learners)
-    return run.options.optimiser is not None and needs_of(OPTIMISERS[run.options.optimiser]).whole_matrices
+def _optimiser_with(need: str, label: str) -> Trait:
+    """Return the trait that an optimiser has this one of its `Needs`."""
 
+    def holds(run: Description) -> bool:
+        if run.learners:
+            return any(getattr(learner, need) for learner in run.learners)
+        return run.options.optimiser is not None and getattr(needs_of(OPTIMISERS[run.options.optimiser]), need)
 
-def _optimiser_named(run: Description) -> str:
-    kinds = (learner.optimiser.kind for learner in run.learners if learner.whole_matrices)
-    return run.given("optimiser") if run.options.optimiser else f"optimiser={next(kinds)}"
+    def words(run: Description) -> str:
+        kinds = (learner.optimiser.kind for learner in run.learners if getattr(learner, need))
+        return run.given("optimiser") if run.options.optimiser else f"optimiser={next(kinds)}"
+
+    return Trait(label, "optimiser", holds, words)
 
 
 def _data_ranks(run: Description) -> int:
@@ -213,11 +217,15 @@ SUMMED_STATISTICS = Trait(
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
-WHOLE_MATRICES = Trait(
-    "an optimiser that needs whole matrices, such as `muon`", "optimiser", _needs_whole_matrices, _optimiser_named
-)
+WHOLE_MATRICES = _optimiser_with("whole_matrices", "an optimiser that needs whole matrices, such as `muon`")
+LINE_SEARCH = _optimiser_with("repeated_passes", "`--optimiser lbfgs`")
+CLIP = given("clip")
+GROUPS = Trait("parameter groups", None, lambda run: any(one.groups for one in run.learners), lambda run: "groups=")
 
 STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream")
+GRAPH_SAMPLES = Trait(
+    "samples that are a `Graph`", None, lambda run: run.graph_samples, lambda run: "batches of graphs"
+)
 LOSS_OF_WHOLE_SEQUENCES = Trait(
     "a loss of your own that is not `positionwise`", None, lambda run: not run.task.positionwise, lambda run: "the task"
 )
@@ -239,6 +247,11 @@ CUT_ROWS = Trait(
 )
 CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
 NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
+LOSS = given("loss", "`--loss squared` or `absolute`", usual="huber")
+NO_NUMBERS = Trait("other targets than numbers", None, lambda run: not run.task.has_numbers)
+ROLLOUT = Trait(
+    "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: run.spelled("rollout", run.task.rollout)
+)
 DYNAMIC_MODULE = Trait(
     "a module that is not `static`",
     None,
@@ -283,10 +296,13 @@ NO_PIPELINE = Trait(
     "a mesh without a pipeline", "mesh", lambda run: run.options.stages == 1 and run.options.mesh != AUTO
 )
 TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ranks", "sequence")
-INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence", "expert")
-LAYER_SIDES = with_sides("pipeline, tensor or sequence ranks", "pipeline", "tensor", "sequence")
+SPACE = with_sides("space ranks", "space")
+INNER_SIDES = with_sides("tensor, sequence, space or expert ranks", "tensor", "sequence", "space", "expert")
+LAYER_SIDES = with_sides("pipeline, tensor, sequence or space ranks", "pipeline", "tensor", "sequence", "space")
+PARAMETER_SIDES = with_sides("pipeline, tensor or expert ranks", *OWN_PARAMETERS)
 EXPERT_SIDE = with_sides("expert ranks", "expert")
-MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
+MODEL_SIDES = with_sides("a mesh with other sides than `data`", *SIDES[1:])
+CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
@@ -330,10 +346,12 @@ MORE_RANKS_THAN_PARTS = Trait(
 )
 
 OF_SIDES = (
+    PARAMETER_SIDES,
     LAYER_SIDES,
     EXPERT_SIDE,
     TENSOR,
     SEQUENCE,
+    SPACE,
     INNER_SIDES,
     MODEL_SIDES,
     MORE_RANKS_THAN_PARTS,
@@ -364,6 +382,10 @@ RULES = (
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
     needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
+    needs(LOSS, NO_NUMBERS, "numbers to predict with it, found {it}; omit it"),
+    excludes(
+        ROLLOUT, CUT_NETWORK, "ranks that each have the whole network with {it}; sharding and recomputation save memory"
+    ),
     needs(
         BUILT_FOR,
         OTHER_TASK,
@@ -391,7 +413,21 @@ RULES = (
     excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
     excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),
     excludes(OWN_STEP, BALANCE, "none with {it}, in which ranks wait for each other at each update"),
+    needs(LINE_SEARCH, OWN_STEP, "another optimiser with {it}, which a line search cannot repeat; or a Trainer"),
+    excludes(LINE_SEARCH, COMPRESS, "no compression with {it}, whose line search needs the exact gradient"),
+    excludes(LINE_SEARCH, STRATEGY, "sync with {it}, whose line search needs one model and its exact gradient"),
+    excludes(LINE_SEARCH, CLIP, "none with {it}, whose line search limits the steps"),
+    excludes(LINE_SEARCH, HALF, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
+    excludes(LINE_SEARCH, GROUPS, "none with {it}, which moves all parameters along one line"),
+    excludes(LINE_SEARCH, GRAPHS, "none with {it}, which repeats the passes of a step"),
+    excludes(LINE_SEARCH, BALANCE, "none with {it}, whose steps differ in their number of passes"),
+    needs(LINE_SEARCH, EXPERTS, "another optimiser with {it}: their routing makes the loss jump"),
+    excludes(LINE_SEARCH, PARAMETER_SIDES, "no pipeline, tensor or expert ranks with {it}; sharding saves memory"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
+    excludes(GRAPH_SAMPLES, MODEL_SIDES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
+    excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a CUDA graph repeats one pass"),
+    excludes(GRAPH_SAMPLES, WHOLE_BATCH, "a loss of each graph, node or edge alone with {it}"),
+    excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
     excludes(GRAPHS, CPU, "cuda with {it}"),
@@ -444,6 +480,10 @@ RULES = (
         "a loss that is a sum over single positions with {it}, since a rank has only a part of each sequence; if yours "
         "is, say so by Task(..., positionwise=True)",
     ),
+    excludes(SPACE, CUT_NETWORK, "only data ranks beside space; to divide the parameters, shard them"),
+    excludes(SPACE, OWN_MODELS, "sync with {it}, since the slabs of a field need one model"),
+    needs(SPACE, WHOLE_BATCH, "a mesh without space with {it}, since a rank has only a slab of each sample"),
+    needs(SPACE, OWN_COLLECTIVES, "a mesh without space with {it}; such a module divides its fields itself"),
     needs(
         MESH,
         OTHER_RANKS,
