@@ -234,6 +234,9 @@ def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, 
         return
     windows_of_one = math.prod(window.sides(x.shape[1:3]))
     inner = window.places * channels
+    if not len(x):  # as the planner asks, of fields that may not fit into memory
+        yield slice(0, 0), empty((0, inner) if groups == 1 else (groups, 0, inner), x.dtype)
+        return
     step = images_at_once(x, groups * windows_of_one * inner)
     scratch = empty((step * windows_of_one * groups * inner,), x.dtype)
     surrounded = window.padding != (0, 0)

@@ -69,3 +69,10 @@ def test_memory_is_what_a_trainer_takes(monkeypatch):
         tracemalloc.stop()
     forecast = planner_of(unet(shape, 2), shape, 2).forecast(Arrangement(Sides(space=2)))
     assert forecast.memory.total == pytest.approx(peak, rel=0.15)
+
+
+@pytest.mark.parametrize("shape", [(1 << 30, 2), (1 << 16, 1 << 16, 2), (2048, 2048, 2048, 2)])
+def test_a_field_that_fits_into_no_memory_is_planned(shape):
+    planner = planner_of(unet(shape, 2, (4, 4)), shape, 1)
+    one, many = (planner.forecast(Arrangement(Sides(space=ranks))).memory.activations for ranks in (1, 128))
+    assert one > 1 << 37 and many == pytest.approx(one / 128, rel=0.2)

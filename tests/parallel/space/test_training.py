@@ -258,10 +258,10 @@ def test_a_line_search():
 @pytest.mark.thorough
 def test_a_whole_run_reads_only_each_ranks_slab_of_a_file(tmp_path, monkeypatch):
     h5py = pytest.importorskip("h5py")
-    inputs, targets = np.random.default_rng(0).random((2, 6, 600, 500, 1), np.float32)
+    inputs, targets = np.random.default_rng(0).random((2, 10, 600, 500, 1), np.float32)
     with h5py.File(tmp_path / "fields.h5", "w") as file:
         file["x"], file["y"] = inputs, targets
-    samples, read = load(tmp_path / "fields.h5", inputs="x", target="y", validation=0.3), h5py.Dataset.__getitem__
+    samples, read = load(tmp_path / "fields.h5", inputs="x", target="y"), h5py.Dataset.__getitem__
     rows = []
 
     def counted(dataset, index, **options):
