@@ -260,7 +260,8 @@ def test_a_whole_run_reads_only_each_ranks_slab_of_a_file(tmp_path, monkeypatch)
     h5py = pytest.importorskip("h5py")
     inputs, targets = np.random.default_rng(0).random((2, 10, 600, 500, 1), np.float32)
     with h5py.File(tmp_path / "fields.h5", "w") as file:
-        file["x"], file["y"] = inputs, targets
+        for name, array in {"x": inputs, "y": targets}.items():
+            file.create_dataset(name, data=array, chunks=(1, 100, 500, 1))
     samples, read = load(tmp_path / "fields.h5", inputs="x", target="y"), h5py.Dataset.__getitem__
     rows = []
 
