@@ -120,3 +120,8 @@ def test_steps_that_are_shown_have_no_period(period):
     for shown in (0.5, 0.125):
         chosen = [step % period for step in range(4096) if place(step) < shown]
         assert np.bincount(chosen, minlength=period) / len(chosen) == pytest.approx(1 / period, rel=0.15)
+
+
+def test_events_that_are_longer_than_expected_only_delay_the_next_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr("mpitrain.training.loop.timeline.AN_EVENT", 20)
+    assert traced(tmp_path / "timeline.json", monkeypatch, steps=5, epochs=12, most=60_000, ranks=2)[1] < 100_000

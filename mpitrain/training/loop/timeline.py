@@ -101,7 +101,7 @@ class Timeline:
         self._times.append(np.vstack([[step.begun for step in steps], *parts.values()]))
         self._room += self._share
         windows = int(min(WINDOWS, self._room // 2))
-        if not windows:
+        if windows < 1:  # the room is negative if the last events were longer than expected
             return
         times, self._times = np.hstack(self._times), []
         by_size = int((self._room - windows - 1) / max(1.0, a_step))  # so many steps fit
