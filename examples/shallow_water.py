@@ -9,8 +9,8 @@ from pathlib import Path
 import netCDF4
 import numpy as np
 
-SIMULATIONS, OUTPUTS, STEPS_BETWEEN = 20, 20, 12
-CELLS, DX, DT = 24, 1000.0, 10.0  # metres, seconds
+SIMULATIONS, OUTPUTS, STEPS_BETWEEN = 20, 20, 6
+CELLS, DX, DT = 16, 1000.0, 10.0  # metres, seconds
 DEPTH, GRAVITY, FRICTION = 40.0, 9.81, 1e-4  # metres, m / s^2, 1 / s
 
 
@@ -18,7 +18,7 @@ def simulate(generator):
     """Yield the height of the surface and the two velocities, at the centres of the cells."""
     (y, x), h = np.indices((CELLS, CELLS)), np.zeros((CELLS, CELLS))
     for row, column in generator.uniform(0, CELLS, (6, 2)):
-        h += generator.normal() * np.exp(-((y - row) ** 2 + (x - column) ** 2) / generator.uniform(8, 24))
+        h += generator.normal() * np.exp(-((y - row) ** 2 + (x - column) ** 2) / generator.uniform(6, 18))
     u, v = np.zeros((CELLS, CELLS + 1)), np.zeros((CELLS + 1, CELLS))  # between the cells; 0 at the walls
     for _ in range(OUTPUTS):
         yield h.copy(), (u[:, 1:] + u[:, :-1]) / 2, (v[1:] + v[:-1]) / 2

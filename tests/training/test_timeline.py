@@ -124,4 +124,4 @@ def test_steps_that_are_shown_have_no_period(period):
 
 def test_events_that_are_longer_than_expected_only_delay_the_next_ones(tmp_path, monkeypatch):
     monkeypatch.setattr("mpitrain.training.loop.timeline.AN_EVENT", 20)
-    assert traced(tmp_path / "timeline.json", monkeypatch, steps=5, epochs=12, most=60_000, ranks=2)[1] < 100_000
+    assert traced(tmp_path / "timeline.json", monkeypatch, steps=20, most=20_000, ranks=2)[1] < 100_000
