@@ -15,7 +15,7 @@ from mpitrain.cli import netcdf_output
 from mpitrain.cli.options import with_other_data
 from mpitrain.cli.table_output import WRITERS, OutputTable, write_table
 from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.loading.folders import stores_in
+from mpitrain.data.loading.folders import STORES, ending, stores_in
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.samples.report import Grid, Keys, Predictions, likeliest
 from mpitrain.data.samples.schema import Schema
@@ -71,7 +71,8 @@ def predict(
 
     if output is not None:
         check_writable("--output", output)
-        if output.exists() and any(one.exists() and output.samefile(one) for one in {inputs, *stores_in(inputs)}):
+        sources = [inputs, *(stores_in(inputs) if ending(output) in STORES else ())]
+        if output.exists() and any(one.exists() and output.samefile(one) for one in sources):
             raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
     network, world = trained(run, best, device=device), SoloWorld()
     schema = schema_of(world, network.config, run, network.checkpoint) or Schema.of_form(network.form)

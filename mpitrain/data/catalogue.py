@@ -293,7 +293,8 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
         )
     if wanted.options.augment:
         if not isinstance(samples, Images):
-            raise UsageError(f"--augment: expected images, found {samples.kind} in {wanted.name}")
+            kind = "volumes" if samples.kind == "images" else samples.kind
+            raise UsageError(f"--augment: expected images, found {kind} in {wanted.name}")
         return replace(samples, augment=True)
     return samples
 
@@ -304,12 +305,16 @@ def _is_forecast(wanted: Wanted, format: str) -> bool:
     given = {name: value for name, value in given.items() if value is not None}
     is_forecast = "lead" in given if wanted.schema is None else wanted.schema.forecast is not None
     for name, value in given.items():
-        if not isinstance(value, int) or value < 1:
+        if type(value) is not int or value < 1:
             raise UsageError(f"--{name} {value!r}: expected a whole number of steps, 1 or more")
         if not is_forecast and wanted.schema is not None:
             raise UsageError(f"--{name} {value}: expected none, since the run was trained without --lead; omit it")
         if not is_forecast:
             raise UsageError(f"--{name} {value}: expected --lead, too, which says how many steps later the target is")
+    if is_forecast and wanted.options.augment:
+        raise UsageError("--augment: expected none with --lead, since a mirrored flow may be impossible; omit it")
+    if is_forecast and wanted.options.preprocessing is not None:
+        raise UsageError("--lead: expected none for a pretrained model, which predicts no fields; use --model unet")
     if is_forecast and format not in WITH_TIME:
         raise UsageError(
             f"{wanted.path}: the format {FORMATS[format][1] or format}, expected NetCDF, HDF5, Zarr or .npz for a "

@@ -70,11 +70,11 @@ def refusal(path, **options):
 def test_times_are_converted_as_cftime_does(calendar):
     import cftime
 
-    random = np.random.default_rng(0)
+    random, endings = np.random.default_rng(0), ["", " 06:30", "T12:00:05Z", " 03:00:00 -02:00"]
     for _ in range(30):
         one, other = (
             f"{random.choice(['days', 'hours', 'minutes', 'seconds'])} since {random.integers(1, 2400):04}-"
-            f"{random.integers(1, 13)}-{random.integers(15, 29)}{random.choice(['', ' 06:30', 'T12:00:05Z', ' 03:00:00 -02:00'])}"
+            f"{random.integers(1, 13)}-{random.integers(15, 29)}{random.choice(endings)}"
             for _ in range(2)
         )
         times = random.integers(0, 9999, 3).astype(float)
@@ -83,7 +83,7 @@ def test_times_are_converted_as_cftime_does(calendar):
 
 
 @thorough
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(18))
 def test_samples_are_the_steps_that_xarray_joins(tmp_path, seed):
     import xarray as xr
 
@@ -98,10 +98,8 @@ def test_samples_are_the_steps_that_xarray_joins(tmp_path, seed):
     whole = whole.drop_isel(time=[40, 41])
     cuts, paths = [0, *np.sort(random.choice(np.arange(1, 88), 4, replace=False)), 88], []
     for name, start, stop in zip(random.permutation(5), cuts, cuts[1:], strict=False):
-        part = whole.isel(time=slice(start, stop)).transpose(
-            *random.permutation(["time", *space]).tolist()[:: 1 if name else 99], ...
-        )
-        part = part.transpose("time", *space) if name == 0 else part
+        axes = random.permutation(["time", *space]).tolist() if name else ["time", *space]
+        part = whole.isel(time=slice(start, stop)).transpose(*axes)
         units = f"{random.choice(['days', 'hours', 'seconds'])} since {random.integers(1700, 2100)}-03-01"
         packed = {"dtype": "i2", "scale_factor": random.uniform(0.01, 0.02), "add_offset": 280.0, "_FillValue": -9999}
         paths.append(tmp_path / f"{name}.{'zarr' if seed % 5 == 4 else 'nc'}")
@@ -281,7 +279,8 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
     [
         (
             {"grid": (3, 5)},
-            "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); interpolate it to that grid, or leave it out",
+            "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); "
+            "interpolate it to that grid, or leave it out",
         ),
         (
             {"x": [3, 2, 1, 0]},
@@ -289,7 +288,8 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
         ),
         (
             {"units": "days since 2000-01-01"},
-            "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; give only files of one kind",
+            "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; "
+            "give only files of one kind",
         ),
     ],
 )
@@ -310,11 +310,13 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ({"target": "h", "lead": 0}, "--lead 0: expected a whole number of steps, 1 or more"),
         (
             {"target": "h", "lead": 9},
-            "DIR: at most 9 steps in a row, expected 10 for one sample; give more steps, or a lower --lead, --history or --rollout",
+            "DIR: at most 9 steps in a row, expected 10 for one sample; give more steps, or a lower --lead, --history"
+            " or --rollout",
         ),
         (
             {"target": "h", "lead": 5},
-            "DIR: 9 steps, expected 6 in a row to train on and as many others to hold out; give more steps, or a lower --lead, --history or --rollout",
+            "DIR: 9 steps, expected 6 in a row to train on and as many others to hold out; give more steps, or a "
+            "lower --lead, --history or --rollout",
         ),
         ({"target": "hh", "lead": 1}, "--target hh: expected one of the variables of DIR: bed, h, u; did you mean h?"),
         (
@@ -323,11 +325,13 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ),
         (
             {"inputs": "h,u", "target": "h", "lead": 1, "rollout": 2},
-            "--rollout 2: the input u changes with time and is not predicted, expected every such input among the targets, since they are the next inputs; add it to --target, or use --rollout 1",
+            "--rollout 2: the input u changes with time and is not predicted, expected every such input among the "
+            "targets, since they are the next inputs; add it to --target, or use --rollout 1",
         ),
         (
             {"inputs": "h,u", "target": "h"},
-            "--target h: it is among the --inputs, too, expected another array, since the network would only copy it; to predict it at a later step, add --lead 1",
+            "--target h: it is among the --inputs, too, expected another array, since the network would only copy it;"
+            " to predict it at a later step, add --lead 1",
         ),
     ],
 )

@@ -32,6 +32,7 @@ from mpitrain.errors import UsageError
 
 MOST_OPEN = 32  # files on a rank
 TIME_NAMES = ("time", "t", "times", "valid_time", "t-coordinate", "time_counter", "step", "steps", "timestep")
+SPACE_NAMES = ("x", "y", "z", "lat", "lon", "latitude", "longitude", "level", "lev", "plev", "depth", "height")
 TIME, MEMBER = "<time>", "<member>"
 """Our names of the axis of the steps and of that of an ensemble, whatever a file calls them."""
 
@@ -178,7 +179,13 @@ def _time_coordinate(store: Store, axes: Collection[str]) -> str | None:
             continue
         is_declared = " since " in attributes.get("units", "") or attributes.get("axis") == "T"
         is_named = short in TIME_NAMES or attributes.get("standard_name") == "time"
-        if (is_declared or is_named) and set(axes_of(store, name)) <= {*axes, ""}:
+        own = axes_of(store, name)
+        if own:  # T(z) is a temperature
+            fits = own[0] in {*axes, ""} and (is_declared or (is_named and own[0].lower() not in SPACE_NAMES))
+        else:  # a single T or timestep is a parameter
+            has_time_axis = any(axis.lower() in TIME_NAMES for axis in axes)
+            fits = (is_declared or short == "time" or name == "t") and not has_time_axis
+        if fits:
             found.append((not array.shape, (*TIME_NAMES, short).index(short), name))
     return min(found)[-1] if found else None
 

@@ -152,6 +152,10 @@ def _samples(request: Request, store: Store, coordinates: Coordinates | None = N
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
         parts, classes, per_position = _with_targets(request, target, by_name, parts)
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
+    if len(parts[0].inputs.shape) == 5 and not (request.schema or schema).per_position:
+        raise UsageError(
+            f"{request.path}: {inputs[0]}: 5 dimensions, expected 3 or 4 for images; volumes need a field as target"
+        )
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
     samples = assemble(request, Found(schema, parts, identity, recorded=True))
     if request.purpose != "predict" or len(parts) > 1:

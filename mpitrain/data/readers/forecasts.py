@@ -58,7 +58,9 @@ def read_forecasts(request: Request) -> Forecasts:
     simulations = counted(len(found.timeline.bounds) - 1, "simulation")
     request.format = f"{counted(len(paths), 'file')} with {counted(len(found.timeline.times), 'step')} of {simulations}"
     train, test, how = starts, starts, "all"
-    if request.purpose == "train":
+    if request.purpose == "train" and run and run.rollout != forecast.rollout:
+        train, test, how = _split_as_run(request, paths, found.timeline, step, starts, span, run)
+    elif request.purpose == "train":
         train, test, how = _split(request, paths, found.timeline, starts, span)
     kept = KEPT // len(found.variables)
     rows = {name: fit_to_shuffle(request, steps, kept) for name, steps in found.variables.items()}
@@ -216,6 +218,28 @@ def _split(
         )
     how = "the end of the time" + f" in each of {len(own)} simulations" * (len(own) > 1)
     return np.concatenate(trains), np.concatenate(tests), how
+
+
+def _split_as_run(
+    request: Request,
+    paths: Sequence[Path],
+    timeline: Timeline,
+    step: float,
+    starts: np.ndarray,
+    span: int,
+    run: Forecast,
+) -> tuple[np.ndarray, np.ndarray, str]:
+    """Return what `_split` does for another rollout than the run's: what the run has trained on is not held out."""
+    own_span = (run.history - 1 + run.rollout) * run.lead
+    trained, _, how = _split(request, paths, timeline, _starts(request, timeline, step, own_span), own_span)
+    seen = np.cumsum([0, *np.isin(np.arange(len(timeline.times)), _steps_of(trained, own_span, 1))])
+    is_new = seen[starts + span + 1] == seen[starts]
+    if not is_new.any():
+        raise UsageError(
+            f"--rollout {request.options.rollout}: the run has held out fewer than {span + 1:,} steps in a row, "
+            f"expected so many for one sample; use a lower --rollout, or other --data"
+        )
+    return starts[~is_new], starts[is_new], how
 
 
 def _steps_of(starts: np.ndarray, span: int, lead: int) -> np.ndarray:

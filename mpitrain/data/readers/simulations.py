@@ -12,6 +12,7 @@ import numpy as np
 from mpitrain.data.loading.chunked import FEWEST_LANES, KEPT
 from mpitrain.data.loading.file_sets import (
     MEMBER,
+    SPACE_NAMES,
     TIME,
     TIME_NAMES,
     Array,
@@ -34,7 +35,6 @@ MEMBER_NAMES = (
     "member", "members", "member_id", "ensemble", "ensemble_member", "ens", "realization", "realisation", "number",
     "run", "simulation", "sim", "trajectory", "sample", "case",
 )  # fmt: skip
-SPACE_NAMES = ("x", "y", "z", "lat", "lon", "latitude", "longitude", "level", "lev", "plev", "depth", "height")
 
 
 def paths_of(request: Request) -> list[Path]:

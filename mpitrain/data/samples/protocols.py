@@ -133,8 +133,8 @@ class Form(NamedTuple):
     @classmethod
     def of(cls, samples: DescribedSamples) -> "Form":
         """Return the form of these `samples`."""
-        thin = samples._slab(range(0)) if hasattr(samples, "_slab") else None  # a whole field may be too large
-        statistics, target = getattr(samples, "statistics", None), (thin or samples).test_batch(slice(0, 1))[1]
+        some = slice(0, 0 if has_targets_per_position(samples) else 1)  # a whole field may be too large for a rank
+        statistics, target = getattr(samples, "statistics", None), samples.test_batch(some)[1]
         return cls(
             samples.kind, samples.shape, samples.classes, target.shape[-1] if target.ndim > 1 else 1,
             tuple(getattr(samples, "cardinalities", ())),
