@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
 
-from mpitrain import Trainer, grad, nn, virtual
+from mpitrain import Trainer, grad, nn
 from mpitrain.data import Stream
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
-from mpitrain.optim import AdamW
+from mpitrain.optim import LBFGS, SGD, AdamW
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.trainer.state import load_state, state_of
@@ -68,7 +68,7 @@ def test_norms_dropout_and_branches(mesh):
 @pytest.mark.parametrize("in_module", [thorough(False), True])
 def test_beside_sharding_and_recomputation(shard, in_module):
     model = Around(mixed_network()) if in_module else mixed_network()
-    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1}
+    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1, "steps": 4}
     same(model, Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="data=2,space=2", **options)
 
 
@@ -153,13 +153,15 @@ def results_of(trainer):
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_metrics_details_and_predictions(whole, kind):
-    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole)
+    worst = Metric(
+        "worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole
+    )
     samples = Fields((7, 5, 2), (7, 5, 2))
     setting = mixed_network, NUMBERS.with_metrics(worst), samples.as_arrays() if kind == "arrays" else samples
     (expected,) = on("data=1", results_of, *setting).results
     for metrics, details, predicted in on("data=2,space=3", results_of, *setting).results:
         assert metrics == pytest.approx(expected[0])
-        assert details["baseline"] == pytest.approx(expected[1]["baseline"])
+        assert all(details[key] == pytest.approx(expected[1][key]) for key in ("predictions", "guess", "mae", "r2"))
         np.testing.assert_allclose(predicted, expected[2], atol=1e-10)
 
 
@@ -205,3 +207,49 @@ class Smooth(nn.Layer):
 def test_what_would_see_a_slab_alone_is_refused(layer, words):
     with pytest.raises(Exception, match=words):
         on("space=2", Trainer.step, lambda: nn.Sequential(layer()), NUMBERS, Fields((7, 2), (7, 2)))
+
+
+def test_a_stream_gives_all_slabs_the_same_batch():
+    samples = Fields((5, 4, 2), (5, 4, 2))
+
+    def losses(mesh, rows):
+        stream = partial(Stream, lambda step: samples.batch(rows(step)), 2, held_out=samples.test_batch(slice(None)))
+        run = on(
+            mesh,
+            lambda one: (one.step().loss, one.evaluate().loss),
+            mixed_network,
+            NUMBERS,
+            stream(),
+            global_batch=None,
+        )
+        return run.results[-1]
+
+    assert losses("space=3", lambda step: [step, 3]) == pytest.approx(losses("data=1", lambda step: [step, 3]))
+    calls = iter(range(6))
+    with pytest.raises(UsageError, match="space ranks have different batches in step 1"):
+        losses("space=2", lambda step: [next(calls)])
+
+
+@pytest.mark.parametrize(("first", "second"), [("space=3", "data=2"), thorough("data=1", "data=2,space=2")])
+def test_a_checkpoint_continues_on_another_mesh(first, second):
+    setting = mixed_network, NUMBERS, Fields((7, 5, 2), (7, 5, 2))
+    options = {"optimiser": partial(SGD, momentum=0.9), "strategy": SHARDED["optimiser"]}
+
+    def stopped(trainer):
+        trainer.step()
+        return state_of(trainer)
+
+    def continued(trainer):
+        load_state(trainer, *states)
+        return [trainer.step().loss for _ in range(2)]
+
+    states = on(first, stopped, *setting, **options).results
+    (expected,) = on("data=1", lambda trainer: [trainer.step().loss for _ in range(3)], *setting, **options).results
+    assert on(second, continued, *setting, **options).results[0] == pytest.approx(expected[1:], rel=1e-9)
+
+
+@pytest.mark.thorough
+def test_a_line_search():
+    same(
+        mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=3", optimiser=LBFGS, lr=1.0, tolerance=1e-7
+    )
