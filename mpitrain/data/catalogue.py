@@ -41,7 +41,7 @@ FORMATS = {
     "hdf5": ("readers.arrays:read_hdf5", "HDF5"),
     "zarr": ("readers.arrays:read_zarr", "Zarr"),
     "files": ("readers.arrays:read_files", "files of arrays"),
-    "forecast": ("readers.forecasts:read_forecasts", "simulations"),
+    "forecast": ("readers.simulations.forecasts:read_forecasts", "simulations"),
     "text": ("text.corpus:read_text", "plain text"),
     "text classes": ("text.corpus:read_text_classes", "text files"),
     "conll": ("text.conll:read_conll", "CoNLL"),

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mpitrain.data import Schema, load
-from mpitrain.data.loading import file_sets
-from mpitrain.data.loading.calendars import Clock
+from mpitrain.data.readers.simulations import file_sets
+from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.filterwarnings(
@@ -252,7 +252,7 @@ def test_few_files_are_open_and_a_second_start_opens_hardly_any(tmp_path, monkey
 
 @pytest.mark.parametrize(("chunk", "copied"), [(4, False), (100, True)])
 def test_chunks_of_many_steps_are_read_about_once_in_an_epoch(tmp_path, monkeypatch, chunk, copied):
-    monkeypatch.setattr("mpitrain.data.readers.forecasts.KEPT", 140 * 64 * 8)
+    monkeypatch.setattr("mpitrain.data.readers.simulations.forecasts.KEPT", 140 * 64 * 8)
     with h5py.File(tmp_path / "long.h5", "w") as file:
         file.create_dataset("h", data=np.arange(600.0)[:, None] + np.zeros(64), chunks=(chunk, 8))
     samples, reads, read = load(tmp_path / "long.h5", target="h", lead=1), [], file_sets.OpenFiles.read

@@ -34,15 +34,15 @@ import numpy as np
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
-from mpitrain.data.loading.file_sets import coordinates_of
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
-from mpitrain.data.readers.joined_files import JoinedFiles
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
+from mpitrain.data.readers.simulations.file_sets import coordinates_of
+from mpitrain.data.readers.simulations.joined_files import JoinedFiles
 from mpitrain.data.readers.tables.cells import (
     CLASS_NAMES,
     FEW_CLASSES,

@@ -16,14 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.data.loading.calendars import Clock
 from mpitrain.data.loading.chunked import KEPT, MOST_LANES
-from mpitrain.data.loading.file_sets import Steps, bytes_of, coordinates_of, open_store
 from mpitrain.data.loading.fitting import compare_ranges
 from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.timeline import Timeline, stretches, tolerance_of, usual_step
-from mpitrain.data.readers.simulations import (
+from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.file_sets import Steps, bytes_of, coordinates_of, open_store
+from mpitrain.data.readers.simulations.timeline import Timeline, stretches, tolerance_of, usual_step
+from mpitrain.data.readers.simulations.variables import (
     Simulations,
     find_variables,
     fit_to_shuffle,

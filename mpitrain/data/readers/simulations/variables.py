@@ -10,7 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.chunked import FEWEST_LANES, KEPT
-from mpitrain.data.loading.file_sets import (
+from mpitrain.data.loading.folders import stores_in
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations.file_sets import (
     MEMBER,
     SPACE_NAMES,
     TIME,
@@ -24,9 +26,7 @@ from mpitrain.data.loading.file_sets import (
     open_store,
     survey,
 )
-from mpitrain.data.loading.folders import stores_in
-from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.timeline import Timeline, common_clock, joined
+from mpitrain.data.readers.simulations.timeline import Timeline, common_clock, joined
 from mpitrain.data.samples.protocols import Rows, sides_of
 from mpitrain.data.wording import counted, listed, resolved
 from mpitrain.errors import UsageError

@@ -11,7 +11,10 @@ from functools import partial
 import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, SMALLEST
-from mpitrain.data.loading.file_sets import (
+from mpitrain.data.loading.folders import parts_of_stores
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.stores import Store
+from mpitrain.data.readers.simulations.file_sets import (
     TIME,
     File,
     OpenFiles,
@@ -22,11 +25,8 @@ from mpitrain.data.loading.file_sets import (
     open_store,
     survey,
 )
-from mpitrain.data.loading.folders import parts_of_stores
-from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store
-from mpitrain.data.loading.timeline import Timeline, common_clock, joined
-from mpitrain.data.readers.simulations import check_alike, copied, paths_of
+from mpitrain.data.readers.simulations.timeline import Timeline, common_clock, joined
+from mpitrain.data.readers.simulations.variables import check_alike, copied, paths_of
 from mpitrain.data.samples.protocols import Rows
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import counted

@@ -17,7 +17,6 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from mpitrain.data.loading.cache import Cache
-from mpitrain.data.loading.calendars import Clock
 from mpitrain.data.loading.cf_conventions import Coding, attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.folders import ending
@@ -25,6 +24,7 @@ from mpitrain.data.loading.request import Options, Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.team import Team
 from mpitrain.data.readers.npy_files import check_members, open_npz
+from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.samples.protocols import Indices, positions
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import folded

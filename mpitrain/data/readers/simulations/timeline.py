@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.calendars import DAY, Clock
-from mpitrain.data.loading.file_sets import MEMBER, TIME, Array, File, OpenFiles, Steps
 from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations.calendars import DAY, Clock
+from mpitrain.data.readers.simulations.file_sets import MEMBER, TIME, Array, File, OpenFiles, Steps
 from mpitrain.data.samples.protocols import bands
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import counted
