@@ -1,6 +1,7 @@
 """Pages tell the truth of today: what they show is what commands print, and whatever they tell people to type runs."""
 
 import importlib
+import json
 import os
 import re
 import shlex
@@ -85,7 +86,7 @@ LEFT_OUT = (
     r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
     r"--model \w+[\w-]*/|--model NAME|--layout (transformers|peft)|damaged\.toml|FILE\.xml|"
-    r"eval runs/weighted|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
+    r"eval runs/weighted|runs/\*\.nc|waves|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have, such as published models; and parts of commands."""
 
@@ -104,20 +105,21 @@ def commands():
                 yield command
 
 
-def shell(command, folder):
+def shell(command, folder, seconds=120):
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     }  # fmt: skip
     done = subprocess.run(
-        command, shell=True, cwd=folder, env=environment, text=True, errors="replace", capture_output=True, timeout=120
-    )
+        command, shell=True, cwd=folder, env=environment, text=True, errors="replace", capture_output=True,
+        timeout=seconds,
+    )  # fmt: skip
     assert done.returncode == 0 and "Traceback" not in done.stderr, f"{command}\n{done.stdout}{done.stderr}"
     return done.stdout
 
 
-ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "ring.py"}
-"""tests/training and tests/frameworks have the others, and the last is a deadlock."""
+ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "ring.py", "shallow_water.py"}
+"""ring.py is a deadlock. The guide to simulations, tests/training and tests/frameworks have the others."""
 
 
 @pytest.mark.parametrize("command", dict.fromkeys(commands()))
@@ -206,6 +208,22 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     printed = shell("python page.py", tmp_path)
     said = re.findall(r"print\(.*\)  # (.*)", code)
     assert said and all(f"\n{line}\n" in f"\n{printed}" for line in said), printed
+
+
+def test_the_guide_leads_to_a_forecast_that_beats_persistence(tmp_path):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    for kind, block in BLOCK.findall(PAGES["simulation.md"]):
+        if kind == "python":
+            (tmp_path / "page.py").write_text(block)
+            shell("python page.py", tmp_path)
+        for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
+            command, _, output = example.partition("\n")
+            printed = shell(command.replace("run -n 4 ", ""), tmp_path, seconds=600)  # the same batches on one core
+            own, found = (re.sub(r"\d\.\d+", "0", text) for text in (output, printed))
+            assert OutputChecker().check_output(own, found, ELLIPSIS | NORMALIZE_WHITESPACE), printed
+    for run, share in (("waves", 0.35), ("own-waves", 0.7)):
+        for variable in json.loads((tmp_path / run / "summary.json").read_text())["details"]["forecast"]["variables"]:
+            assert (np.array(variable["rmse"]) < share * np.array(variable["persistence"])).all(), (run, variable)
 
 
 EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - ELSEWHERE - PROMISED.keys())

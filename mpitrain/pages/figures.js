@@ -24,7 +24,8 @@ function scatter(root, { title, points }) {
 /** {title, values: rows of numbers or null, shape: of the whole field, least, most}: a picture, and its colours. */
 function field(root, { title, values, shape, least, most }) {
   const [rows, across] = [values.length, values[0].length];
-  const ratio = Math.max(0.5, Math.min(4, shape[1] / shape[0])), tell = (value) => (value === null ? "missing" : `${+value.toPrecision(4)}`);
+  const digits = Math.min(7, 3 + Math.ceil(Math.log10(Math.max(-least, most) / (most - least) || 1))); // a pressure varies only in its last ones
+  const ratio = Math.max(0.5, Math.min(4, shape[1] / shape[0])), tell = (value) => (value === null ? "missing" : `${+value.toPrecision(digits)}`);
   const canvas = element("canvas", { role: "img", "aria-label": title, width: across, height: rows, style: `aspect-ratio: ${ratio}` });
   const pen = canvas.getContext("2d"), told = element("span");
   values.forEach((row, y) => row.forEach((value, x) => {

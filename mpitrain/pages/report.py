@@ -203,7 +203,10 @@ def _forecast(sheet: Sheet, run: RunData) -> None:
     if (arrays := pictured_field(details)) is None:
         return
     forecast, (truth, predicted) = details["forecast"], arrays
-    field, title = forecast["field"], f"{with_unit(forecast['variables'][0])} after {forecast['lead_times'][-1]}"
+    field, title = (
+        forecast["field"],
+        f"{with_unit(forecast['variables'][0])} at the lead time {forecast['lead_times'][-1]}",
+    )
     sheet.text("h3", f"{title}, in the first held-out sample")
     fields = {"truth": truth, "prediction": predicted, "error: prediction - truth": predicted - truth}
     values = {name: np.ma.masked_invalid(one).tolist() for name, one in fields.items()}

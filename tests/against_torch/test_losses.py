@@ -6,6 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mpitrain.nn import binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
+from mpitrain.nn.loss import mean_absolute_error
 
 pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
@@ -15,6 +16,7 @@ sides = st.lists(st.integers(1, 6), min_size=1, max_size=3)
 functional = torch.nn.functional
 LOSSES = {
     mean_squared_error: functional.mse_loss,
+    mean_absolute_error: functional.l1_loss,
     huber: functional.huber_loss,
     binary_cross_entropy: functional.binary_cross_entropy_with_logits,
 }

@@ -15,8 +15,8 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.models import NUMBERS, Metric, Task, unet
-from mpitrain.models.forecast import next_inputs
+from mpitrain.models import CLASSES, NUMBERS, Metric, Task, unet
+from mpitrain.models.forecast import FromPersistence, next_inputs
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.results import beside_guessing, by_lead_time, check_details
@@ -45,7 +45,7 @@ NETWORKS = {
     "residual": lambda: nn.Residual(block()),
     "blocks": lambda: nn.Sequential(a=block(), b=block(), head=convolution()),
     "module": Own,
-    "unet": lambda: unet((6, 5, 3), 3, (2, 3)),
+    "unet": lambda: FromPersistence(unet((6, 5, 3), 3, (2, 3)), Drifting().forecast),
 }
 
 
@@ -66,6 +66,15 @@ def test_an_output_becomes_the_newest_step():
     forecast = Drifting(history=3).forecast
     found = next_inputs(forecast, np.array([[1, 2, 3, 4, 5, 6, 7]]), np.array([[20, 30, 10]]))
     assert found.tolist() == [[3, 4, 5, 6, 10, 20, 7]]
+
+
+@pytest.mark.parametrize(("targets", "expected"), [((H, U), [3.1, 4.1]), ((U, RAIN, H), [4.1, 1, 3.1])])
+def test_changes_are_added_to_the_newest_inputs(targets, expected):
+    ones = nn.Linear(5, len(targets))
+    model = FromPersistence(ones, Drifting(history=2, targets=targets).forecast)
+    nn.init_weights(model)
+    ones.values["weight"][...], ones.values["bias"][...] = 0, 1
+    assert model.predict(np.array([[1.0, 2, 3, 4, 5]]))[0].tolist() == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("history", [1, 2])
@@ -257,6 +266,15 @@ def test_a_copy_of_the_input_does_not_beat_persistence(task):
     assert [row[0] for row in rows] == ["h (m)", "  persistence", "u (m/s)", "  persistence"]
     assert rows[0][1:] == ["0.000", "0.000"] and rows[2][1:] == rows[3][1:]
     assert float(rows[1][1]) == pytest.approx(100 * math.sqrt(2), rel=0.15)  # of two independent numbers
+
+
+@pytest.mark.parametrize(
+    ("task", "name", "expected"),
+    [(NUMBERS, "l1", "one of huber, squared, absolute"), (CLASSES, "squared", "a task that predicts numbers")],
+)
+def test_a_loss_that_does_not_fit_is_refused(task, name, expected):
+    with pytest.raises(UsageError, match=rf"^with_loss\('{name}'\): expected {expected}"):
+        task.with_loss(name)
 
 
 def test_a_metric_gets_all_steps():

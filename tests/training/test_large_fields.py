@@ -147,7 +147,13 @@ def test_whole_labels_that_do_not_count_are_ignored():
 def test_sequence_ranks_have_no_whole_fields():
     task = NUMBERS.with_metrics(Metric("count", lambda *_: 1, float, whole=True))
     with pytest.raises(UsageError, match="sequence: a metric needs whole sequences, expected a mesh without sequence"):
-        evaluated(Given(INPUTS[:, :, 0], TRUTH[:, :, 0]), task, 2, lambda: nn.Sequential(nn.Attention(2, 1)), mesh="sequence=2")
+        evaluated(
+            Given(INPUTS[:, :, 0], TRUTH[:, :, 0]),
+            task,
+            2,
+            lambda: nn.Sequential(nn.Attention(2, 1)),
+            mesh="sequence=2",
+        )
 
 
 def test_a_metric_stays_a_tuple_of_four_and_keeps_its_trait():

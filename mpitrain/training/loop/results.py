@@ -92,6 +92,8 @@ def pictured_field(details: Details) -> tuple[np.ndarray, np.ndarray] | None:
     """Return truth and prediction of a forecast's field, with NaN where they are missing; None if there is none."""
     if (field := details["forecast"]["field"]) is None:
         return None
+    if not (details["forecast"]["variables"] and details["forecast"]["lead_times"]):
+        raise ValueError("its field is of no variable or lead time")
     truth, predicted = np.array([field["truth"], field["predicted"]], float)
     if not 1 <= truth.ndim == len(field["every"]) == len(field["shape"]) - len(field["slice"]) <= 2:
         raise ValueError("its field has another shape than it says")

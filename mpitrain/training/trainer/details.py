@@ -177,7 +177,7 @@ def _picture(forecast: Forecast, batch: Batch, output: np.ndarray, scaling: Scal
     at = (0, *middle, *(slice(None, None, step) for step in every), *[-1] * (forecast.rollout > 1))
     counted = counted_targets(batch)[at][..., 0]
     fields = (np.where(counted, scaling.outputs(one[at])[..., 0], np.nan) for one in (truth, output))
-    true, predicted = (np.char.mod("%.6g", one).astype(float) for one in fields)
+    true, predicted = (np.char.mod("%.7g", one).astype(float) for one in fields)
     return {"shape": list(space), "slice": middle, "every": every, "truth": true, "predicted": predicted}
 
 
