@@ -75,7 +75,7 @@ def test_a_run_keeps_its_loss(here, tmp_path):
     assert len(set(losses.values())) == 3 and losses["huber"] == losses[None]
     assert (
         here("--resume", "squared", "--steps", 4)[0]
-        == here("--resume", "None", "--steps", 4, "--loss", "huber")[0]
+        == here(*TINY.split(), "--folder", "None", "--loss", "huber")[0]
         == 0
     )
     resumed = summary_of(tmp_path / "squared")
