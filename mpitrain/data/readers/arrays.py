@@ -34,15 +34,15 @@ import numpy as np
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
-from mpitrain.data.loading.file_sets import coordinates_of
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
-from mpitrain.data.readers.joined_files import JoinedFiles
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
+from mpitrain.data.readers.simulations.file_sets import coordinates_of
+from mpitrain.data.readers.simulations.joined_files import JoinedFiles
 from mpitrain.data.readers.tables.cells import (
     CLASS_NAMES,
     FEW_CLASSES,
@@ -152,6 +152,10 @@ def _samples(request: Request, store: Store, coordinates: Coordinates | None = N
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
         parts, classes, per_position = _with_targets(request, target, by_name, parts)
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
+    if len(parts[0].inputs.shape) == 5 and not (request.schema or schema).per_position:
+        raise UsageError(
+            f"{request.path}: {inputs[0]}: 5 dimensions, expected 3 or 4 for images; volumes need a field as target"
+        )
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
     samples = assemble(request, Found(schema, parts, identity, recorded=True))
     if request.purpose != "predict" or len(parts) > 1:
