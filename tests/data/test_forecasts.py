@@ -177,6 +177,7 @@ def test_simulations_from_one_initial_state_stay_apart(tmp_path):
     assert pairs_of(tmp_path) == [[run * time, run * (time + 1)] for run in (1, 2) for time in range(4)]
 
 
+@thorough
 @pytest.mark.parametrize("axes", [("member", "time", "x"), ("time", "realization", "x"), ("draw", "time", "x")])
 def test_members_of_an_ensemble_are_simulations(tmp_path, axes):
     member = next(axis for axis in axes if axis not in ("time", "x"))
@@ -210,7 +211,11 @@ def test_rounded_times_and_months_are_even(tmp_path):
 
 @pytest.mark.parametrize(
     ("runs", "how"),
-    [(1, "the end of the time"), (2, "the end of the time in each of 2 simulations"), (7, "1 of 7 simulations")],
+    [
+        (1, "the end of the time"),
+        (2, "the end of the time in each of 2 simulations"),
+        pytest.param(7, "1 of 7 simulations", marks=thorough),
+    ],
 )
 def test_no_step_is_both_trained_on_and_held_out(tmp_path, runs, how):
     for run in range(runs):
@@ -234,6 +239,7 @@ def test_files_that_are_named_test_are_held_out(tmp_path):
 # Reading.
 
 
+@thorough
 def test_few_files_are_open_and_a_second_start_opens_hardly_any(tmp_path, monkeypatch):
     for number in range(12):
         write(tmp_path / f"{number}.h5", [2 * number, 2 * number + 1])
@@ -251,6 +257,7 @@ def test_few_files_are_open_and_a_second_start_opens_hardly_any(tmp_path, monkey
 
 
 @pytest.mark.parametrize(("chunk", "copied"), [(4, False), (100, True)])
+@thorough
 def test_chunks_of_many_steps_are_read_about_once_in_an_epoch(tmp_path, monkeypatch, chunk, copied):
     monkeypatch.setattr("mpitrain.data.readers.simulations.forecasts.KEPT", 140 * 64 * 8)
     with h5py.File(tmp_path / "long.h5", "w") as file:

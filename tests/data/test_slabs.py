@@ -93,7 +93,7 @@ def test_samples_that_cannot_be_cut_have_no_slab():
     assert Own("own", None, X, Y, X, Y)._slab(range(2)) is None
 
 
-@pytest.mark.parametrize("format", ["h5 chunked", "zarr"])
+@pytest.mark.parametrize("format", ["h5 chunked", pytest.param("zarr", marks=pytest.mark.thorough)])
 def test_a_slab_of_a_chunked_store_reads_only_its_rows(tmp_path, format, reads):
     samples = load(written(tmp_path, format, {"x": X, "y": Y}))
     reads.clear()
