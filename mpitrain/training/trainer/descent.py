@@ -157,7 +157,7 @@ def _watched_call(steps_read: set[int]) -> type[Call]:
         __slots__ = ()
 
         @property
-        def step(self) -> int:  # type: ignore[override]
+        def step(self) -> int:
             steps_read.add(super().step)
             return super().step
 
