@@ -5,15 +5,16 @@ from functools import cache, partial
 
 import numpy as np
 import pytest
+from fields import Fields, mixed_network
 from sequences import Sequences, tiny_gpt
 
 from mpitrain import Network, Trainer, nn, virtual
-from mpitrain.data import Stream
+from mpitrain.data import Graph, Stream
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
-from mpitrain.models import Task
+from mpitrain.models import NUMBERS, Task
 from mpitrain.optim import LBFGS, SGD
 from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel import update as updates
@@ -211,7 +212,35 @@ def test_sequence_ranks_do_what_one_does(shard):
     assert_equals_serial(tiny_gpt(), Sequences(), mesh="data=2,sequence=2", **options)
 
 
-@pytest.mark.parametrize("exact", [False, True])
+@pytest.mark.thorough
+@pytest.mark.parametrize(("mesh", "shard", "batch"), [("space=3", None, 6), ("data=2,space=2", "parameters", 4)])
+@pytest.mark.parametrize("in_slabs", [False, True])
+def test_space_ranks_do_what_one_does(mesh, shard, batch, in_slabs):
+    samples = Fields((7, 5, 2), (7, 5, 2))
+    options = {"optimiser": SHORT, "lr": 1, "strategy": SHARDED[shard], "steps": 3, "global_batch": batch}
+    samples = samples.as_arrays() if in_slabs else samples
+    assert_equals_serial(mixed_network(), samples, NUMBERS, mesh=mesh, tolerance=1e-8, **options)
+
+
+def test_graphs_of_the_same_shapes_are_told_apart():
+    class Summing(nn.Module):
+        def __init__(self):
+            self.fc = nn.Linear(3, 1)
+
+        def __call__(self, graph):
+            return nn.segment_sum(self.fc(graph.nodes), graph.batch, len(graph))
+
+    def graphs(step):
+        return [Graph(INPUTS[n : 2 * n] + step, []) for n in range(1, 6)], list(TARGETS[:5, None])
+
+    trainer = trainer_of(model=Summing(), samples=Stream(graphs, 3, held_out=graphs(0)))
+    trainer.step()
+    inputs, targets = graphs(1)
+    expected = np.mean((np.ravel(trainer.predict(inputs)) - np.ravel(targets)) ** 2)
+    assert trainer.step().loss == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize("exact", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_all_products_of_a_sharded_history_take_one_allreduce(monkeypatch, exact):
     sizes, sum_products = [], updates.sum_products
 

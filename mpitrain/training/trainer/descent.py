@@ -21,12 +21,14 @@ from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, is_plain
 from mpitrain.parallel.strategies.strategy import Exchanged
-from mpitrain.tape.traced import flattened, is_array
+from mpitrain.tape.traced import flattened, is_array, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes, wait_for_passes
 
 BOUND = ("values", "gradients", "running")
 """The attributes in which a layer has its views of the trainer's vectors."""
+
+NUMBERS = (np.ndarray, np.generic)
 
 
 class Descended(NamedTuple):
@@ -70,7 +72,7 @@ class HeldBatches:
 
     def take(self, step: int, number: int) -> Batch:
         """Return a copy of a microbatch."""
-        return deepcopy(self._held[number])
+        return cast(Batch, mapped(deepcopy, self._held[number]))
 
 
 class Passed(NamedTuple):
@@ -128,7 +130,7 @@ class LineSearch(Descent):
         """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
         layers = (vars(layer) for _, layer in descendants(self.passes.replica.model))
         public = [value for one in layers for name, value in one.items() if name[0] != "_" and name not in BOUND]
-        settings = [value for value in flattened(public)[0] if is_plain(value) or is_array(value)]
+        settings = [value for value in flattened(public)[0] if is_plain(value) or isinstance(value, NUMBERS)]
         return _checksum([held.checksum, self.strategy.masters, self.passes.replica.buffers, settings])
 
     def _take_kept(self, checksum: bytes) -> tuple[Passed | None, tuple[float, ...]]:
@@ -165,12 +167,14 @@ def _watched_call(steps_read: set[int]) -> type[Call]:
 
 
 def _checksum(nested: Any) -> bytes:
-    """Return a hash of the arrays and plain values in nested tuples, lists and dicts."""
+    """Return a hash of the arrays and plain values in nested tuples, lists, dicts, and objects such as graphs."""
     found = blake2b()
     for one in flattened(nested)[0]:
-        found.update(repr((one.shape, one.dtype) if is_array(one) else one).encode())
         if is_array(one):
+            found.update(repr((one.shape, one.dtype)).encode())
             found.update(to_host(one).tobytes())
+        else:
+            found.update(_checksum(vars(one)) if hasattr(one, "__dict__") else repr(one).encode())
     return found.digest()
 
 
