@@ -10,6 +10,7 @@ from sequences import Sequences, tiny_gpt
 
 from mpitrain import Network, Trainer, nn, virtual
 from mpitrain.data import Graph, Stream
+from mpitrain.data.samples.batch import as_batch
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
@@ -20,6 +21,7 @@ from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel import update as updates
 from mpitrain.parallel.footprint import state_numbers
 from mpitrain.testing import assert_equals_serial
+from mpitrain.training.trainer.descent import _checksum
 from mpitrain.training.trainer.state import load_state, state_of
 
 INPUTS = np.random.default_rng(0).standard_normal((23, 3))
@@ -238,6 +240,14 @@ def test_graphs_of_the_same_shapes_are_told_apart():
     inputs, targets = graphs(1)
     expected = np.mean((np.ravel(trainer.predict(inputs)) - np.ravel(targets)) ** 2)
     assert trainer.step().loss == pytest.approx(expected, rel=1e-5)
+
+
+def test_named_targets_of_graphs_count_by_their_content():
+    def checksum(shift):
+        graphs = [Graph(INPUTS[:n], []) for n in (2, 3)]
+        return _checksum(as_batch((graphs, [{"rows": INPUTS[:n] + shift} for n in (2, 3)]), "graphs"))
+
+    assert checksum(0) == checksum(0) != checksum(1)
 
 
 @pytest.mark.parametrize("exact", [False, pytest.param(True, marks=pytest.mark.thorough)])

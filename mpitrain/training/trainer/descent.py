@@ -113,7 +113,8 @@ class LineSearch(Descent):
 
         own, asked = clock.timed(self._take_kept)(self._circumstances(held))
         if own is None:
-            passed.append(own := self._pass(held, step, counted))
+            own = self._pass(held, step, counted)
+            passed.append(own)
             self._gradients[...] = strategy.summed()
         buffers[...] = own.buffers
         searched = strategy.update.search(own.loss, self._gradients, evaluate, lr)
@@ -121,8 +122,9 @@ class LineSearch(Descent):
             self._kept = self._circumstances(held), passed[-1]
         elif passed and passed[-1] is not own:
             publish()
-        # `Trainer.gradients` shows those of the step's own pass.
-        self._gradients, strategy.summed()[...] = strategy.summed().copy(), self._gradients
+        of_last_trial = strategy.summed().copy()
+        strategy.summed()[...] = self._gradients  # for `Trainer.gradients`
+        self._gradients = of_last_trial
         exchanged = _with_times(own.exchanged, [one.exchanged for one in passed], self.passes.world.now())
         return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms)
 
@@ -170,7 +172,9 @@ def _checksum(nested: Any) -> bytes:
     """Return a hash of the arrays and plain values in nested tuples, lists, dicts, and objects such as graphs."""
     found = blake2b()
     for one in flattened(nested)[0]:
-        if is_array(one):
+        if is_array(one) and one.dtype.hasobject:  # the targets of graphs, whose bytes are only addresses
+            found.update(_checksum(one.tolist()))
+        elif is_array(one):
             found.update(repr((one.shape, one.dtype)).encode())
             found.update(to_host(one).tobytes())
         else:
