@@ -13,7 +13,6 @@ the vectors need one allreduce for them.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from numbers import Integral
 from typing import ClassVar, NamedTuple
 
 import numpy as np
@@ -71,7 +70,7 @@ class LBFGS(Optimiser):
     def __init__(
         self, values: Array, history_size: int = 100, weight_decay: float = 0.0, weights: Sequence[slice] | None = None
     ):
-        if not isinstance(history_size, Integral) or history_size < 1:
+        if not isinstance(history_size, int | np.integer) or history_size < 1:
             raise UsageError(f"history size must be a whole number of at least 1, found {history_size!r}")
         check_not_negative(weight_decay=weight_decay)
         self.history_size, self.weight_decay = int(history_size), weight_decay
