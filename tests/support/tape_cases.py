@@ -146,6 +146,8 @@ TEXT = """
     np.pad(m, 1, "edge") + 2 * np.pad(m, 1, "wrap") + np.pad(m, 1, "symmetric") ||| 2 * (F.pad(m[None], [1] * 4, "replicate") + F.pad(m[None], [1] * 4, "circular"))[0]
     np.pad(v, (1, 0), "reflect") ||| np.cat([v[1:2] if k > 1 else v, v])
     np.diff(a, 2, 1)
+    sum(np.gradient(a, 0.5)) + np.gradient(b, axis=-1) ||| sum(np.gradient(a, spacing=0.5)) + np.gradient(b, dim=-1)[0]
+    np.gradient(np.hstack([a, b]), np.arange(2 * j) ** 1.5, axis=1, edge_order=2) ||| np.gradient(np.hstack([a, b]), spacing=[np.arange(2 * j).double() ** 1.5], dim=[1], edge_order=2)[0]
     np.subtract(*np.meshgrid(v, w * w, indexing="xy"))
     np.diagonal(a, 1, -1, 0) + a.diagonal(1, 2, 0)
     np.diag(v, -1).sum(0)[:k] + np.diag(q)

@@ -17,8 +17,9 @@ from mpitrain.parallel.space.slabs import Segment, Slabs, along, with_length
 from mpitrain.tape.primitive import Function
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rules.indexing import _getitem
+from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Parts
-from mpitrain.tape.traced import Distributed, Operand, any_traced
+from mpitrain.tape.traced import Distributed, any_traced
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """For a function of NumPy or of the tape: what is called instead, with that function first. rules/ fills it."""
@@ -131,7 +132,7 @@ class Split(Distributed):
         if method == "__call__":
             return self.apply(ufunc, *operands, **options)
         if method == "outer" and not options:
-            a, b = (x if isinstance(x, Operand) else np.asarray(x) for x in operands)
+            a, b = map(as_operand, operands)
             return ufunc(a[(..., *(None,) * b.ndim)], b)
         return self.apply((ufunc, method), *operands, **{"axis": 0} | options)
 

@@ -66,6 +66,7 @@ _TABLE: dict[Function, list[Any]] = {
         *((ufunc, "reduce") for ufunc in (np.add, np.maximum, np.minimum)),
     ],
     _of_shape: _numpy("shape ndim size result_type iscomplexobj isrealobj"),
+    matching.looked_up: [np.isin, np.digitize],
     matching.where: [np.where],
     matching.matmul: [np.matmul, np.linalg.matmul],
     matching.tensordot: [tape.products.tensordot],

@@ -1,7 +1,8 @@
 """Rules for `x[index]` and for writes. The split axis takes a slice or one integer; other axes take any index."""
 
 import operator
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 from weakref import ref
 
 import numpy as np
@@ -25,7 +26,8 @@ INTO_WHOLE = (
 )
 
 
-class Landing(NamedTuple):
+@dataclass(frozen=True)
+class Landing:
     """The `Needs` of an array whose rows land at these `places` of a result."""
 
     places: range
@@ -57,7 +59,7 @@ class Index:
         if (spare := ndim - sum(map(_axes_taken, parts))) < 0 or len(dots) > 1:
             raise IndexError(f"too many indices for an array with {ndim} axes")
         at = dots[0] if dots else len(parts)
-        self.parts = [*parts[:at], *[slice(None)] * spare, *parts[at:]]  # `...` stays: it separates arrays
+        self.parts: list[Any] = [*parts[:at], *[slice(None)] * spare, *parts[at:]]  # `...` stays: it separates arrays
         self.arrays = [at for at, part in enumerate(self.parts) if is_array(part) or type(part) is bool]
 
     def find(self, axis: int) -> tuple[int, int]:

@@ -14,7 +14,7 @@ from mpitrain.ops.cast import is_half
 from mpitrain.parallel.space.array import Split, SplitError, summed
 from mpitrain.tape.primitive import Function
 from mpitrain.tape.rules.shapes import as_operand, broadcast_to
-from mpitrain.tape.traced import is_array, mapped
+from mpitrain.tape.traced import first_distributed, is_array, mapped
 
 Labels = Sequence[Hashable]
 
@@ -51,11 +51,9 @@ def matched(function: Callable[..., Any], operands: Sequence[Any], inputs: Seque
     y = function(*map(slab_of, operands, inputs))
     if label in output:
         return mapped(lambda one: first.like(one, output.index(label)), y)
-    return summed(first.slabs, y.astype(np.float32)).astype(y.dtype) if is_half(y.dtype) else _total(first, y)
-
-
-def _total(x: Split, y: Array) -> Array:
-    return summed(x.slabs, y.astype(np.int32)) > 0 if y.dtype == bool else summed(x.slabs, y)
+    if is_half(y.dtype) or y.dtype == bool:
+        return summed(first.slabs, y.astype(np.float32)).astype(y.dtype)
+    return summed(first.slabs, y)
 
 
 def _leading(splits: list[tuple[Split, Labels]], inputs: Sequence[Labels]) -> tuple[Split, Hashable]:
@@ -87,6 +85,13 @@ def elementwise(function: Function, /, *arguments: Any, **options: Any) -> Any:
     return matched(call, values, inputs, max(inputs, key=len))
 
 
+def looked_up(function: Function, x: Any, *arguments: Any, **options: Any) -> Array:
+    """Call a function that looks for each element of `x` in a whole array, such as `np.isin`."""
+    if first_distributed(*arguments, *options.values()) is not None:
+        raise SplitError("searches a split array, expected a whole one as its second argument; compare instead")
+    return x.like(function(x.local, *arguments, **options))
+
+
 def where(function: Function, condition: Any, *choices: Any) -> Array:
     """Choose by a condition. Without choices the result would have another length on each rank."""
     if not choices:
@@ -95,7 +100,7 @@ def where(function: Function, condition: Any, *choices: Any) -> Array:
 
 
 def matmul(function: Function, a: Any, b: Any) -> Array:
-    """Multiply matrices, or solve linear systems."""
+    """Multiply vectors, matrices, or stacks of them."""
     a, b = as_operand(a), as_operand(b)
     if not (a.ndim and b.ndim) or a.shape[-1] != b.shape[max(b.ndim - 2, 0)]:
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape} do not fit, expected (..., n) and (..., n, m)")

@@ -104,7 +104,7 @@ def position(function: Function, a: Split, axis: int | None = None, *, keepdims:
     return np.min(np.where(is_extreme, positions, a.size), axis, keepdims=keepdims)
 
 
-def counted(function: Function, a: Split, axis: Any = None, *, keepdims: bool = False) -> Array:
+def counted(function: Function, a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
     """Compute `any`, `all` or `count_nonzero` from a count."""
     count = np.sum(a == 0 if function is np.all else a != 0, axis, keepdims=keepdims)
     return count if function is np.count_nonzero else count == 0 if function is np.all else count > 0
