@@ -118,7 +118,8 @@ def tensordot(function: Function, a: Any, b: Any, left: tuple[int, ...], right: 
 
 def contract(function: Function, arrays: list[Array], inputs: list[str], output: str, pairs: list[Any]) -> Array:
     """Compute an `einsum`. Its plan was made for the whole shapes, so it is the same on all ranks."""
-    lengths = {own[x.axis]: x.length for x, own in zip(arrays, inputs, strict=True) if isinstance(x, Split)}
+    splits = [(x, own) for x, own in zip(arrays, inputs, strict=True) if isinstance(x, Split)]
+    lengths = {own[x.axis]: x.length for x, own in splits if x.length != 1}
 
     def stretched(x: Array, own: str) -> Array:  # else a slab of one row would look like a side that is broadcast
         shape = tuple(lengths.get(letter, 1) if side == 1 else side for letter, side in zip(own, x.shape, strict=True))

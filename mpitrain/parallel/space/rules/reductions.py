@@ -132,6 +132,8 @@ def exponential(function: Function, x: Split, axes: Axes) -> Array:
     """Compute `softmax`, `log_softmax` or `logsumexp`, which keeps its axes."""
     if x.axis not in axes:
         return x.like(function(x.local, axes=axes))
+    if not all(x.shape[at] for at in axes):  # there are no elements to gather
+        return function(x.whole(), axes=axes)
     dtype = x.dtype if is_inexact(x.dtype) else np.dtype(np.float64)
     wide = astype(x, np.float32 if is_half(dtype) else dtype, copy=False)
     top = np.max(functions.stop_gradient(wide), axes, keepdims=True)
