@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ from mpitrain.models.loss import name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.cast import widened
 from mpitrain.tape.grad import value_and_grad
-from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, mapped, plain
+from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
 
 
 @dataclass(frozen=True)
@@ -39,16 +40,16 @@ class FunctionLoss:
             counted: On the host: True for the targets that count. None if all do.
             count: The number by which the caller divides the sums, if not by that of the function's results that count.
         """
-        given, nested = flattened(output)
-        xp, samples = namespace(given[0]), len(given[0]) if given[0].ndim else 0
+        given, nested = flattened(output, local=False)
+        xp, samples = namespace(local_part(given[0])), len(given[0]) if given[0].ndim else 0
         if any(one.shape[:1] != (samples,) for one in (*given, *flattened(targets)[0]) if one is not None):
             shapes = ", ".join(str(one.shape) for one in given)
             raise UsageError(f"the network's outputs have shape {shapes}, expected one row for each sample in each")
         floats = [at for at, one in enumerate(given) if is_inexact(one.dtype)]
         if not samples or (counted is not None and not counted.any()):
-            zeros = (xp.zeros_like(one) if at in floats else None for at, one in enumerate(given))
+            zeros = (mapped(xp.zeros_like, one) if at in floats else None for at, one in enumerate(given))
             return Scored(0.0, 0.0, None if scale is None else nested(zeros))
-        wide, rows = [widened(one) for one in given], None
+        wide, rows = mapped(widened, given), None
         if counted is not None:
             if not (has_any := counted.reshape(samples, -1).any(axis=1)).all():
                 rows, counted = xp.asarray(np.flatnonzero(has_any)), counted[has_any]
@@ -65,14 +66,19 @@ class FunctionLoss:
             return numbers if mask is None else np.where(constant(xp.asarray(mask)), numbers, 0), weight
 
         def scaled(watched: dict[int, Array]) -> tuple[Array, Any]:
-            numbers, weight = total(self.function, [watched.get(at, constant(one)) for at, one in enumerate(wide)])
+            numbers, weight = total(
+                self.function, [watched.get(at, mapped(constant, one)) for at, one in enumerate(wide)]
+            )
             return numbers.sum() * ((scale or 0.0) * weight), _sum(numbers, weight)
 
-        score_sum = 0.0 if self.score is None else _sum(*total(self.score, list(map(constant, wide))))
+        score_sum = 0.0 if self.score is None else _sum(*total(self.score, mapped(constant, wide)))
         if scale is None:
             return Scored(scaled({})[1], score_sum, None)
         (_, loss_sum), found = value_and_grad(scaled, has_aux=True)({at: wide[at] for at in floats})
-        gradients = (_like(found[at], one, rows) if at in found else None for at, one in enumerate(given))
+        gradients = (
+            mapped(partial(_like, output=local_part(one), rows=rows), found[at]) if at in found else None
+            for at, one in enumerate(given)
+        )
         return Scored(loss_sum, score_sum, nested(gradients))
 
 
@@ -115,9 +121,8 @@ def _mask_of(numbers: Any, name: str, samples: int, targets: Any, counted: np.nd
 
 def _sum(numbers: Array, weight: float) -> Any:
     """Return a weighted sum as `Scored` has it."""
-    numbers = plain(numbers)
-    total = numbers.sum(dtype=np.float64) * weight
-    return float(total) if namespace(numbers) is np else total
+    total = plain(mapped(plain, numbers).sum(dtype=np.float64)) * weight
+    return float(total) if namespace(total) is np else total
 
 
 def _like(gradient: Array, output: Array, rows: Array | None) -> Array:

@@ -18,22 +18,28 @@ from mpitrain.data.samples.batch import (
     IGNORED,
     Batch,
     as_batch,
+    count_samples,
     count_targets,
     numbers_in_prediction,
     packed_targets,
     with_target_mask,
     without_spare_padding,
 )
+from mpitrain.data.samples.graph_targets import count_named_rows, is_named, with_weights
 from mpitrain.data.samples.protocols import Samples, has_targets_per_position
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
+
+COUNTED_AT_ONCE = 64
+"""Held-out graphs that are read together to count their rows."""
 
 
 class Prefetch:
@@ -117,6 +123,7 @@ class Batches:
     """
 
     counts_whole_fields = False
+    reshuffles = True  # else all epochs have the order of the first
 
     def __init__(
         self,
@@ -142,18 +149,22 @@ class Batches:
         self.global_batch, self.steps_an_epoch = self._sizes(global_batch)
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
-        self.predictions: int | None = getattr(samples, "predictions", None)
+        self._of_step: list[Batch] = []
+        self._held_out: list[Batch] = []
         self.slab = SlabSamples.of(samples, self.mesh)
         self._source = samples if self.slab is None else self.slab.samples
         self._held_out = [self._masked(self._source.test_batch(slice(0, 1)))] if samples.test_count else []
         self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
+        has_graphs = any(isinstance(batch.inputs, Graph) for batch in self._held_out)
+        self.predictions: int | None = None if has_graphs else getattr(samples, "predictions", None)
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
         self._trims = getattr(type(samples), "trimmable", False) and sides["pipeline"] == sides["tensor"] == 1
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
-        self._of_step: list[Batch] = []
+        self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
+        self._held_out_rows: np.ndarray | None = None  # the same of the held-out samples
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -172,7 +183,7 @@ class Batches:
 
     def held_out(self, part: slice) -> Batch:
         """Read some held-out samples; of fields that are split, this rank's slab."""
-        return self._marked(self.checked(self._source.test_batch(part)))
+        return _weighted(self._marked(self.checked(self._source.test_batch(part))), self._held_out_rows)
 
     def example(self) -> Batch:
         """Return the first held-out sample, with the shapes that it has on one rank."""
@@ -207,6 +218,10 @@ class Batches:
         self._trims = False
 
     def _masked(self, found: Any) -> Batch:
+        if isinstance(found, tuple | list) and found and isinstance(found[0], list) and not found[0]:
+            seen = (self._held_out or self._of_step)[:1]  # an empty list of graphs does not show their shapes
+            if seen and isinstance(seen[0].inputs, Graph):
+                return seen[0].rows(slice(0))
         return with_target_mask(as_batch(found, self.name), self.ignored)
 
     def checked(self, found: Any) -> Batch:
@@ -223,8 +238,20 @@ class Batches:
             )
         return Batch(found[0], packed_targets(found[1], found[0], self.name))
 
+    def count_held_out(self) -> None:
+        """Count the rows of held-out graphs with named targets, once: `held_out` weighs them by that. Collective."""
+        if self._held_out_rows is not None or not is_named(self._held_out[0].targets):
+            return
+        own = share(self.samples.test_count, self.mesh.place(OWN_SAMPLES), self.ranks)
+        counts = count_named_rows(self._held_out[0].targets[:0])
+        for start in own[::COUNTED_AT_ONCE]:
+            batch = self._masked(self.samples.test_batch(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
+            counts += count_named_rows(batch.targets)
+        self._held_out_rows = np.asarray(self.mesh[OWN_SAMPLES].allreduce(counts))
+
     def begin(self, step: int) -> None:
         """Read this rank's microbatches of a step, if their targets have to be counted first."""
+        self._named_rows = None
         if not self.fixed:
             self._of_step = [self._take(step, number) for number in range(self.microbatches)]
 
@@ -234,10 +261,19 @@ class Batches:
             assert self.predictions is not None
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
-        own = np.sum([(len(one.targets), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
         sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
+        if is_named(self._of_step[0].targets):
+            return self._totals_of_graphs(sharing)
+        own = np.sum([(count_samples(one), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
         count, targets = sharing.allreduce(own.astype(float)).tolist()
         return Totals(round(count) // self.mesh.sides["space"], targets)
+
+    def _totals_of_graphs(self, together: World) -> Totals:
+        """Count graphs with named targets, and their rows. The first count of a step is that for its gradient."""
+        totals = together.allreduce(np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
+        if self._named_rows is None:
+            self._named_rows = totals
+        return Totals(int(totals[0]), int(totals[0]))
 
     def count(self, step: int) -> int:
         """Return the samples of all ranks in a step: fewer in the last of an epoch."""
@@ -287,11 +323,11 @@ class Batches:
         """Return the samples at some `places` of a step's global batch."""
         epoch, position = divmod(step, self.steps_an_epoch)
         first = position * self.global_batch + places.start
-        return np.array(self._order(epoch)[first : first + len(places)])
+        return np.array(self._order(epoch if self.reshuffles else 0)[first : first + len(places)])
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""
-        return self._take(step, number) if self.fixed else self._of_step[number]
+        return self._take(step, number) if self.fixed else _weighted(self._of_step[number], self._named_rows)
 
     def _take(self, step: int, number: int) -> Batch:
         place = step * self.microbatches + number
@@ -309,9 +345,9 @@ class Batches:
         epoch = step // self.steps_an_epoch
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
         batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
-        if len(batch.targets) != len(own):
+        if count_samples(batch) != len(own):
             raise UsageError(
-                f"{self.name}: a batch has {len(batch.targets)} samples, expected the {len(own)} asked for"
+                f"{self.name}: a batch has {count_samples(batch)} samples, expected the {len(own)} asked for"
             )
         if isinstance(samples, Images) and samples.augment:
             batch = samples.augmented(batch, own, self.seed, epoch)
@@ -346,7 +382,7 @@ class PartBatches(Batches):
         return Dealt(own, (len(own),))
 
     def totals(self, step: int, of_replica: bool) -> Totals:
-        if self.fixed:
+        if self.fixed or is_named(self._of_step[0].targets):  # sums of integers have no order
             return super().totals(step, of_replica)
         own = zip(self.turns.own, self._of_step, strict=True)
         counts = {part: count_targets(batch, self.predictions) for part, batch in own if part is not None}
@@ -373,8 +409,8 @@ class StreamBatches(Batches):
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         batch = self._masked(self.samples.next_batch(step))
-        count, together = len(batch.targets), self.mesh["pipeline", "sequence", "space", "tensor"]
-        self._counts = [count]
+        count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
+        self._counts, self._named_rows = [count], None
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
@@ -397,6 +433,10 @@ class StreamBatches(Batches):
         parts = [share(count, number, self.microbatches) for count in self._counts]
         own = _indices(parts[self.place - self.group.start])
         return Dealt(own * self.ranks + self.place, tuple(map(len, parts)))
+
+
+def _weighted(batch: Batch, named_rows: np.ndarray | None) -> Batch:
+    return batch if named_rows is None else batch._replace(targets=with_weights(batch.targets, named_rows))
 
 
 def name_of(samples: object) -> str:

@@ -15,6 +15,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
+from mpitrain.data.loading.folders import is_pattern, root_of
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples, Form
@@ -25,6 +26,7 @@ from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import meant
 from mpitrain.nn.layer import Layer
+from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.flags import with_flags
@@ -115,6 +117,8 @@ class Config(Options):
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.optimiser is None and self.strategy != "sync":
             given = dict(self.strategy_kind.recipe) | given
+        if self.optimiser in OPTIMISERS:
+            given = dict(OPTIMISERS[self.optimiser]._recipe) | given
         if "batch" in given and "global_batch" not in given:
             given["global_batch"] = None  # so many samples a rank, in the place of the recipe's for all of them
         return replace(recipe, **given)
@@ -136,7 +140,8 @@ class Config(Options):
             return filled
         still_open = {name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}
         if self.model == "auto":
-            name = self.name or Path(str(self.data)).absolute().stem.lstrip(".") or "run"
+            source = Path(os.path.expanduser(str(self.data))).absolute()
+            name = self.name or (root_of(source) if is_pattern(source) else source).stem.lstrip(".") or "run"
             still_open |= {"model": "auto", "name": name}
         return replace(filled, **still_open)
 
@@ -195,6 +200,7 @@ class Config(Options):
             device="cuda" if self.device == "gpu" else self.device,
             pipeline=self.pipeline or "1f1b",
             shard=None if self.shard == "none" else self.shard,
+            loss=None if self.loss == "huber" else self.loss,
             compress=None if self.compress == "none" else self.compress,
             microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
             network=None if self.network is None else located(self.network),

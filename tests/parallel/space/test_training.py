@@ -6,15 +6,13 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
 
-from mpitrain import Trainer, nn, virtual
-from mpitrain.data import Stream
+from mpitrain import Trainer, grad, nn
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.trainer.state import load_state, state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
@@ -43,9 +41,10 @@ def test_random_windows_on_any_slabs(seed):
         shape = (int(generator.choice([1, 2, 5, 7, 13])), *[5] * (axes - 1), 2)
         model = nn.Sequential(nn.Linear(2, 2), *(drawn_layer(generator, axes) for _ in range(3)))
         try:
-            result = nn.init_weights(model).predict(np.zeros((1, *shape), np.float32)).shape[1:]
+            nn.init_weights(model)
+            result = model.predict(np.zeros((1, *shape), np.float32)).shape[1:]
             break
-        except ValueError:  # a window does not fit
+        except UsageError:  # a window does not fit
             continue
     same(model, Fields(shape, result), NUMBERS, mesh=f"space={generator.choice([2, 3, 5, 8])}", steps=1)
 
@@ -67,7 +66,7 @@ def test_norms_dropout_and_branches(mesh):
 @pytest.mark.parametrize("in_module", [thorough(False), True])
 def test_beside_sharding_and_recomputation(shard, in_module):
     model = Around(mixed_network()) if in_module else mixed_network()
-    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1}
+    options = {"strategy": SHARDED[shard], "recompute": True, "clip": 0.1, "steps": 4}
     same(model, Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="data=2,space=2", **options)
 
 
@@ -86,6 +85,25 @@ class Around(nn.Module):
 @pytest.mark.parametrize("model", [thorough(partial(resnet, 8)), partial(cnn, channels=(2, 3))])
 def test_a_classifier_whose_head_sees_whole_fields(model):
     same(model((9, 8, 2), 3), Fields((9, 8, 2), (), classes=3), mesh="space=3", tolerance=1e-8)
+
+
+class Forces(nn.Module):
+    """Predicts the gradient of an energy of the field, so that its training needs second derivatives."""
+
+    def __init__(self, *layers):
+        self.energy = nn.Sequential(*layers)
+
+    def __call__(self, x):
+        return grad(lambda x: (self.energy(x) ** 2).sum())(x)
+
+
+@pytest.mark.parametrize(("axes", "ranks"), [(1, 3), thorough(2, 2), (2, 8), thorough(3, 5)])
+def test_second_derivatives(axes, ranks):
+    first = getattr(nn, f"Conv{axes}d")(2, 4, 3, 2, 1, padding_mode="reflect")
+    last = getattr(nn, f"ConvTranspose{axes}d")(4, 4, 3, 2) if axes > 1 else nn.Identity()
+    model = Forces(first, nn.GroupNorm(2, 4), nn.Tanh(), nn.Dropout(0.2), last, nn.LayerNorm(4), nn.Linear(4, 1))
+    shape = (7, *[4] * (axes - 1), 2)
+    same(model, Fields(shape, shape), NUMBERS, mesh=f"space={ranks}", tolerance=1e-8, lr=1e-4)
 
 
 def test_a_frozen_beginning():
@@ -133,13 +151,15 @@ def results_of(trainer):
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_metrics_details_and_predictions(whole, kind):
-    worst = Metric("worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole)
+    worst = Metric(
+        "worst", lambda y, t: [np.abs(y - t).max(axis=1).sum(), len(t)], lambda s: s[0] / s[1], False, whole=whole
+    )
     samples = Fields((7, 5, 2), (7, 5, 2))
     setting = mixed_network, NUMBERS.with_metrics(worst), samples.as_arrays() if kind == "arrays" else samples
     (expected,) = on("data=1", results_of, *setting).results
     for metrics, details, predicted in on("data=2,space=3", results_of, *setting).results:
         assert metrics == pytest.approx(expected[0])
-        assert details["baseline"] == pytest.approx(expected[1]["baseline"])
+        assert all(details[key] == pytest.approx(expected[1][key]) for key in ("predictions", "guess", "mae", "r2"))
         np.testing.assert_allclose(predicted, expected[2], atol=1e-10)
 
 
@@ -155,10 +175,10 @@ def test_the_network_itself_predicts_afterwards():
 
 def test_a_rank_sends_one_row_to_each_neighbour_forward_and_backward():
     def sent(trainer):
-        events = []
-        trainer.world.observe(events.append)
+        messages, start_send = [], trainer.world.start_send
+        trainer.world.start_send = lambda x, peer, tag: messages.append((peer, x.nbytes)) or start_send(x, peer, tag)
         trainer.step()
-        return sorted((event.peer, event.nbytes) for event in events if event.collective == "send")
+        return sorted(messages)
 
     def model():
         return nn.Sequential(nn.Linear(2, 2), nn.Conv2d(2, 2, 3, padding=1))
