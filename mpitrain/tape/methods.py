@@ -86,7 +86,12 @@ def _operator(ufunc: np.ufunc) -> Callable[..., Any]:
     function = FUNCTIONS[ufunc]
     if ufunc in (np.add, np.subtract, np.multiply, np.true_divide, np.remainder, np.power, np.matmul):
         return function
-    return lambda a, b: function(a, b) if (x := first_distributed(a, b)) is None else x.apply(ufunc, a, b)
+
+    def operator(a: Any, b: Any) -> Any:
+        x = first_distributed(a, b)
+        return function(a, b) if x is None or b is None or type(b) is str else x.apply(ufunc, a, b)
+
+    return operator
 
 
 def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:

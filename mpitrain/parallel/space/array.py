@@ -121,9 +121,9 @@ class Split(Distributed):
                 raise
             raise SplitError(error.reason, name) from None
         except TypeError as error:
-            if "argument" not in str(error) or (name := _name_of(function)) is None:
+            if (name := _name_of(function)) is None:
                 raise
-            raise SplitError(f"does not take these arguments with a split array, {LISTED}", name) from error
+            raise SplitError(f"does not take these arguments with a split array ({error}), {LISTED}", name) from error
 
     def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
         return self.apply(function, *arguments, **options)

@@ -369,20 +369,26 @@ def _derivative(f: Any, axis: int, spacing: Any, edge_order: int) -> Array:
             f"than {edge_order} elements, and one distance or a coordinate for each"
         )
 
-    def part(x: Any, start: int | None, stop: int | None) -> Any:
+    def part(x: Any, start: int, stop: int) -> Any:
         return x[along(axis, slice(start, stop))] if np.ndim(x) else x
+
+    def slopes(start: int, stop: int) -> Array:
+        return _diff(part(f, start, stop), 1, axis) / part(spacing, start, stop - 1)
+
+    def parabolas(start: int, stop: int, at: int) -> Array:
+        """Return the slope of the parabola through each three of some rows, `at` its row 0, 1 or 2."""
+        lines, before, after = slopes(start, stop), part(spacing, start, stop - 2), part(spacing, start + 1, stop - 1)
+        bends = _diff(lines, 1, axis) / (before + after)
+        return part(lines, 0, -1) + bends * (-before, before, before + 2 * after)[at]
 
     if np.ndim(spacing):
         spacing = np.diff(as_operand(spacing)).reshape(*(1,) * axis, side - 1, *(1,) * (f.ndim - 1 - axis))
-    slopes = _diff(f, 1, axis) / spacing
-    before, after = part(spacing, None, -1), part(spacing, 1, None)
-    earlier = part(slopes, None, -1)
-    bends = (part(slopes, 1, None) - earlier) / (before + after)
-    first, last = part(slopes, None, 1), part(slopes, -1, None)
-    if edge_order == 2:
-        first = first - part(bends, None, 1) * part(spacing, None, 1)
-        last = last + part(bends, -1, None) * part(spacing, -1, None)
-    return concatenate([first, earlier + bends * before, last], axis)
+        inner = parabolas(0, side, 1)
+    else:
+        inner = (part(f, 2, side) - part(f, 0, -2)) / (2 * spacing)
+    if edge_order == 1:
+        return concatenate([slopes(0, 2), inner, slopes(side - 2, side)], axis)
+    return concatenate([parabolas(0, 3, 0), inner, parabolas(side - 3, side, 2)], axis)
 
 
 @implements(np.meshgrid)
