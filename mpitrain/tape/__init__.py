@@ -1,6 +1,6 @@
 """Automatic differentiation of NumPy code, in reverse mode. It knows arrays only; nn/modules/ joins it to layers.
 
-    traced.py      an array that knows its place on a tape, and takes over NumPy's functions
+    traced.py      an array that knows its place on a tape, and takes over NumPy's functions; the base of split arrays
     primitive.py   an operation with a rule for each operand: compute it, and record it
     rules/         the table: what each function of NumPy does with traced arrays
     rows.py        which sample each row belongs to, after rules have moved rows

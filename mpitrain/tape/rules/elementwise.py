@@ -21,12 +21,12 @@ from mpitrain.tape.primitive import Function, Rule, bound, copied, implements, p
 from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (
     FUNCTIONS,
+    Distributed,
     Operand,
     Traced,
     as_view,
     computed_plainly,
     constant,
-    first_distributed,
     is_array,
     is_inexact,
     mapped,
@@ -343,8 +343,8 @@ _where: Function = primitive(
 @implements(np.where)
 def where(condition: Any, *choices: Any) -> Array:
     """Return the first choice where the `condition` holds, else the second. Without choices: where it holds."""
-    if (x := first_distributed(condition, *choices)) is not None:
-        return x.apply(np.where, condition, *choices)
+    if isinstance(condition, Distributed):
+        return condition.apply(np.where, condition, *choices)
     if not choices:
         return computed_plainly(np.nonzero, (condition,), {})
     mask = plain(condition)

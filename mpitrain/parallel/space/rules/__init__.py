@@ -48,7 +48,7 @@ _TABLE: dict[Function, list[Any]] = {
         np.ufunc,  # stands for all that work on single elements
         *_numpy("angle around astype clip copy fix imag isclose isneginf isposinf nan_to_num real round sinc"),
         *tape.elementwise.UFUNCS,
-        *attrgetter("_astype", "_copy", "_imag", "_real", "logistic", "relu")(tape.elementwise),
+        *attrgetter("_astype", "_copy", "_imag", "_real", "_where", "logistic", "relu")(tape.elementwise),
         tape.reductions._root,
     ],
     _composed: [
