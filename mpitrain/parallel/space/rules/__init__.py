@@ -48,7 +48,7 @@ _TABLE: dict[Function, list[Any]] = {
         np.ufunc,  # stands for all that work on single elements
         *_numpy("angle around astype clip copy fix imag isclose isneginf isposinf nan_to_num real round sinc"),
         *tape.elementwise.UFUNCS,
-        *attrgetter("_astype", "_copy", "_imag", "_real", "logistic", "relu")(tape.elementwise),
+        *attrgetter("_astype", "_copy", "_imag", "_real", "_where", "logistic", "relu")(tape.elementwise),
         tape.reductions._root,
     ],
     _composed: [
@@ -66,6 +66,7 @@ _TABLE: dict[Function, list[Any]] = {
         *((ufunc, "reduce") for ufunc in (np.add, np.maximum, np.minimum)),
     ],
     _of_shape: _numpy("shape ndim size result_type iscomplexobj isrealobj"),
+    matching.looked_up: [np.isin, np.digitize],
     matching.where: [np.where],
     matching.matmul: [np.matmul, np.linalg.matmul],
     matching.tensordot: [tape.products.tensordot],
