@@ -152,9 +152,9 @@ def _windows(
 
 
 class Rows(NamedTuple):
-    """The `count` rows of a result. Row r reads `reach` rows of the padded image, from row r * `stride` on."""
+    """The `height` rows of a result. Row r reads `reach` rows of the padded image, from row r * `stride` on."""
 
-    count: int
+    height: int
     stride: int
     reach: int
 
@@ -173,18 +173,18 @@ def _bordered(
 ) -> Iterator[tuple[tuple[slice, slice], np.ndarray]]:
     """Yield the images and rows of each part of a result, and the padded pixels that it reads, always in one buffer."""
     if not any(before + after):
-        yield (slice(0, len(x)), slice(0, rows.count)), x
+        yield (slice(0, len(x)), slice(0, rows.height)), x
         return
     height, *row = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
-    parts, band = math.ceil(len(x) / max(1, BORDERED // (height * math.prod(row)))), rows.count
+    parts, band = math.ceil(len(x) / max(1, BORDERED // (height * math.prod(row)))), rows.height
     if height * math.prod(row) > LARGEST_WHOLE:
         band = min(band, max(BORDERED // math.prod(row), 4 * rows.reach) // rows.stride + 1)
         height = (band - 1) * rows.stride + rows.reach
     padded = empty((math.ceil(len(x) / parts), height, *row), x.dtype)
-    for start, first in product(range(0, len(x), len(padded)), range(0, rows.count, band)):
+    for start, first in product(range(0, len(x), len(padded)), range(0, rows.height, band)):
         images, part = slice(start, start + len(padded)), padded[: len(x) - start]
         kernels.pad(x[images], part, before[0] - first * rows.stride, before[1], *_numbers(modes))
-        yield (images, slice(first, min(first + band, rows.count))), part
+        yield (images, slice(first, min(first + band, rows.height))), part
 
 
 class Phase(NamedTuple):
