@@ -4,7 +4,8 @@ A batch of no samples goes through the network. That computes nothing, but every
 still shows whose memory it is.
 
 A module's code may reshape its batch at will, which loses those sizes, and may compute what does not depend on the
-batch. So a network with modules gets one sample, and then two: the difference is what a sample costs.
+batch. So a network with modules gets one sample, and then two: the difference is what a sample costs. Of a large
+field it gets a thin slab, if it takes one, since the whole may fit into no memory.
 """
 
 import math
@@ -33,6 +34,9 @@ from mpitrain.parallel.space.layers import on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.tape.tape import Step
 from mpitrain.tape.traced import flattened, is_array, mapped, plain
+
+LARGE_FIELD, SLAB_ROWS = 1 << 20, 16
+"""Numbers in a sample from which only a slab is surveyed, and the least rows of that."""
 
 
 class Surveyed(NamedTuple):
@@ -76,7 +80,8 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
     """
     network = _bound_to_zeros(network, frozen)
     if _has_modules(network):
-        return _with_modules(network, inputs, itemsize)
+        slab, times = _slab_of(network, inputs)
+        return [_for_whole_field(seen, times) for seen in _with_modules(network, slab, itemsize)]
     by_path = dict(leaves(network))
     seen: list[tuple[str, Any, np.ndarray, Any]] = []  # holds all arrays, so that no two have the same id
     with watching(by_path, lambda *found: seen.append(found)), np.errstate(all="ignore"):
@@ -110,6 +115,7 @@ def takes_slabs(network: Layer, inputs: Any) -> bool:
     if max(one.ndim for one in flattened(inputs)[0]) < 3:
         return False
     network, slabs, samples = _bound_to_zeros(network), Slabs(SoloWorld()), int(_has_modules(network))
+    inputs = _slab_of(network, inputs)[0] if samples else inputs
     call = Call(False, samples=np.arange(samples), forgetting=True)
     try:
         with np.errstate(all="ignore"):
@@ -117,6 +123,36 @@ def takes_slabs(network: Layer, inputs: Any) -> bool:
     except UsageError:
         return False
     return True
+
+
+def _slab_of(network: Layer, inputs: Any) -> tuple[Any, float]:
+    """Return a slab of large fields that a bound network takes, and how many times longer they are; else them and 1."""
+    if not isinstance(inputs, np.ndarray) or inputs.ndim < 3 or math.prod(inputs.shape[1:]) < LARGE_FIELD:
+        return inputs, 1.0
+    # A power of two, so that strides divide it.
+    rows = max(SLAB_ROWS, 1 << (LARGE_FIELD // 16 // math.prod(inputs.shape[2:]) or 1).bit_length() - 1)
+    slab = np.empty((0, min(rows, inputs.shape[1]), *inputs.shape[2:]), inputs.dtype)
+    try:
+        with np.errstate(all="ignore"):
+            network.forward(_zeros(slab, 1), Call(False, samples=np.arange(1), forgetting=True))
+    except (ValueError, IndexError, UsageError):  # it has weights or constants of the whole size
+        return inputs, 1.0
+    return slab, inputs.shape[1] / slab.shape[1]
+
+
+def _for_whole_field(seen: Surveyed, times: float) -> Surveyed:
+    """Return what a call costs for a field that is so many `times` as long as the surveyed slab."""
+
+    def longer(shape: Any) -> Any:
+        is_field = shape is not None and len(shape) > 2 and isinstance(shape[1], int)
+        return (shape[0], round(shape[1] * times), *shape[2:]) if is_field else shape
+
+    if times == 1 or (seen.x_shape is not None and longer(seen.x_shape) is seen.x_shape):
+        return seen
+    sizes: dict[str, Any] = {
+        name: round(getattr(seen, name) * times) for name in ("taken", "given", "kept", "flops", "largest")
+    }
+    return seen._replace(x_shape=longer(seen.x_shape), y_shape=longer(seen.y_shape), **sizes)
 
 
 def _has_modules(network: Layer) -> bool:

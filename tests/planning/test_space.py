@@ -76,3 +76,21 @@ def test_a_field_that_fits_into_no_memory_is_planned(shape):
     planner = planner_of(unet(shape, 2, (4, 4)), shape, 1)
     one, many = (planner.forecast(Arrangement(Sides(space=ranks))).memory.activations for ranks in (1, 128))
     assert one > 1 << 37 and many == pytest.approx(one / 128, rel=0.2)
+
+
+class Changes(nn.Module):
+    def __init__(self, body):
+        self.body = body
+
+    def __call__(self, x):
+        return x + self.body(x)
+
+
+def test_a_module_is_planned_from_a_slab_of_a_large_field():
+    shape = (1 << 24, 1 << 10, 2)
+    plain, module = (
+        planner_of(wrap(unet(shape, 2, (4, 4))), shape, 1).forecast(Arrangement(Sides(space=64)))
+        for wrap in (nn.Residual, Changes)
+    )
+    assert module.timing.seconds == pytest.approx(plain.timing.seconds, rel=0.02)
+    assert module.memory.total == pytest.approx(plain.memory.total, rel=0.2)

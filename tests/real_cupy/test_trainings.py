@@ -207,3 +207,8 @@ def test_tasks_of_pretrained_models(check, tmp_path, task):
     write_photos(tmp_path / "photos")
     options = f"--model tiny --data {data} --optimiser sgd --lr 0.05"
     check(0, [options, f"{options} --graphs"] if task in ("chats", "classes") else [options])  # graphs with masks
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_halos_travel_by_each_transport(check, transport):
+    check(3, ["--model unet --data masks.npz --channels 4 4 --global-batch 4 --mesh space=3"], transport)

@@ -24,7 +24,6 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
@@ -82,7 +81,7 @@ def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, sa
     is_plain = mesh.size(("data", "space")) == mesh.world.size and not (options.recompute or options.balance)
     if not is_plain or found._replace(each=numbers).of_rank(1) < LARGE_FIELDS:
         return found._replace(samples=0)
-    if not all(is_built_in(layer) and not isinstance(layer, Inlined) for _, layer in descendants(network)):
+    if not all(is_built_in(layer) for _, layer in descendants(network)):
         return found._replace(samples=0)
     itemsize = np.dtype(PRECISIONS[options.precision].dtype).itemsize
     return found._replace(each=sum(layer.kept for layer in survey(network, sample, itemsize)))
