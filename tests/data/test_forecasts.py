@@ -7,7 +7,7 @@ import h5py
 import numpy as np
 import pytest
 
-from mpitrain.data import Schema, load
+from mpitrain.data import Batch, Schema, load
 from mpitrain.data.readers.simulations import file_sets
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.errors import UsageError
@@ -119,12 +119,12 @@ def test_samples_are_the_steps_that_xarray_joins(tmp_path, seed):
     later = [[joined[name].values[starts + lead * (history + step)] for name in "uh"] for step in range(rollout)]
     targets = np.moveaxis(np.array(later), (0, 1), (-2, -1))
     targets = targets[..., 0, :] if rollout == 1 else targets
-    batch = load(tmp_path, schema=schema).test_batch(slice(None))
+    batch = Batch(*load(tmp_path, schema=schema).test_batch(slice(None)))
     expected = np.nan_to_num((inputs - schema.mean) / schema.deviation)
     np.testing.assert_allclose(batch.inputs, expected, atol=2e-5)
     expected = np.nan_to_num((targets - schema.target_mean) / schema.target_deviation)
     np.testing.assert_allclose(batch.targets, expected, atol=2e-5)
-    np.testing.assert_array_equal(batch.target_mask, ~np.isnan(targets))
+    np.testing.assert_array_equal(batch.target_mask, ~np.isnan(targets) if land.any() else None)
 
 
 @thorough

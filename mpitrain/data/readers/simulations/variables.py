@@ -153,7 +153,8 @@ def _on_grid(
     """Return a variable with our names of its axes. Those without names are told by their lengths."""
     array = file.arrays[name]
     if all(array.axes):
-        options = [[TIME if axis == file.time_axis else renamed.get(axis, axis) for axis in array.axes]]
+        known = {axis: MEMBER for axis in array.axes if axis.lower() in MEMBER_NAMES} | renamed
+        options = [[TIME if axis == file.time_axis else known.get(axis, axis) for axis in array.axes]]
     else:
         options = [list(axes), list(box), [axis for axis in axes if axis != TIME], [TIME], [MEMBER] * (MEMBER in axes)]
     for own in options:
