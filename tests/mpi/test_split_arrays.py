@@ -29,8 +29,14 @@ def test_arrays_of_a_device(world, transport):
 
 
 @pytest.mark.thorough
-def test_every_case_and_bfloat16_on_a_device(world):
+@pytest.mark.parametrize("part", range(8))
+def test_every_case_of_the_tape_on_a_device(world, part):
     with reach_devices(world, find("emulated"), "staged") as reaching:
-        compare(reaching, CASES, place=emulated.asarray)
+        compare(reaching, CASES[part::8], place=emulated.asarray)
+
+
+@pytest.mark.thorough
+def test_bfloat16_on_a_device(world):
+    with reach_devices(world, find("emulated"), "staged") as reaching:
         real = filter(is_real, EXCHANGING)
         compare(reaching, real, place=emulated.asarray, dtype=ml_dtypes.bfloat16, tolerance=0.2)

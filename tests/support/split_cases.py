@@ -24,7 +24,7 @@ ALONG_ANY_AXIS = """
     o = np.zeros_like(z, shape=(i + 2, j, k + 1)); o[:2, :, :2] = z[:2, :, :2]; o[-2:, :, :2] = z[-2:, :, :2]; o
     np.concatenate([a, P, b[::-1]]).sum(1) + np.concatenate([a[..., -1:], a], 2).sum() + np.hstack([P, a]).sum()
     a.repeat(2, 0).repeat(3, 1).repeat(2, 2).reshape(i, 2, j, 3, k, 2).mean((1, 3, 5))
-    t.max() + t.min(0) + t.max(1, keepdims=True) + np.min(t, (0, 2), keepdims=True)
+    t.max() + t.min(0) + t.max(1, keepdims=True) + np.min(t, (0, 2), keepdims=True) + t.T.max(1).T[:, None]
     np.nan_to_num(np.where(M & (a > 1), np.nan, a).max(0)) + np.where(M, a, -np.inf).min((1, 2)).clip(-9).sum()
     a * t.argmax(0) + b * t.argmin() + a * t.argmax(2, keepdims=True) + np.count_nonzero(t, 1)[:, None]
     a * (t > 0).any(0) + b * (t >= 0).all(-1, keepdims=True) + (t > 0).max(1, keepdims=True) + t.astype(int).min()

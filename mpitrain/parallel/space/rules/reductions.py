@@ -7,7 +7,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import is_half, widened
-from mpitrain.parallel.collectives import _allreduce
+from mpitrain.parallel.collectives import _allreduce, _compute_allreduce
 from mpitrain.parallel.space.array import Split, SplitError, collectively, summed
 from mpitrain.parallel.space.slabs import with_length
 from mpitrain.tape import functions
@@ -62,10 +62,10 @@ def _compute_extreme(x: Array, world: World, op: str, axes: Axes, algorithm: str
         limits = (-math.inf, math.inf) if is_inexact(x.dtype) else (np.iinfo(wide.dtype).min, np.iinfo(wide.dtype).max)
         own = xp.full(kept_shape(x.shape, axes), limits[op == "min"], wide.dtype)
     if not is_inexact(x.dtype):
-        return world.allreduce(own, op, algorithm=algorithm).astype(x.dtype)
+        return _compute_allreduce(own, world, op, algorithm).astype(x.dtype)
     is_nan = xp.isnan(own)
     both = xp.stack([xp.where(is_nan, 0, own), sign * is_nan.astype(own.dtype)])
-    both = world.allreduce(both, op, algorithm=algorithm)
+    both = _compute_allreduce(both, world, op, algorithm)
     return xp.where(both[1] != 0, math.nan, both[0]).astype(x.dtype)
 
 
@@ -74,7 +74,7 @@ def _extreme_rule(y: Array, x: Array, op: str, axes: Axes, **options: Any) -> Pu
     is_extreme = plain(x) == plain(y)
 
     def pull(dy: Array) -> Array:
-        ties = options["world"].allreduce(is_extreme.sum(axis=axes, keepdims=True))
+        ties = _compute_allreduce(is_extreme.sum(axis=axes, keepdims=True), op="sum", **options)
         return where(is_extreme, _allreduce(dy, op="sum", **options) / np.maximum(ties, 1).astype(dy.dtype), 0)
 
     return pull
