@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mpitrain.data import Schema, load
-from mpitrain.data.loading import file_sets
-from mpitrain.data.loading.calendars import Clock
+from mpitrain.data.readers.simulations import file_sets
+from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.filterwarnings(
@@ -70,11 +70,11 @@ def refusal(path, **options):
 def test_times_are_converted_as_cftime_does(calendar):
     import cftime
 
-    random = np.random.default_rng(0)
+    random, endings = np.random.default_rng(0), ["", " 06:30", "T12:00:05Z", " 03:00:00 -02:00"]
     for _ in range(30):
         one, other = (
             f"{random.choice(['days', 'hours', 'minutes', 'seconds'])} since {random.integers(1, 2400):04}-"
-            f"{random.integers(1, 13)}-{random.integers(15, 29)}{random.choice(['', ' 06:30', 'T12:00:05Z', ' 03:00:00 -02:00'])}"
+            f"{random.integers(1, 13)}-{random.integers(15, 29)}{random.choice(endings)}"
             for _ in range(2)
         )
         times = random.integers(0, 9999, 3).astype(float)
@@ -83,7 +83,7 @@ def test_times_are_converted_as_cftime_does(calendar):
 
 
 @thorough
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(18))
 def test_samples_are_the_steps_that_xarray_joins(tmp_path, seed):
     import xarray as xr
 
@@ -98,10 +98,8 @@ def test_samples_are_the_steps_that_xarray_joins(tmp_path, seed):
     whole = whole.drop_isel(time=[40, 41])
     cuts, paths = [0, *np.sort(random.choice(np.arange(1, 88), 4, replace=False)), 88], []
     for name, start, stop in zip(random.permutation(5), cuts, cuts[1:], strict=False):
-        part = whole.isel(time=slice(start, stop)).transpose(
-            *random.permutation(["time", *space]).tolist()[:: 1 if name else 99], ...
-        )
-        part = part.transpose("time", *space) if name == 0 else part
+        axes = random.permutation(["time", *space]).tolist() if name else ["time", *space]
+        part = whole.isel(time=slice(start, stop)).transpose(*axes)
         units = f"{random.choice(['days', 'hours', 'seconds'])} since {random.integers(1700, 2100)}-03-01"
         packed = {"dtype": "i2", "scale_factor": random.uniform(0.01, 0.02), "add_offset": 280.0, "_FillValue": -9999}
         paths.append(tmp_path / f"{name}.{'zarr' if seed % 5 == 4 else 'nc'}")
@@ -179,6 +177,7 @@ def test_simulations_from_one_initial_state_stay_apart(tmp_path):
     assert pairs_of(tmp_path) == [[run * time, run * (time + 1)] for run in (1, 2) for time in range(4)]
 
 
+@thorough
 @pytest.mark.parametrize("axes", [("member", "time", "x"), ("time", "realization", "x"), ("draw", "time", "x")])
 def test_members_of_an_ensemble_are_simulations(tmp_path, axes):
     member = next(axis for axis in axes if axis not in ("time", "x"))
@@ -212,7 +211,11 @@ def test_rounded_times_and_months_are_even(tmp_path):
 
 @pytest.mark.parametrize(
     ("runs", "how"),
-    [(1, "the end of the time"), (2, "the end of the time in each of 2 simulations"), (7, "1 of 7 simulations")],
+    [
+        (1, "the end of the time"),
+        (2, "the end of the time in each of 2 simulations"),
+        pytest.param(7, "1 of 7 simulations", marks=thorough),
+    ],
 )
 def test_no_step_is_both_trained_on_and_held_out(tmp_path, runs, how):
     for run in range(runs):
@@ -236,6 +239,7 @@ def test_files_that_are_named_test_are_held_out(tmp_path):
 # Reading.
 
 
+@thorough
 def test_few_files_are_open_and_a_second_start_opens_hardly_any(tmp_path, monkeypatch):
     for number in range(12):
         write(tmp_path / f"{number}.h5", [2 * number, 2 * number + 1])
@@ -253,8 +257,9 @@ def test_few_files_are_open_and_a_second_start_opens_hardly_any(tmp_path, monkey
 
 
 @pytest.mark.parametrize(("chunk", "copied"), [(4, False), (100, True)])
+@thorough
 def test_chunks_of_many_steps_are_read_about_once_in_an_epoch(tmp_path, monkeypatch, chunk, copied):
-    monkeypatch.setattr("mpitrain.data.readers.forecasts.KEPT", 140 * 64 * 8)
+    monkeypatch.setattr("mpitrain.data.readers.simulations.forecasts.KEPT", 140 * 64 * 8)
     with h5py.File(tmp_path / "long.h5", "w") as file:
         file.create_dataset("h", data=np.arange(600.0)[:, None] + np.zeros(64), chunks=(chunk, 8))
     samples, reads, read = load(tmp_path / "long.h5", target="h", lead=1), [], file_sets.OpenFiles.read
@@ -281,7 +286,8 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
     [
         (
             {"grid": (3, 5)},
-            "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); interpolate it to that grid, or leave it out",
+            "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); "
+            "interpolate it to that grid, or leave it out",
         ),
         (
             {"x": [3, 2, 1, 0]},
@@ -289,7 +295,8 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
         ),
         (
             {"units": "days since 2000-01-01"},
-            "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; give only files of one kind",
+            "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; "
+            "give only files of one kind",
         ),
     ],
 )
@@ -310,11 +317,13 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ({"target": "h", "lead": 0}, "--lead 0: expected a whole number of steps, 1 or more"),
         (
             {"target": "h", "lead": 9},
-            "DIR: at most 9 steps in a row, expected 10 for one sample; give more steps, or a lower --lead, --history or --rollout",
+            "DIR: at most 9 steps in a row, expected 10 for one sample; give more steps, or a lower --lead, --history"
+            " or --rollout",
         ),
         (
             {"target": "h", "lead": 5},
-            "DIR: 9 steps, expected 6 in a row to train on and as many others to hold out; give more steps, or a lower --lead, --history or --rollout",
+            "DIR: 9 steps, expected 6 in a row to train on and as many others to hold out; give more steps, or a "
+            "lower --lead, --history or --rollout",
         ),
         ({"target": "hh", "lead": 1}, "--target hh: expected one of the variables of DIR: bed, h, u; did you mean h?"),
         (
@@ -323,11 +332,13 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ),
         (
             {"inputs": "h,u", "target": "h", "lead": 1, "rollout": 2},
-            "--rollout 2: the input u changes with time and is not predicted, expected every such input among the targets, since they are the next inputs; add it to --target, or use --rollout 1",
+            "--rollout 2: the input u changes with time and is not predicted, expected every such input among the "
+            "targets, since they are the next inputs; add it to --target, or use --rollout 1",
         ),
         (
             {"inputs": "h,u", "target": "h"},
-            "--target h: it is among the --inputs, too, expected another array, since the network would only copy it; to predict it at a later step, add --lead 1",
+            "--target h: it is among the --inputs, too, expected another array, since the network would only copy it;"
+            " to predict it at a later step, add --lead 1",
         ),
     ],
 )

@@ -10,8 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.chunked import FEWEST_LANES, KEPT
-from mpitrain.data.loading.file_sets import (
+from mpitrain.data.loading.folders import stores_in
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations.file_sets import (
     MEMBER,
+    SPACE_NAMES,
     TIME,
     TIME_NAMES,
     Array,
@@ -23,9 +26,7 @@ from mpitrain.data.loading.file_sets import (
     open_store,
     survey,
 )
-from mpitrain.data.loading.folders import stores_in
-from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.timeline import Timeline, common_clock, joined
+from mpitrain.data.readers.simulations.timeline import Timeline, common_clock, joined
 from mpitrain.data.samples.protocols import Rows, sides_of
 from mpitrain.data.wording import counted, listed, resolved
 from mpitrain.errors import UsageError
@@ -34,7 +35,6 @@ MEMBER_NAMES = (
     "member", "members", "member_id", "ensemble", "ensemble_member", "ens", "realization", "realisation", "number",
     "run", "simulation", "sim", "trajectory", "sample", "case",
 )  # fmt: skip
-SPACE_NAMES = ("x", "y", "z", "lat", "lon", "latitude", "longitude", "level", "lev", "plev", "depth", "height")
 
 
 def paths_of(request: Request) -> list[Path]:
