@@ -108,7 +108,7 @@ WAYS = {
 }
 
 
-@pytest.mark.thorough(except_for=["blocks-parameters-3", "layer-parameters-3"])
+@pytest.mark.thorough(except_for=["layer-parameters-3"])
 @pytest.mark.parametrize(("way", "ranks"), list(zip(WAYS, (8, 2, 5, 2, 3), strict=True)))
 @pytest.mark.parametrize("network", NETWORKS)
 def test_any_ranks_train_as_one_rank_does(network, way, ranks):
@@ -176,6 +176,7 @@ def test_each_step_has_a_dropout_of_its_own():
     assert len(seen) == len(set(seen)) == 3
 
 
+@thorough
 def test_a_run_stores_the_network_of_one_step(tmp_path):
     def fitted(folder, steps):
         return mpitrain.fit(trainer_of(SoloWorld(), Own(), steps=steps), tmp_path / folder, progress="none")

@@ -47,7 +47,7 @@ def stream(count):
     return Stream(lambda step: (fields(1), fields(1)), 1, held_out=(fields(count), fields(count))), NUMBERS, ()
 
 
-@pytest.mark.thorough(except_for=["classification-4", "stream"])
+@pytest.mark.thorough(except_for=["classification-4"])
 @pytest.mark.parametrize(
     ("data", "batch", "ranks", "at_once"),
     [(regression, 1, 1, 1), (regression, 5, 2, 3), (classification, 4, 2, 2), (stream, None, 1, 1)],
