@@ -17,8 +17,9 @@ from mpitrain.parallel.space.slabs import Segment, Slabs, along, with_length
 from mpitrain.tape.primitive import Function
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rules.indexing import _getitem
+from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Parts
-from mpitrain.tape.traced import Distributed, Operand, any_traced
+from mpitrain.tape.traced import Distributed, any_traced
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """For a function of NumPy or of the tape: what is called instead, with that function first. rules/ fills it."""
@@ -120,9 +121,9 @@ class Split(Distributed):
                 raise
             raise SplitError(error.reason, name) from None
         except TypeError as error:
-            if "argument" not in str(error) or (name := _name_of(function)) is None:
+            if (name := _name_of(function)) is None:
                 raise
-            raise SplitError(f"does not take these arguments with a split array, {LISTED}", name) from error
+            raise SplitError(f"does not take these arguments with a split array ({error}), {LISTED}", name) from error
 
     def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
         return self.apply(function, *arguments, **options)
@@ -131,7 +132,7 @@ class Split(Distributed):
         if method == "__call__":
             return self.apply(ufunc, *operands, **options)
         if method == "outer" and not options:
-            a, b = (x if isinstance(x, Operand) else np.asarray(x) for x in operands)
+            a, b = map(as_operand, operands)
             return ufunc(a[(..., *(None,) * b.ndim)], b)
         return self.apply((ufunc, method), *operands, **{"axis": 0} | options)
 
