@@ -43,7 +43,7 @@ def product(a, b, out, bias=None):
             "matmul: expected a bias for each column",
         ),
         (("scatter_add", floats(2, 3), np.array([2]), floats(1, 3)), "scatter_add: an id is outside the table"),
-        (("pad", floats(1, 2, 2, 1), floats(1, 3, 3, 1), 2, 0), "pad: the images do not fit"),
+        (("pad", floats(1, 2, 2, 1), floats(1, 3, 3, 1), 0, 2, 0, 0), "pad: the images do not fit"),
         (("swiglu", floats(2, 5), None, floats(2, 2), 3), "swiglu: expected x twice as wide as the result"),
         (("swiglu", floats(2, 4), floats(2, 2), floats(2, 2), 3), "swiglu: expected a gradient as wide as x"),
         (("swiglu", floats(2, 4), None, floats(2, 2), 1), "swiglu: expected SiLU or a GELU"),

@@ -163,7 +163,7 @@ def pairs(least, most):
     st.integers(0, 3),
     pairs(1, 9),
     POSITIVE,
-    st.builds(Window, pairs(1, 4), pairs(1, 4), pairs(0, 1), pairs(1, 1)),
+    st.builds(Window.of, pairs(1, 4), pairs(1, 4), pairs(0, 1), pairs(1, 1)),
     LAYOUTS,
 )
 @example(13, (28, 28), 19, Window((2, 2), (2, 2)), "plain")
