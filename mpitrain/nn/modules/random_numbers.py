@@ -115,5 +115,5 @@ class RandomNumbers:
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers
         dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype
         numbers = namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype))
-        numbers = numbers if RECORDING.get() is None else constant(numbers)
-        return field.like(numbers) if is_split else numbers
+        drawn = numbers if RECORDING.get() is None else constant(numbers)
+        return field.like(drawn) if is_split else drawn
