@@ -59,7 +59,7 @@ class FromPersistence(Module):
         self.changes, self._newest = network, forecast.newest
         self.gain = Weight([1.0 if channel is None else FIRST_GAIN for channel in self._newest])
 
-    def __call__(self, x: Array) -> Array:
+    def __call__(self, x: Array) -> Array:  # type: ignore[override]
         first, count = self._newest[0], len(self._newest)
         if first is not None and self._newest == tuple(range(first, first + count)):
             newest = x[..., first : first + count]

@@ -19,10 +19,11 @@ from mpitrain.memory import empty
 from mpitrain.nn.container import Branches, Container, Identity, Sequential, Wrapper, with_layers
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.activation import Activation, LeakyReLU, SwiGLU
+from mpitrain.nn.layers.activation import Activation, LeakyReLU
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.layers.convolution import Convolution
+from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.group_norm import GroupNorm
@@ -151,7 +152,8 @@ class OnSlabs(Wrapper):
                 f"space: {named(layer)} may mix positions, expected convolutions, pooling, norms, and layers that take "
                 f"each position alone; {remedy}, {WITHOUT_SPACE}"
             )
-        if not (type(layer).forward in ANY_AXIS and 0 < x.axis < x.local.ndim - 1) and not isinstance(layer, Embedding):
+        takes_axis = TAKEN_AXES.get(type(layer).forward)
+        if takes_axis is None or not takes_axis(x.axis, x.ndim):
             self._check_axis(x)
         y, context = layer.forward(x.local, call._replace(positions=SlabPositions(x)))
         return x.like(y), context
@@ -323,7 +325,9 @@ class Branch(OnSlabs):
 WHOLE_FIELDS: dict[Any, type[OnSlabs]] = {GlobalAveragePool.forward: MeanOnSlabs, Flatten.forward: FlattenOnSlabs}
 """By the `forward` that they stand for."""
 
-ANY_AXIS = frozenset(
-    kind.forward for kind in (Activation, BatchNorm, GroupNorm, Identity, LayerNorm, LeakyReLU, Linear, SwiGLU)
-)
-"""These work along any split axis between the samples and the channels."""
+TAKEN_AXES: dict[Any, Callable[[int, int], bool]] = {
+    **{kind.forward: lambda axis, ndim: True for kind in (Activation, Identity, LeakyReLU)},
+    **{kind.forward: lambda axis, ndim: axis == 1 for kind in (Dropout, Embedding)},
+    **{kind.forward: lambda axis, ndim: 0 < axis < ndim - 1 for kind in (BatchNorm, GroupNorm, LayerNorm, Linear)},
+}
+"""Which split axis a layer takes in an array of so many axes, if not only axis 1 before the channels."""

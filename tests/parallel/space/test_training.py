@@ -13,7 +13,9 @@ from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
 from mpitrain.optim import LBFGS, SGD, AdamW
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.space.windows import drawn
 from mpitrain.testing import assert_equals_serial
+from mpitrain.training.trainer.hardware import Comparisons
 from mpitrain.training.trainer.state import load_state, state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)
@@ -87,6 +89,29 @@ class Around(nn.Module):
 @pytest.mark.parametrize("model", [thorough(partial(resnet, 8)), partial(cnn, channels=(2, 3))])
 def test_a_classifier_whose_head_sees_whole_fields(model):
     same(model((9, 8, 2), 3), Fields((9, 8, 2), (), classes=3), mesh="space=3", tolerance=1e-8)
+
+
+class Transposing(nn.Module):
+    """Calls layers on arrays that are split along other axes, and on one that is not split."""
+
+    def __init__(self):
+        self.across = nn.Sequential(nn.Linear(2, 2), nn.GroupNorm(1, 2), nn.SyncBatchNorm(2), nn.LayerNorm(2))
+        self.rows, self.whole = nn.Sequential(nn.GELU(), nn.Dropout(0.3), nn.LeakyReLU()), nn.Conv1d(2, 2, 3, padding=1)
+
+    def __call__(self, x):
+        y = self.across(x.swapaxes(1, 2)).swapaxes(1, 2)
+        return y * self.rows(y[:, :, 0, 0])[..., None, None] + self.whole(y.mean(axis=1))[:, None]
+
+
+def test_layers_along_other_axes():
+    same(Transposing(), Fields((3, 4, 2), (3, 4, 2)), NUMBERS, mesh="space=5", tolerance=1e-7)
+
+
+@pytest.mark.parametrize("kind", [thorough("own class"), "arrays"])
+def test_replicas_of_space_ranks_compare_their_cores(kind):
+    samples = Fields((7, 5, 2), (7, 5, 2))
+    setting = mixed_network, NUMBERS, samples.as_arrays() if kind == "arrays" else samples
+    assert on("data=2,space=2", lambda one: Comparisons(one).of_cores(), *setting).results == 4 * [(None, True)]
 
 
 class Forces(nn.Module):
@@ -279,3 +304,13 @@ def test_a_whole_run_reads_only_each_ranks_slab_of_a_file(tmp_path, monkeypatch)
         samples,
     )
     assert max(rows) == 200
+
+
+def test_the_picture_of_the_halos():
+    """With stride 2, row r of the result reads the rows 2 r - 1 to 2 r + 1."""
+    assert """
+         holds   computes on    result
+rank 0   0-2     . 0-1          0
+rank 1   3-5     [1-2 <0] 3-5   1-2
+rank 2   6-9     [5 <1] 6-9     3-4
+""" in drawn(3)
