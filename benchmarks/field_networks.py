@@ -1,6 +1,6 @@
 """Training steps of networks for simulated fields, beside the same in PyTorch: on one core, in turns.
 
-    python benchmarks/fields.py
+    python benchmarks/field_networks.py
 
 A rollout applies two 3 x 3 convolutions with periodic padding and a tanh between them, from 3 variables to 16 or 64
 channels and back, four times, each time adding the result to the field. The other network is `unet` on volumes. A step
