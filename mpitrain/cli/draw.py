@@ -136,7 +136,7 @@ def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path 
 
 def draw_halos(ranks: int, algorithm: str | None, html: Path | None) -> None:
     """Print which rows space ranks hold and fetch."""
-    from mpitrain.parallel.space.windows import drawn
+    from mpitrain.parallel.space.picture import drawn
 
     if algorithm is not None or html is not None:
         raise UsageError("draw space: expected no --algorithm and no --html; it prints one exchange, as text")

@@ -20,7 +20,7 @@ from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract
 from mpitrain.tape.rules.indexing import scatter
 from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape, sum_
 from mpitrain.tape.rules.shapes import as_operand, reshape
-from mpitrain.tape.tape import OPEN, Pull
+from mpitrain.tape.tape import OPEN, Pull, Tape
 from mpitrain.tape.traced import (
     Operand,
     any_traced,
@@ -216,12 +216,21 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         outputs, nested_outputs = flattened(returned[0])
         outputs = [copied(as_operand(plain(y))) for y in outputs]  # the function may use its buffers again
         pull = _checked_pull(name, returned[1], [getattr(x, "shape", ()) for x in inputs], nested_outputs)
-        traced = record_first_order(name, inputs, outputs, pull, tapes)
+        for tape in tapes:
+            outputs = record_first_order(name, inputs, outputs, partial(_pull_of_totals, tape, pull), [tape])
         return nested_outputs(
-            y if isinstance(y, Operand) and is_inexact(y.dtype) else constant(plain(y)) for y in traced
+            y if isinstance(y, Operand) and is_inexact(y.dtype) else constant(plain(y)) for y in outputs
         )
 
     return own
+
+
+def _pull_of_totals(tape: Tape, pull: Callable[..., Any], gradients: list[Array]) -> Any:
+    """Run a user's `pull` on whole gradients, also where ranks have parts of them: it need not be linear."""
+    if tape.parts is None:
+        return pull(gradients)
+    found = pull([tape.parts.total(dy) for dy in gradients])
+    return found if tape.parts.is_first else [dx if dx is None else namespace(dx).zeros_like(dx) for dx in found]
 
 
 def _lent(x: Any, is_kept: bool) -> Any:

@@ -365,3 +365,38 @@ def test_uneven_steps_and_other_steps_than_the_runs_are_refused(tmp_path):
         refusal(tmp_path / "*.nc", lead=1)
         == "DIR/*.nc: no such file or folder, and none matches it as a pattern; check the path"
     )
+
+
+def test_simulations_that_share_their_first_and_their_steady_state_stay_apart(tmp_path):
+    for run in (1, 2):
+        write(tmp_path / f"{run}.h5", range(9), h=(("time", "x"), np.outer([0, run, 3, 3, 3, 3, 3, 3, 3], [1, 1, 1])))
+    assert len(pairs_of(tmp_path)) == 16
+
+
+@pytest.mark.parametrize("options", [{"target": "f,h", "lead": 1}, {"inputs": "f", "target": "h"}], ids=str)
+def test_simulations_that_share_a_forcing_stay_apart(tmp_path, options):
+    for run in range(6):
+        write(tmp_path / f"{run}.h5", range(5), run, f=(("time", "y", "x"), np.arange(60.0).reshape(5, 3, 4)))
+    samples = load(tmp_path, **options)
+    assert samples.count + samples.test_count == 6 * (5 - options.get("lead", 0))
+
+
+@pytest.mark.parametrize(
+    "names", ["out_{}.h5 static_{}.h5", "out{}.h5 static{}.h5", "h/run{}.h5 depth/run{}.h5", "{}/out_1.h5 {}/static.h5"]
+)
+def test_each_simulation_gets_its_own_constant(tmp_path, names):
+    for run in range(3):
+        out, static = (tmp_path / name for name in names.format(run, run).split())
+        write(out, range(4), run)
+        write(static, [], h=None, depth=(("y", "x"), np.full((3, 4), 1000.0 * run)))
+    samples = load(tmp_path, inputs=["h", "depth"], target="h", lead=1)
+    inputs = samples.batch(np.arange(samples.count))[0] * samples.schema.deviation + samples.schema.mean
+    assert np.allclose(inputs[..., 0].round() // 1000, inputs[..., 1] / 1000, atol=1e-3)
+
+
+def test_a_constant_of_no_clear_simulation_is_refused(tmp_path):
+    write(tmp_path / "out.h5", range(9))
+    for name, depth in {"deep": 9.0, "flat": 1.0}.items():
+        write(tmp_path / f"{name}.h5", [], h=None, depth=(("y", "x"), np.full((3, 4), depth)))
+    with pytest.raises(UsageError, match=r"out.h5: no depth, and deep.h5 and flat.h5 have different ones: expected"):
+        load(tmp_path, inputs=["h", "depth"], target="h", lead=1)

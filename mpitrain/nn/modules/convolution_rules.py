@@ -21,7 +21,7 @@ from mpitrain.tape.primitive import Function, primitive
 from mpitrain.tape.traced import Distributed
 
 
-class Geometry(NamedTuple):
+class ConvolutionCall(NamedTuple):
     """One call of a convolution: the class whose methods compute it, the layer, and the shapes of x and w."""
 
     kind: Any
@@ -41,20 +41,20 @@ class Geometry(NamedTuple):
             listener(self.layer.flops(self.x_shape, y.shape))
 
 
-def _compute_result(x: Array, w: Array, of: Geometry) -> Array:
+def _compute_result(x: Array, w: Array, of: ConvolutionCall) -> Array:
     with Paused():
         y = of.kind.forward(of.bare(w), fitted(x, w), INFERENCE)[0]
     of.count_flops(y)
     return y
 
 
-def _compute_input_gradient(dy: Array, w: Array, of: Geometry) -> Array:
+def _compute_input_gradient(dy: Array, w: Array, of: ConvolutionCall) -> Array:
     of.count_flops(dy)
     with Paused():
         return of.kind.backward_input(of.bare(w), ShapeOnly(of.x_shape), fitted(dy, w))
 
 
-def _compute_weight_gradient(x: Array, dy: Array, of: Geometry) -> Array:
+def _compute_weight_gradient(x: Array, dy: Array, of: ConvolutionCall) -> Array:
     of.count_flops(dy)
     dw = empty(of.w_shape, dy.dtype, namespace(dy))
     with Paused():
@@ -96,4 +96,4 @@ def without_bias(kind: type, layer: Any, x: Array, weight: Array) -> Array:
     """Do the work of `convolve`, given the layer's `weight`, and leave out the bias."""
     if isinstance(x, Distributed):
         return x.apply(without_bias, kind, layer, x, weight)
-    return _result(x, weight, of=Geometry(kind, layer, x.shape, weight.shape))
+    return _result(x, weight, of=ConvolutionCall(kind, layer, x.shape, weight.shape))

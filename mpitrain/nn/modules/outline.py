@@ -20,6 +20,7 @@ from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.pooling import GlobalAveragePool
 from mpitrain.nn.layers.recurrent import Recurrent
+from mpitrain.tape.tape import Parts
 
 
 class Lockstep(Protocol):
@@ -54,6 +55,7 @@ class Conditions(NamedTuple):
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
         watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
         adapt: Takes a layer that the code calls, and returns the one that computes in its place: for split arrays.
+        parts: How the ranks that share those add up their parts of a gradient.
         row_kinds: For batches of graphs: whether each draw of random numbers is for nodes, edges or graphs.
     """
 
@@ -70,6 +72,7 @@ class Conditions(NamedTuple):
     resting: frozenset[str] = frozenset()
     watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
     adapt: Callable[[Layer], Layer] | None = None
+    parts: Parts | None = None
     row_kinds: dict[Any, set[str]] | None = None
 
     @property

@@ -143,7 +143,8 @@ class Recording:
         self, code: Callable[[Any], Any], given: list[Any], nested: Callable[[Any], Any], watched: list[bool]
     ) -> tuple[list[Any], Callable[[Any], Any]]:
         """Run `code` on plain arrays, of which those that are `watched` get a gradient. Return its results, flat."""
-        tape = self.tape
+        if (tape := self.tape) is not None:
+            tape.parts = self.conditions.parts
         tokens = RECORDING.set(self), OPEN.set(()), ORDERS.set(self.orders)
         if tape is not None and self.outline is not None:
             _RUNNING[id(self)] = self.outline, get_ident()

@@ -46,7 +46,7 @@ class Split(Distributed):
     def __init__(self, local: Array, axis: int, length: int, slabs: Slabs):
         self.local, self.axis, self.length, self.slabs = local, axis, length, slabs
         for tape in OPEN.get():
-            tape.parts = tape.parts or Parts(slabs.rank == 0, partial(summed, slabs))
+            tape.parts = tape.parts or parts_of(slabs)
 
     @classmethod
     def of(cls, whole: Array, axis: int, slabs: Slabs) -> "Split":
@@ -162,3 +162,8 @@ def collectively(collective: Function, slabs: Slabs, x: Array, **options: Any) -
 def summed(slabs: Slabs, x: Array) -> Array:
     """Return the sum of a plain or traced array over all ranks of the `slabs`. Collective."""
     return collectively(_allreduce, slabs, x, op="sum")
+
+
+def parts_of(slabs: Slabs) -> Parts:
+    """Return how the ranks of the `slabs` share the gradient of an array that is not split."""
+    return Parts(slabs.rank == 0, partial(summed, slabs))

@@ -16,10 +16,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.container import Branches, Container, Identity, Sequential, Wrapper, with_layers
+from mpitrain.nn.container import Branches, Container, Identity, Sequential, Wrapper, descendants, with_layers
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.activation import Activation, LeakyReLU
+from mpitrain.nn.layers.activation import Activation, LeakyReLU, Scale, SoftCap
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.layers.convolution import Convolution
@@ -36,13 +36,13 @@ from mpitrain.nn.layers.upsample import Upsample
 from mpitrain.nn.modules.convolution_rules import without_bias
 from mpitrain.nn.modules.outline import Inlined, with_conditions
 from mpitrain.nn.modules.recording import named
-from mpitrain.nn.notes import notes_on
+from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
-from mpitrain.parallel.space.array import RULES, Split, SplitError
+from mpitrain.parallel.space.array import RULES, Split, SplitError, parts_of
 from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined, with_length
-from mpitrain.parallel.space.windows import Geometry, geometry_of
+from mpitrain.parallel.space.windows import SlidingWindow, geometry_of
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.traced import flattened, is_array, local_part, mapped
@@ -57,7 +57,7 @@ def on_slabs(layer: Layer, slabs: Slabs) -> Layer:
     """Return a layer or a network that takes split arrays. It works with the arrays that `layer` is bound to."""
     kind = type(layer)
     if isinstance(layer, Inlined):
-        return with_conditions(layer, adapt=lambda called: on_slabs(called, slabs))
+        return with_conditions(layer, adapt=lambda called: on_slabs(called, slabs), parts=parts_of(slabs))
     if isinstance(layer, Container) and kind.forward is Sequential.forward:
         return with_layers(layer, {name: on_slabs(child, slabs) for name, child in layer.children().items()})
     if isinstance(layer, Wrapper):
@@ -92,6 +92,13 @@ def split_fields(inputs: Any, slabs: Slabs) -> Any:
         return Split(np.ascontiguousarray(x[:, own.start : own.stop]), 1, length, slabs) if is_field else x
 
     return mapped(split, inputs)
+
+
+def _takes_positions_alone(layer: Layer) -> bool:
+    """Return whether a layer is divisible. What a built-in class says does not hold for the forward of a subclass."""
+    owners = (kind for kind in type(layer).__mro__ if {"positionwise", "forward"} & vars(kind).keys())
+    is_said = "positionwise" in vars(layer) or "positionwise" in vars(next(owners))
+    return is_divisible(layer) and (is_said or not isinstance(layer, LeakyReLU | Scale | SoftCap))
 
 
 class SlabPositions(Positions):
@@ -129,6 +136,9 @@ class OnSlabs(Wrapper):
         return y, (is_split, flops, context)
 
     def backward(self, context: Any, dy: Any, *how: Any, **options: Any) -> Any:
+        if not context[0] and not all(is_built_in(one) for _, one in descendants(self.layer)):
+            parts = parts_of(self.slabs)  # a program's backward need not be linear, so one rank gets all of them
+            dy = mapped(lambda one: one if one is None else parts.total(one) * parts.is_first, dy)
         return self._run_back(context, dy, lambda layer, own, dy: layer.backward(own, dy, *how, **options))
 
     def backward_input(self, context: Any, dy: Any) -> Any:
@@ -145,7 +155,7 @@ class OnSlabs(Wrapper):
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
         layer = self.layer
         is_norm = type(layer).forward in (BatchNorm.forward, GroupNorm.forward)
-        if not (is_norm or is_divisible(layer)) or isinstance(layer, Attention | MixtureOfExperts):
+        if not (is_norm or _takes_positions_alone(layer)) or isinstance(layer, Attention | MixtureOfExperts):
             remedy = "if it mixes none, give its class positionwise = True; else write it as a Module"
             remedy = "pool the field before it" if type(layer).__module__.startswith("mpitrain.") else remedy
             raise refusal(
@@ -204,7 +214,7 @@ class WindowOnSlabs(OnSlabs):
         del inner, whole
         return self.slabs.add_to_owners(dx.reshape(len(dy), len(route.wanted), *dx.shape[2:]), 1, route)
 
-    def _rows(self, x: Array, halos: list[Array], route: Route, geometry: Geometry) -> Array:
+    def _rows(self, x: Array, halos: list[Array], route: Route, geometry: SlidingWindow) -> Array:
         """Return the rows on which this rank computes. If its result has no rows, a batch without samples."""
         if not route.wanted:
             return empty((0, geometry.reach, *x.shape[2:]), x.dtype, namespace(x))

@@ -81,7 +81,8 @@ class SlabReplica(Replica):
                     f"target for each position along axis 1; or write the loss with Task.from_function"
                 )
         targets, counted = self._split(batch.targets), self._split_mask(batch)
-        if counted is not None:  # a loss decides by the mask which samples count, and all ranks must decide alike
+        # A loss decides by the mask which samples count, and all ranks must decide alike.
+        if counted is not None or not has_split(output):
             targets, counted = self.gathered((targets, counted))
         scored = super().loss(output, Batch(None, targets, None, counted), scale, training, predictions)
 

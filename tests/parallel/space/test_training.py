@@ -13,7 +13,7 @@ from mpitrain.models import CLASSES, NUMBERS, Metric, Task, cnn, resnet, unet
 from mpitrain.nn.loss import Scored
 from mpitrain.optim import LBFGS, SGD, AdamW
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.space.windows import drawn
+from mpitrain.parallel.space.picture import drawn
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.trainer.hardware import Comparisons
 from mpitrain.training.trainer.state import load_state, state_of
@@ -133,6 +133,32 @@ def test_second_derivatives(axes, ranks):
     same(model, Fields(shape, shape), NUMBERS, mesh=f"space={ranks}", tolerance=1e-8, lr=1e-4)
 
 
+@nn.custom_gradient
+def clipped(x):
+    return x, lambda dy: np.clip(dy, -0.01, 0.01)
+
+
+class Clipped(nn.Layer):
+    def forward(self, x, call):
+        return x, None
+
+    def backward_input(self, context, dy):
+        return np.clip(dy, -0.01, 0.01)
+
+
+class Decoding(nn.Module):
+    def __init__(self):
+        self.decode = nn.Linear(2, 40)
+
+    def __call__(self, x):
+        return self.decode(clipped(x)).reshape(-1, 5, 4, 2)
+
+
+def test_a_backward_that_is_not_linear_and_a_field_that_is_not_split():
+    model = nn.Sequential(nn.Linear(2, 2), nn.GlobalAveragePool(), Clipped(), nn.Linear(2, 2), Decoding())
+    same(model, Fields((5, 4, 2), (5, 4, 2)).as_arrays(), NUMBERS, mesh="space=3", global_batch=6)
+
+
 def test_a_frozen_beginning():
     same(mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh="space=2", freeze=["0", "1"])
 
@@ -220,9 +246,15 @@ class Smooth(nn.Layer):
         return x + np.roll(x, 1, axis=1), None
 
 
+class Centred(nn.LeakyReLU):
+    def forward(self, x, call):
+        return super().forward(x - x.mean(axis=1, keepdims=True), call)
+
+
 @pytest.mark.parametrize(
     ("layer", "words"),
     [
+        (Centred, r"space: 0 \(Centred\) may mix positions"),
         (Smooth, r"space: 0 \(Smooth\) may mix positions, .* positionwise = True; else write it as a Module"),
         (partial(nn.GRU, 2, 2), r"space: 0 \(GRU\) may mix positions, .* or use a mesh without space"),
         (partial(nn.Attention, 2, 1), r"space: 0 \(Attention\) may mix positions"),

@@ -25,7 +25,7 @@ from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.loading.team import Team
 from mpitrain.data.readers.npy_files import check_members, open_npz
 from mpitrain.data.readers.simulations.calendars import Clock
-from mpitrain.data.samples.protocols import Indices, positions
+from mpitrain.data.samples.protocols import Indices, bands, positions
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import folded
 from mpitrain.errors import UsageError
@@ -37,7 +37,7 @@ TIME, MEMBER = "<time>", "<member>"
 """Our names of the axis of the steps and of that of an ensemble, whatever a file calls them."""
 
 
-class Array(NamedTuple):
+class FileArray(NamedTuple):
     """A variable in one file. Its `axes` are empty strings if they have no names; `dtype` is that of decoded values."""
 
     axes: Sequence[str]
@@ -69,7 +69,7 @@ class File(NamedTuple):
         grid: The first, the middle and the last value of the coordinate of each other axis.
     """
 
-    arrays: dict[str, Array]
+    arrays: dict[str, FileArray]
     time_axis: str | None
     times: Sequence[float]
     clock: Clock
@@ -128,7 +128,7 @@ def survey(request: Request, paths: Sequence[Path], wanted: Collection[str]) -> 
     found = request.prepared(["files", sorted(wanted)], lambda draft: draft.team.map("reading the files", look, paths))
     files = [File(*one) for one in found.about]
     return [
-        file._replace(arrays={name: Array(*one) for name, one in file.arrays.items()}, clock=Clock(*file.clock))
+        file._replace(arrays={name: FileArray(*one) for name, one in file.arrays.items()}, clock=Clock(*file.clock))
         for file in files
     ]
 
@@ -158,13 +158,13 @@ def _look(wanted: Collection[str], path: Path) -> File:
         return File(arrays, next(iter(axes_of(store, clock)), None), times.tolist(), meaning, precision, grid)
 
 
-def _described(path: Path, store: Store, name: str) -> Array:
+def _described(path: Path, store: Store, name: str) -> FileArray:
     array, coding = store.raw(name)
     if array.dtype.kind not in "biuf":
         raise UsageError(f"{path}: {name}: elements of {array.dtype}, expected numbers; choose other variables")
     chunks = getattr(array, "chunks", None) or [1] * len(array.shape)
     dtype = coding.decode(np.empty(0, array.dtype)).dtype.name
-    return Array(axes_of(store, name), array.shape, chunks, dtype, attributes_of(store, name).get("units", ""))
+    return FileArray(axes_of(store, name), array.shape, chunks, dtype, attributes_of(store, name).get("units", ""))
 
 
 def _time_coordinate(store: Store, axes: Collection[str]) -> str | None:
@@ -231,7 +231,7 @@ class Steps:
 
     name: str
     files: OpenFiles
-    arrays: Mapping[int, Array]
+    arrays: Mapping[int, FileArray]
     places: np.ndarray
     box: Mapping[str, range]
     dtype: Any
@@ -305,3 +305,11 @@ class Steps:
 def bytes_of(rows: Any) -> int:
     """Return the size of all these rows in memory."""
     return int(math.prod(rows.shape) * np.dtype(rows.dtype).itemsize)
+
+
+def excerpt(name: str, opened: OpenFiles, file: int, array: FileArray, step: int = 0) -> np.ndarray:
+    """Return the field of a variable at one step of a file; of a large field, the middle."""
+    box = {axis: range(size) for axis, size in sorted(array.sizes.items()) if axis not in (TIME, MEMBER)}
+    single = {file: array._replace(chunks=[1] * len(array.axes))}
+    parts = bands(Steps(name, opened, single, np.array([[file, 0, step]]), box, np.float64))
+    return np.asarray(parts[len(parts) // 2][:])

@@ -17,6 +17,7 @@ from mpitrain.data.loading.stores import Store
 from mpitrain.data.readers.simulations.file_sets import (
     TIME,
     File,
+    FileArray,
     OpenFiles,
     Steps,
     bytes_of,
@@ -90,15 +91,21 @@ class JoinedFiles:
         request.once(partial(note_doubts, request, self.paths[numbers[0]], own))
         first = files[numbers[0]].arrays[own]
         box = {str(axis): range(size) for axis, size in enumerate(first.shape[1:])}
-        fewest = SMALLEST * first.shape[0] // bytes_of(first)  # rows that are worth a call of the library
         for number in numbers:
             file, array = files[number], files[number].arrays[own]
             has_times = (file.time_axis, len(file.times)) == (array.axes[0], array.shape[0])
-            array = array._replace(axes=[TIME, *box], chunks=[max(fewest, array.chunks[0]), *array.chunks[1:]])
-            files[number] = file._replace(arrays={own: array}, times=file.times if has_times else [])
+            steps_of = {name: _as_steps(one) for name, one in file.arrays.items() if one.shape[:1] == array.shape[:1]}
+            files[number] = file._replace(arrays=steps_of, times=file.times if has_times else [])
         if numbers[0] not in self.timelines:  # the inputs decide, so that their targets stay with them
             self.timelines[numbers[0]] = joined(request, files, self.opened, own, numbers)
         arrays = {number: files[number].arrays[own] for number in numbers}
         dtype = np.result_type(*{array.dtype for array in arrays.values()})
         steps = Steps(own, self.opened, arrays, self.timelines[numbers[0]].places, box, dtype)
         return replace(steps, kept=KEPT // 4) if steps.steps_in_chunk == 1 else copied(request, steps)
+
+
+def _as_steps(array: FileArray) -> FileArray:
+    """Return an array whose first axis is the time, and whose others are known by their numbers."""
+    fewest = SMALLEST * array.shape[0] // max(1, bytes_of(array))  # rows that are worth a call of the library
+    axes = [TIME, *map(str, range(len(array.shape) - 1))]
+    return array._replace(axes=axes, chunks=[max(fewest, array.chunks[0]), *array.chunks[1:]])

@@ -1,6 +1,6 @@
 """Join the steps of many files into simulations, by their times; and find the gaps in these.
 
-    a/1.nc  0 1 2 3                 a/2.nc begins with the last step of a/1.nc, and has the same values there.
+    a/1.nc  0 1 2 3                 a/2.nc begins with the last step of a/1.nc, and each variable is the same there.
     a/2.nc        3 4 5   7 8       So the two are one simulation, with a gap after 5.
     b/1.nc  0 1 2 3 4               b/1.nc has other values at the same times: another simulation.
 
@@ -9,7 +9,7 @@ Files that do not fit into one simulation are divided by the first word in which
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -17,8 +17,7 @@ import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
-from mpitrain.data.readers.simulations.file_sets import MEMBER, TIME, Array, File, OpenFiles, Steps
-from mpitrain.data.samples.protocols import bands
+from mpitrain.data.readers.simulations.file_sets import MEMBER, TIME, File, FileArray, OpenFiles, excerpt
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
@@ -91,12 +90,10 @@ def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str
         raise UsageError(f"{request.path}: all times of {name} are missing, expected a time for each step")
     precision = max(files[number].precision for number in having)
     shortest = min(np.diff(piece.times).min(initial=np.inf) for piece in pieces)
-    joiner = _Joiner(
-        pieces, name, arrays, opened, min(precision, UNEVEN * shortest) if shortest < np.inf else precision
-    )
+    joiner = _Joiner(pieces, name, files, opened, min(precision, UNEVEN * shortest) if shortest < np.inf else precision)
     groups = [[number] for number in range(len(pieces))]
     if not timeless and len(pieces) > 1:
-        what = ["simulations", name, list(having)]
+        what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays})]
         groups = request.prepared(what, lambda draft: request.once(joiner.simulations, "joining the files")).about
     places, times, repeated = [], [], 0
     for group in groups:
@@ -112,7 +109,7 @@ def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str
     return Timeline(np.concatenate(places), np.concatenate(times), np.cumsum([0, *map(len, times)]), clock, precision)
 
 
-def _pieces(number: int, file: File, array: Array, opened: OpenFiles) -> Iterator[Piece]:
+def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Iterator[Piece]:
     """Yield the steps of a file that have a time: sorted, or cut wherever a time comes again."""
     path, count = opened.paths[number], array.sizes.get(TIME, 1)
     times = np.asarray(file.times, np.float64) if len(file.times) else np.arange(count, dtype=np.float64)
@@ -130,7 +127,7 @@ class _Joiner(NamedTuple):
 
     pieces: Sequence[Piece]
     name: str
-    arrays: Mapping[int, Array]
+    files: Sequence[File]
     opened: OpenFiles
     tolerance: float
 
@@ -149,29 +146,28 @@ class _Joiner(NamedTuple):
 
     def _continues(self, earlier: Piece, later: Piece) -> bool:
         """Return whether a piece goes on where an earlier one ends, or repeats the end of that."""
-        if self.arrays[earlier.file].sizes.get(MEMBER) != self.arrays[later.file].sizes.get(MEMBER):
+        ours, theirs = (self.files[piece.file].arrays for piece in (earlier, later))
+        if ours[self.name].sizes.get(MEMBER) != theirs[self.name].sizes.get(MEMBER):
             return False
         if later.times[0] > earlier.times[-1] + self.tolerance:
             return True
         if later.times[-1] < earlier.times[-1] - self.tolerance:
             return False
-        # A restart begins with a known state. Runs that begin together may share only that, so their ends must agree.
-        time = later.times[0] if later.times[0] > earlier.times[0] + self.tolerance else earlier.times[-1]
-        one, other = (self._field(piece, time) for piece in (earlier, later))
-        if one is None or other is None:
-            return False
-        spread = np.nan_to_num(np.fmax.reduce(one, axis=None) - np.fmin.reduce(one, axis=None))
-        return bool(np.allclose(one, other, rtol=1e-6, atol=SAME * spread, equal_nan=True))
+        # Independent runs may share their initial state, their steady state, or a forcing. So look all over.
+        shared = later.times[later.times <= earlier.times[-1] + self.tolerance]
+        times = np.unique(shared[[0, min(1, len(shared) - 1), len(shared) // 2, -1]])
+        return all(self._agree(earlier, later, name, time) for time in times for name in sorted(ours.keys() & theirs))
 
-    def _field(self, piece: Piece, time: float) -> np.ndarray | None:
-        """Return the field of a piece at a time, or the middle of a large one; None if it has no step then."""
-        steps, array = piece.steps[abs(piece.times - time) <= self.tolerance], self.arrays[piece.file]
-        if not len(steps):
-            return None
-        box = {axis: range(size) for axis, size in sorted(array.sizes.items()) if axis not in (TIME, MEMBER)}
-        single = {piece.file: array._replace(chunks=[1] * len(array.axes))}
-        parts = bands(Steps(self.name, self.opened, single, np.array([[piece.file, 0, steps[0]]]), box, np.float64))
-        return np.asarray(parts[len(parts) // 2][:])
+    def _agree(self, earlier: Piece, later: Piece, name: str, time: float) -> bool:
+        """Return whether both pieces have a step at this time, with the same field of a variable."""
+        fields = []
+        for piece in (earlier, later):
+            if not len(steps := piece.steps[abs(piece.times - time) <= self.tolerance]):
+                return False
+            fields.append(excerpt(name, self.opened, piece.file, self.files[piece.file].arrays[name], steps[0]))
+        one, other = fields
+        spread = np.nan_to_num(np.fmax.reduce(one, axis=None) - np.fmin.reduce(one, axis=None))
+        return one.shape == other.shape and np.allclose(one, other, rtol=1e-6, atol=SAME * spread, equal_nan=True)
 
 
 def usual_step(timeline: Timeline) -> float | None:

@@ -1,9 +1,11 @@
 """The variables of simulations in a set of files: which axes are time, ensemble and space, and all steps as rows."""
 
+import re
+import zlib
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
-from os.path import commonprefix
+from functools import cache, partial
+from os.path import commonpath
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,11 +19,12 @@ from mpitrain.data.readers.simulations.file_sets import (
     SPACE_NAMES,
     TIME,
     TIME_NAMES,
-    Array,
     File,
+    FileArray,
     OpenFiles,
     Steps,
     bytes_of,
+    excerpt,
     note_doubts,
     open_store,
     survey,
@@ -118,7 +121,7 @@ def simulations_in(request: Request, paths: Sequence[Path], files: Sequence[File
     arrays = {name: {number: files[number].arrays[name] for number in having[name]} for name in names}
     dtype = np.result_type(np.float32, *{array.dtype for own in arrays.values() for array in own.values()})
     places = {name: timeline.places for name, timeline in timelines.items()}
-    places |= {name: _places_of_constant(paths, name, arrays[name], places[widest]) for name in constants}
+    places |= {name: _places_of_constant(request, opened, name, arrays[name], places[widest]) for name in constants}
     variables = {name: Steps(name, opened, arrays[name], places[name], box, dtype) for name in names}
     return Simulations(variables, constants, timelines[widest], space)
 
@@ -149,7 +152,7 @@ def _roles_of_axes(request: Request, path: Path, file: File, name: str) -> list[
 
 def _on_grid(
     path: Path, file: File, name: str, renamed: dict[str, str], axes: Sequence[str], box: dict[str, range]
-) -> Array:
+) -> FileArray:
     """Return a variable with our names of its axes. Those without names are told by their lengths."""
     array = file.arrays[name]
     if all(array.axes):
@@ -206,16 +209,46 @@ def _check_times(request: Request, name: str, own: Timeline, other: str, theirs:
     )
 
 
-def _places_of_constant(paths: Sequence[Path], name: str, arrays: dict[int, Array], places: np.ndarray) -> np.ndarray:
+def _places_of_constant(
+    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], places: np.ndarray
+) -> np.ndarray:
     """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own."""
-    sources = np.arange(len(paths))
-    for number in sorted(set(places[:, 0].tolist()) - arrays.keys()):
-        shared = {other: len(commonprefix([str(paths[number]), str(paths[other])])) for other in arrays}  # noqa: RUF071
-        sources[number] = max(shared, key=shared.__getitem__)
+    paths, sources = opened.paths, np.arange(len(opened.paths))
+    if lacking := sorted(set(places[:, 0].tolist()) - arrays.keys()):
+        sources[lacking] = request.once(partial(_nearest_files, opened, name, arrays, lacking))
     found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
     for number, member in np.unique(found[:, :2], axis=0).tolist():
         if member >= arrays[number].sizes.get(MEMBER, member + 1):
             raise UsageError(f"{paths[number]}: {name} has {member} members, expected as many as the other variables")
+    return found
+
+
+def _nearest_files(opened: OpenFiles, name: str, arrays: dict[int, FileArray], lacking: Sequence[int]) -> list[int]:
+    """Return for each file that lacks a constant the one to take it from. Raise `UsageError` if that is not clear.
+
+    The nearest folder decides; then the shared words of the paths, such as run3; then their shared numbers.
+    """
+    paths, root, found = opened.paths, commonpath(opened.paths), []
+    texts = [str(path.relative_to(root)) for path in paths]
+    traits = [
+        (set(path.parents), set(re.split(r"[/_.-]", text)), set(re.findall(r"\d+", text)))
+        for path, text in zip(paths, texts, strict=True)
+    ]
+
+    @cache
+    def checksum(number: int) -> int:
+        return zlib.crc32(excerpt(name, opened, number, arrays[number]).tobytes())
+
+    for number in lacking:
+        shared = {other: [len(a & b) for a, b in zip(traits[number], traits[other], strict=True)] for other in arrays}
+        most = max(shared.values())
+        first, *others = (other for other in arrays if shared[other] == most)
+        if differing := [other for other in others if checksum(other) != checksum(first)]:
+            raise UsageError(
+                f"{paths[number]}: no {name}, and {texts[first]} and {texts[differing[0]]} have different ones: "
+                f"expected one for each simulation; put the files of each simulation into a folder of their own"
+            )
+        found.append(first)
     return found
 
 
