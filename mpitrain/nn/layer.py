@@ -239,7 +239,7 @@ class Guarded(Mapping[str, Array]):
 
 def described(thing: object) -> str:
     """Its class and those of its settings that are plain values: `ReLU(in_place=True)`."""
-    settings = {name: value for name, value in vars(thing).items() if name[0] != "_" and name != "path"}
+    settings = {name: value for name, value in vars(thing).items() if name[:1] != "_" and name != "path"}
     shown = (f"{name}={value!r}" for name, value in settings.items() if is_plain(value))
     return f"{type(thing).__name__}({', '.join(shown)})"
 

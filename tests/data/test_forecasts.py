@@ -332,7 +332,7 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ),
         (
             {"inputs": "h,u", "target": "h", "lead": 1, "rollout": 2},
-            "--rollout 2: the input u changes with time and is not predicted, expected every such input among the "
+            "--rollout 2: the input u has a time axis and is not predicted, expected every such input among the "
             "targets, since they are the next inputs; add it to --target, or use --rollout 1",
         ),
         (
@@ -400,3 +400,24 @@ def test_a_constant_of_no_clear_simulation_is_refused(tmp_path):
         write(tmp_path / f"{name}.h5", [], h=None, depth=(("y", "x"), np.full((3, 4), depth)))
     with pytest.raises(UsageError, match=r"out.h5: no depth, and deep.h5 and flat.h5 have different ones: expected"):
         load(tmp_path, inputs=["h", "depth"], target="h", lead=1)
+
+
+def test_times_may_include_the_end_of_the_last_step(tmp_path):
+    with h5py.File(tmp_path / "burgers.h5", "w") as file:
+        file["h"] = (1000.0 * np.arange(2)[:, None] + np.arange(6))[..., None] + np.zeros(4)
+        file["t-coordinate"] = np.arange(7.0)
+    assert pairs_of(tmp_path) == pairs((0, 5), (1000, 1005))
+
+
+def test_a_mask_of_a_single_time_is_a_constant(tmp_path):
+    write(tmp_path / "h.h5", range(9))
+    write(tmp_path / "mask.h5", [0], h=None, land=(("time", "y", "x"), np.eye(3, 4)[None]))
+    samples = load(tmp_path, inputs=["h", "land"], target="h", lead=1, rollout=2)
+    assert ((samples.batch(np.arange(samples.count))[0][..., 1] > 0) == np.eye(3, 4)).all()
+
+
+def test_a_coordinate_in_the_other_order_than_the_runs_is_refused(tmp_path):
+    write(tmp_path / "run.h5", range(9))
+    write(tmp_path / "new.h5", range(9), x=np.arange(4)[::-1])
+    with pytest.raises(UsageError, match=r"new.h5: x falls, expected the other order as in the run; reverse that axis"):
+        load(tmp_path / "new.h5", schema=load(tmp_path / "run.h5", target="h", lead=1).schema)

@@ -8,7 +8,7 @@
 A variable has one mean and one deviation, as an input and as a target. So an output can be the next input as it is.
 """
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 
@@ -38,6 +38,7 @@ class Forecast:
         targets: The variables to predict.
         step: The time between two steps of the data.
         step_unit: Its unit, such as "hours". It is "steps" if the data have no times, and empty if these have no unit.
+        rises: For each axis of space that has a coordinate, whether that rises.
     """
 
     lead: int
@@ -48,6 +49,7 @@ class Forecast:
     targets: tuple[Variable, ...]
     step: float = 1.0
     step_unit: str = "steps"
+    rises: dict[str, bool] = field(default_factory=dict, hash=False)
 
     @property
     def channels(self) -> tuple[Variable, ...]:

@@ -445,9 +445,9 @@ class Options(DataOptions, Subject):
         None,
         "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the network, "
         "stage by stage. tensor: the large layers. sequence: the positions of each sequence (context parallel, by "
-        "ring attention). expert: the experts. `mpitrain mesh` lists what is possible. auto: the fastest that fits "
-        "into memory, with its --shard, --microbatches, --pipeline and --recompute, unless those are given. Default: "
-        "data only.",
+        "ring attention). expert: the experts. space: slabs of each field (domain decomposition). `mpitrain mesh` "
+        "lists what is possible. auto: the fastest that fits into memory, with its --shard, --microbatches, "
+        "--pipeline and --recompute, unless those are given. Default: data only.",
         MESH,
         resume=DROPPED,
         keyword=True,

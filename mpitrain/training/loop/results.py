@@ -67,7 +67,8 @@ def _beside_persistence(details: Details) -> dict[str, str]:
         )
     ]
     warnings = [f"this does not clearly beat persistence for {listed(weak, MOST_SHOWN)}"] if weak else []
-    warnings += [_warning(details)] if "guess" in details else []
+    # Guessing knows the mean of the held-out steps, which is no fair baseline for a short stretch of time.
+    warnings += [_warning(details)] if "guess" in details and persistence is None else []
     return lines | ({"warning": warning} if (warning := "; ".join(filter(None, warnings))) else {})
 
 

@@ -131,7 +131,7 @@ class LineSearch(Descent):
     def _circumstances(self, held: HeldBatches) -> bytes:
         """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
         layers = (vars(layer) for _, layer in descendants(self.passes.replica.model))
-        public = [value for one in layers for name, value in one.items() if name[0] != "_" and name not in BOUND]
+        public = [value for one in layers for name, value in one.items() if name[:1] != "_" and name not in BOUND]
         settings = [value for value in flattened(public)[0] if is_plain(value) or isinstance(value, NUMBERS)]
         return _checksum([held.checksum, self.strategy.masters, self.passes.replica.buffers, settings])
 

@@ -118,13 +118,14 @@ def _forecast(request: Request, found: Simulations, inputs: list[str], targets: 
         targets=variables(targets or varying),
         step=time,
         step_unit=unit,
+        rises=found.rises,
     )
     if request.schema is not None:
         forecast, step = _as_in_run(request, request.schema, found, forecast, step)
     if forecast.rollout > 1 and (lacking := [one.name for one in forecast.varying if one not in forecast.targets]):
         remedy = "add it to --target, or use --rollout 1" if request.schema is None else "use --rollout 1"
         raise UsageError(
-            f"--rollout {forecast.rollout}: the input {lacking[0]} changes with time and is not predicted, expected "
+            f"--rollout {forecast.rollout}: the input {lacking[0]} has a time axis and is not predicted, expected "
             f"every such input among the targets, since they are the next inputs; {remedy}"
         )
     return forecast, step or 1
@@ -143,6 +144,11 @@ def _as_in_run(
         raise UsageError(
             f"{request.path}: fields of {counted(len(found.space), 'dimension')}, expected {len(schema.shape) - 1} as "
             f"in the run"
+        )
+    if flipped := [axis for axis, rises in own.rises.items() if run.rises.get(axis, rises) != rises]:
+        raise UsageError(
+            f"{request.path}: {flipped[0]} {'rises' if own.rises[flipped[0]] else 'falls'}, expected the other order "
+            f"as in the run; reverse that axis"
         )
     roles = {"inputs with time": (own.varying, run.varying), "constant inputs": (own.constants, run.constants)}
     roles |= {} if request.purpose == "predict" else {"targets": (own.targets, run.targets)}

@@ -113,6 +113,8 @@ def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Ite
     """Yield the steps of a file that have a time: sorted, or cut wherever a time comes again."""
     path, count = opened.paths[number], array.sizes.get(TIME, 1)
     times = np.asarray(file.times, np.float64) if len(file.times) else np.arange(count, dtype=np.float64)
+    if len(times) == count + 1 and file.time_axis == "":  # see `_roles_of_axes`
+        times = times[:-1]
     if len(times) != count:
         raise UsageError(f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each")
     steps = np.flatnonzero(np.isfinite(times))

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import cache, partial
 from os.path import commonpath
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -59,12 +59,14 @@ class Simulations(NamedTuple):
         constants: The names of those without time.
         timeline: The times and the simulations.
         space: The names of the axes of space.
+        rises: For each of these that has a coordinate, whether that rises.
     """
 
     variables: dict[str, Steps]
     constants: list[str]
     timeline: Timeline
     space: tuple[str, ...]
+    rises: dict[str, bool]
 
 
 def find_variables(
@@ -110,8 +112,14 @@ def simulations_in(request: Request, paths: Sequence[Path], files: Sequence[File
         check_alike(paths, files, name, numbers, first, space)
         request.once(partial(note_doubts, request, paths[numbers[0]], name))
         array = files[numbers[0]].arrays[name]
-        if TIME not in array.axes and not (TIME not in axes and array.shape and files[numbers[0]].time_axis is None):
+        is_static = array.sizes.get(TIME) == len(numbers) == 1 and widest not in files[numbers[0]].arrays  # as in ERA5
+        is_step = TIME not in axes and array.shape and files[numbers[0]].time_axis is None
+        if is_static or (TIME not in array.axes and not is_step):
             constants.append(name)
+        elif lacking := [axis for axis in space if axis not in array.axes]:
+            request.note(f"{name} is repeated along {listed(lacking)}; it may be better to make each level a variable")
+    if short := [axis for axis in space[1:] if sizes[axis] <= 3 and axis not in files[first].grid]:
+        request.note(f"the axis {short[0]} of {widest} is taken for space; store components as variables of their own")
     if widest in constants:
         raise UsageError(f"{paths[first]}: {widest} has no time, expected a variable that changes")
     for name in sorted(set(names) - set(constants), key=lambda name: (name != widest, name)):
@@ -123,7 +131,9 @@ def simulations_in(request: Request, paths: Sequence[Path], files: Sequence[File
     places = {name: timeline.places for name, timeline in timelines.items()}
     places |= {name: _places_of_constant(request, opened, name, arrays[name], places[widest]) for name in constants}
     variables = {name: Steps(name, opened, arrays[name], places[name], box, dtype) for name in names}
-    return Simulations(variables, constants, timelines[widest], space)
+    grid = {axis: values for axis, values in files[first].grid.items() if axis in space and values}
+    rises = {axis: values[0] < values[-1] for axis, values in grid.items()}
+    return Simulations(variables, constants, timelines[widest], space, rises)
 
 
 def _roles_of_axes(request: Request, path: Path, file: File, name: str) -> list[str]:
@@ -137,6 +147,8 @@ def _roles_of_axes(request: Request, path: Path, file: File, name: str) -> list[
         time = axes.index(file.time_axis)
     elif time is None and file.time_axis is not None:
         fitting = [place for place, size in enumerate(array.shape[:2]) if size == len(file.times)]
+        # The times may include the end of the last step, as in PDEBench.
+        fitting += [place for place, size in enumerate(array.shape[:2]) if size == len(file.times) - 1]
         time = fitting[0] if fitting else int(member == 0)
         if time >= len(axes) or words[time] in SPACE_NAMES:
             raise UsageError(
@@ -230,7 +242,7 @@ def _nearest_files(opened: OpenFiles, name: str, arrays: dict[int, FileArray], l
     """
     paths, root, found = opened.paths, commonpath(opened.paths), []
     texts = [str(path.relative_to(root)) for path in paths]
-    traits = [
+    traits: list[tuple[set[Any], ...]] = [
         (set(path.parents), set(re.split(r"[/_.-]", text)), set(re.findall(r"\d+", text)))
         for path, text in zip(paths, texts, strict=True)
     ]
