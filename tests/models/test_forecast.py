@@ -17,6 +17,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task, unet
 from mpitrain.models.forecast import FromPersistence, next_inputs
+from mpitrain.optim import LBFGS
 from mpitrain.parallel import SHARDED
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.results import beside_guessing, by_lead_time, check_details
@@ -282,3 +283,9 @@ def test_a_metric_gets_all_steps():
     last = Metric("last", lambda y, targets: [*y.shape[1:]], lambda total: total[-2], whole=True)
     with trainer_of(SoloWorld(), convolution(), task=NUMBERS.with_metrics(last)) as trainer:
         assert trainer.evaluate().metrics["last"] == 3
+
+
+def test_a_line_search_through_a_rollout_never_raises_the_loss():
+    with Trainer(SoloWorld(), convolution(), NUMBERS, Drifting(), LBFGS, lr=1, global_batch=7, epochs=3) as trainer:
+        first, second, third = (trainer.step().loss for _ in range(3))
+        assert first > second > third and "Conv2d" in repr(trainer.model)
