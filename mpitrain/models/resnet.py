@@ -7,7 +7,7 @@ channels.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Self
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
@@ -33,8 +33,8 @@ class Subsample(Windowed):
     def _first_axis(self) -> AxisWindow:
         return AxisWindow(reach=1, stride=2, padding=0)
 
-    def _unpadded_first(self) -> "Subsample":
-        return Subsample(self.outputs)
+    def _with_first_padding(self, zeros: int) -> Self:
+        return type(self)(self.outputs)
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 0

@@ -13,7 +13,7 @@ from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.layer import Layer, Transfer
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
-from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.convolution import Conv2d, Convolution
 from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.nn.layers.linear import Linear
@@ -23,6 +23,7 @@ from mpitrain.nn.layers.upsample import Upsample
 from mpitrain.nn.modules.module import Weight
 from mpitrain.parallel.pipeline_timeline import Costs
 from mpitrain.parallel.sequence import flops_beside_ring, flops_in_ring
+from mpitrain.parallel.space.edges import has_thick_slabs
 from mpitrain.parallel.space.windows import geometry_of, most_halo_rows
 from mpitrain.parallel.tensor import (
     ColumnParallelLinear,
@@ -108,8 +109,9 @@ def work_of(
     transfers += _between_slabs(whole, seen, sides.space) if sides.space > 1 else ()
     in_backward = {"forward": False, "backward": learns, "input": needed.input}
     kept, deferred, scratch = _memory(whole, cut, seen, sides, uneven)
-    if any(one.collective == HALOS for one in transfers):  # the slab joined with its halos, and the gradient of that
-        scratch += 2 * seen.taken
+    is_thick = isinstance(whole, Convolution) and has_thick_slabs(whole, seen.x_shape[1], sides.space)
+    if any(one.collective == HALOS for one in transfers) and not is_thick:
+        scratch += 2 * seen.taken  # the slab joined with its halos, and the gradient of that
     is_widened = job.on_host and job.dtype.itemsize < 4 and isinstance(whole, Linear | Attention | Conv2d)
     if is_widened:
         scratch += 2 * (scratch if isinstance(whole, Attention) else seen.taken + seen.given)

@@ -144,7 +144,7 @@ def test_the_unpadded_copy_gives_the_same_on_an_input_with_its_halo(bench, layer
     assert layer._first_axis() == expected
     whole, width = bench(layer), expected.padding
     x = whole.draw(2, *(7, 3, 4)[:axes], 2)
-    y, unpadded = whole.forward(x)[0], layer._unpadded_first()
+    y, unpadded = whole.forward(x)[0], layer._with_first_padding(0)
     assert layer._first_axis() == expected
     if expected.is_transposed:
         found = unpadded.forward(x, nn.Call(True))[0][:, width : width + y.shape[1]]

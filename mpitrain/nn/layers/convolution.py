@@ -6,7 +6,7 @@ would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correl
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Self
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
@@ -330,8 +330,8 @@ class Transposed(Convolution):
     def _first_axis(self) -> AxisWindow:
         return super()._first_axis()._replace(is_transposed=True, output_padding=self.output_padding[0])
 
-    def _unpadded_first(self) -> Windowed:
-        unpadded: Any = super()._unpadded_first()
+    def _with_first_padding(self, zeros: int) -> Self:
+        unpadded = super()._with_first_padding(zeros)
         unpadded.output_padding = (0, *self.output_padding[1:])
         return unpadded
 

@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from functools import cached_property
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from mpitrain.array import Array
 from mpitrain.nn.layer import Call, Layer
@@ -45,11 +45,12 @@ class Windowed(Layer):
         """Return how the window slides along axis 1 of the input."""
         return _along(self.window, self._axis)
 
-    def _unpadded_first(self) -> "Windowed":
-        """Return a copy without padding along axis 1 of the input. It shares the arrays that are bound now."""
-        unpadded = copy.copy(self)
-        unpadded.window = self.window.with_padding(self._axis, 0)
-        return unpadded
+    def _with_first_padding(self, zeros: int) -> Self:
+        """Return a copy with so many `zeros` as its padding along axis 1. It shares the arrays that are bound now."""
+        other = copy.copy(self)
+        vars(other).pop("forward", None)  # that of `watching`, which would run this layer
+        other.window = self.window.with_padding(self._axis, zeros)
+        return other
 
 
 def _along(window: Window, axis: int) -> AxisWindow:
@@ -86,10 +87,11 @@ class OnVolumes(Windowed):
     def _first_axis(self) -> AxisWindow:
         return _along(self._deep, 0)
 
-    def _unpadded_first(self) -> Windowed:
-        unpadded = copy.copy(self)
-        unpadded.padding, unpadded._deep = (0, *self.padding[1:]), self._deep.with_padding(0, 0)
-        return unpadded
+    def _with_first_padding(self, zeros: int) -> Self:
+        other = super()._with_first_padding(zeros)
+        other.window, other._deep = self.window, self._deep.with_padding(0, zeros)
+        other.padding = (zeros, *self.padding[1:])
+        return other
 
     def _check_axes(self, x: Array, channels: int | None = None) -> None:
         """Raise ValueError unless `x` is a batch of volumes, with so many channels if they are given."""

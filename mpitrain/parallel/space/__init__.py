@@ -3,6 +3,7 @@
     slabs.py      which rows a rank holds, and the one function that exchanges halos
     array.py      an array that knows that it is split; rules/ say what each function of NumPy does with it
     layers.py     what each layer does with it; windows.py has the geometry of convolutions and pooling
+    edges.py      spares most convolutions a copy of their slab
     reading.py    samples of which a rank reads only its slab
 
 Parameters are the same on all slabs, and the strategy sums their gradients with those of the data parallel ranks.

@@ -41,6 +41,7 @@ from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
 from mpitrain.parallel.space.array import RULES, Split, SplitError, parts_of
+from mpitrain.parallel.space.edges import EdgeConvolution, has_thick_slabs
 from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined, with_length
 from mpitrain.parallel.space.windows import SlidingWindow, geometry_of
 from mpitrain.tape.primitive import copied, zeros
@@ -187,6 +188,9 @@ class WindowOnSlabs(OnSlabs):
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
         self._check_axis(x)
         geometry, slabs = geometry_of(self.layer), self.slabs
+        if isinstance(self.layer, Convolution) and has_thick_slabs(self.layer, x.length, slabs.size):
+            y, context = (edged := EdgeConvolution(self.layer, slabs, x.length)).forward(x.local, call)
+            return x.like(y), (edged, context)
         if (length := geometry.results(x.length)) < 1:
             raise ValueError(f"{named(self.layer)}: its window does not fit a field of {x.shape[1:-1]}")
         route = geometry.route(slabs.rank, slabs.size, x.length)
@@ -201,6 +205,8 @@ class WindowOnSlabs(OnSlabs):
         return Split(y, 1, length, slabs), (route, place, own, kept, None if is_input else context)
 
     def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
+        if isinstance(context[0], EdgeConvolution):
+            return backward(context[0], context[1], dy)
         route, shape, own, kept, inner = context
         if kept is not None:
             inner = self._rows(kept[0], kept[1], route, geometry_of(self.layer)).reshape(kept[2])
@@ -221,11 +227,7 @@ class WindowOnSlabs(OnSlabs):
         return x if route.is_own(self.slabs.rank) else joined(x, halos, 1, route, self.slabs.rank, geometry.fill)
 
     def _unpadded(self) -> Layer:
-        if isinstance(self.layer, Upsample):
-            return self.layer
-        layer = self.layer._unpadded_first()
-        vars(layer).pop("forward", None)  # that of `watching`, which would run the padded layer
-        return layer
+        return self.layer if isinstance(self.layer, Upsample) else self.layer._with_first_padding(0)
 
 
 def _traced_convolution(function: Callable[..., Array], kind: type, layer: Windowed, x: Split, weight: Array) -> Split:
@@ -236,7 +238,7 @@ def _traced_convolution(function: Callable[..., Array], kind: type, layer: Windo
     route, length = geometry.route(slabs.rank, slabs.size, x.length), geometry.results(x.length)
     rows, own = slabs.fetch(x.local, axis, route), slabs.own(length)
     rows = rows.reshape(rows.shape if own else (0, *with_length(rows.shape, axis, geometry.reach)[1:]))
-    y = function(kind, layer._unpadded_first(), rows, weight)[along(axis, geometry.place(own, route.wanted))]
+    y = function(kind, layer._with_first_padding(0), rows, weight)[along(axis, geometry.place(own, route.wanted))]
     return Split(y.reshape(len(x), *y.shape[1:]), axis, length, slabs)
 
 

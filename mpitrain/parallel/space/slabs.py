@@ -22,7 +22,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.memory import empty
-from mpitrain.tape.primitive import primitive, zeros
+from mpitrain.tape.primitive import primitive
 from mpitrain.tape.tape import Pull
 from mpitrain.tape.traced import any_traced, constant, plain
 from mpitrain.world import Work, World
@@ -196,18 +196,17 @@ class Slabs:
         """Send the rows of the slab `x` that other ranks want, and return those that come from them. Collective."""
         return self._exchange(x, axis, route.sent, route.received)
 
-    def add_to_owners(self, dy: Array, axis: int, route: Route) -> Array:
-        """Return the gradient of this rank's slab, given that of the rows which it has fetched. Collective."""
-        if route.is_own(self.rank) and len(route.sent) == 1:
+    def add_to_owners(self, dy: Array, axis: int, route: Route, dx: Array | None = None) -> Array:
+        """Return the gradient of this rank's slab, given that of the fetched rows, or add it to `dx`. Collective."""
+        if dx is None and route.is_own(self.rank) and len(route.sent) == 1:
             return dy
         arrived = iter(self._exchange(dy, axis, route.received, route.sent))
         own = (dy[along(axis, move.place)] for move in route.received if move.peer == self.rank)
-        parts = [(move, next(own if move.peer == self.rank else arrived)) for move in route.sent]
-        shape = with_length(dy.shape, axis, route.held)
-        whole = next((part for move, part in parts if move.rows == route.held and move.place.step == 1), None)
-        dx = zeros(shape, dy.dtype, namespace(dy)) if whole is None else empty(shape, dy.dtype, namespace(dy))
-        if whole is not None:
-            dx[...] = whole
+        parts, whole = [(move, next(own if move.peer == self.rank else arrived)) for move in route.sent], None
+        if dx is None:
+            whole = next((part for move, part in parts if move.rows == route.held and move.place.step == 1), None)
+            dx = empty(with_length(dy.shape, axis, route.held), dy.dtype, namespace(dy))
+            dx[...] = 0 if whole is None else whole
         for move, part in parts:
             if part is not whole:
                 rows = dx[along(axis, move.place)]

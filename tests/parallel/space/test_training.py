@@ -53,6 +53,14 @@ def test_random_windows_on_any_slabs(seed):
     same(model, Fields(shape, result), NUMBERS, mesh=f"space={generator.choice([2, 3, 5, 8])}", steps=1)
 
 
+@pytest.mark.parametrize("mode", ["periodic", thorough("zeros"), thorough("reflect")])
+@pytest.mark.parametrize(("axes", "mesh"), [(2, "space=3"), thorough(1, "data=4,space=2"), thorough(3, "space=2")])
+def test_thick_slabs(axes, mesh, mode):
+    convolution, shape = partial(getattr(nn, f"Conv{axes}d"), 2, 2, padding_mode=mode), (97, *[3] * (axes - 1), 2)
+    model = nn.Sequential(convolution(3, padding=1), convolution(3, padding=2, dilation=2), convolution(5, padding=2))
+    same(model, Fields(shape, shape), NUMBERS, mesh=mesh, microbatches=2, freeze=["2.weight"])
+
+
 @pytest.mark.parametrize(
     ("shape", "mesh"),
     [((11, 6, 2), "data=2,space=3"), thorough((23, 2), "space=5"), thorough((7, 4, 5, 2), "space=8")],
