@@ -57,12 +57,13 @@ def trainer_of(world, rows, rounds):
     )
 
 
-def in_turns(world, rounds=16):
+def in_turns(world, rounds=21):
     """Time a step of each way in each round. The first round does not count."""
     alone = world.split(world.rank)
     ways = [trainer_of(*way, rounds) for way in ((alone, 8 if world.rank else 1024), (world, 1024), (alone, 512))]
     seconds = np.zeros((rounds, len(ways)))
-    for turn, way in np.ndindex(seconds.shape):
+    for turn, place in np.ndindex(seconds.shape):
+        way = -place % len(ways) if turn % 2 else place  # so that neither always follows the step with an idle core
         meeting = world.start_allreduce(np.zeros(1))
         while not meeting.test():  # a rank that spins would slow the other core
             time.sleep(0.001)
