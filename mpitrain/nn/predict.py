@@ -26,7 +26,7 @@ SMALL_FIELD = 32 * 32
 """Pixels. The size of such samples does not limit how many are computed at once."""
 
 PIXELS_AT_ONCE = 256 * 256
-"""Of larger samples. A layer of 64 channels makes 16 MiB of them."""
+"""The most pixels in one forward of samples above `SMALL_FIELD`. With 64 channels, they take 16 MiB."""
 
 MORE_ON_DEVICES = 16
 """A device takes so many times the pixels, to keep busy."""

@@ -90,8 +90,8 @@ def add_weight_gradient(
             gradient[...] = gradient + sums.swapaxes(2, 3) if adds else sums.swapaxes(2, 3)
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
-            slopes, out = _by_group(dy[part], groups), _by_group(gradient, groups)
-            kernels.matmul(transposed, slopes, out, None, None, 0, adds, False)
+            dy_part, out = _by_group(dy[part], groups), _by_group(gradient, groups)
+            kernels.matmul(transposed, dy_part, out, None, None, 0, adds, False)
 
 
 def _numbers(modes: tuple[str, ...]) -> Iterator[int]:

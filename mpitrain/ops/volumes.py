@@ -73,10 +73,10 @@ def input_gradient(dy: Array, weight: Array, window: VolumeWindow, groups: int, 
     dx = empty((*shape[:4], groups, channels), wide_type(dy.dtype), namespace(dy))
     dx[...] = 0
     for samples, results in _parts(dx, window.deep):
-        slopes = dy[samples, results]
-        of_stack = (math.prod(slopes.shape[:2]), *shape[2:4], places * shape[4])
-        stacked = correlation.input_gradient(as_slices(slopes), of_images, window.plane, groups, of_stack)
-        stacked = widened(stacked).reshape(*slopes.shape[:2], *shape[2:4], groups, places, channels)
+        part = dy[samples, results]
+        of_stack = (math.prod(part.shape[:2]), *shape[2:4], places * shape[4])
+        stacked = correlation.input_gradient(as_slices(part), of_images, window.plane, groups, of_stack)
+        stacked = widened(stacked).reshape(*part.shape[:2], *shape[2:4], groups, places, channels)
         for place, own, slices in _runs(window.deep, shape[1], results):
             if slices is not None:
                 total = dx[samples, slices]

@@ -25,7 +25,7 @@ from mpitrain.optim.optimiser import Needs, Optimiser, check_not_negative
 from mpitrain.optim.products import Factors, combination, inner_products
 
 LEAST_CURVATURE = 1e-8
-"""A pair is kept only if its step has raised the slope by this share. Then H stays positive definite."""
+"""A step must raise the directional derivative by this share to enter the history, so H stays positive definite."""
 
 Evaluate = Callable[[], tuple[float, Array]]
 """Returns the loss and its gradient, for what the values are when it is called."""

@@ -165,7 +165,7 @@ def _roles_of_axes(request: Request, path: Path, file: File, name: str) -> list[
 def _on_grid(
     path: Path, file: File, name: str, renamed: dict[str, str], axes: Sequence[str], box: dict[str, range]
 ) -> FileArray:
-    """Return a variable with our names of its axes. Those without names are told by their lengths."""
+    """Return a variable with our names of its axes. Those without names are matched by their lengths."""
     array = file.arrays[name]
     if all(array.axes):
         known = {axis: MEMBER for axis in array.axes if axis.lower() in MEMBER_NAMES} | renamed
