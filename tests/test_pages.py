@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import xarray
 from own_files import HEADER, plants, write_photos, write_table
 from wrong_programs import RING, source
 
@@ -131,6 +132,9 @@ def test_commands_of_the_pages(tmp_path, command):
     np.savez(tmp_path / "disc.npz", features=np.eye(50, 2, dtype="float32"), labels=np.arange(50) % 2)
     for name in ("plants.csv", "next_year.csv"):
         write_table(tmp_path / name, [HEADER, *plants()])
+    if "fields.nc" in command:
+        field = (("sample", "y", "x"), np.random.default_rng(0).random((20, 16, 16), np.float32))
+        xarray.Dataset({"u": field, "v": field}).to_netcdf(tmp_path / "fields.nc")
     if "photos/" in command:
         write_photos(tmp_path / "photos")
     if "RUN next_year" in command or "RUN --data next_year" in command:

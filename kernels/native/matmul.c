@@ -376,8 +376,8 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (transposed || in_fours);
 }
 
-static const char *matmul(const void *arguments) {
-    const Matmul *given = arguments;
+/* Fill in the axes and sizes of a product. Return NULL, or what does not fit. */
+static const char *describe_product(const Matmul *given, Product *product) {
     const Argument *a = &given->a, *b = &given->b, *out = &given->out;
     int row_axes = out->axes - 2, depth_axes = b->axes - 2;
     if (row_axes < 1 || depth_axes < 1 || a->axes != 1 + row_axes + depth_axes) return "the numbers of axes do not fit";
@@ -398,26 +398,31 @@ static const char *matmul(const void *arguments) {
     if (given->bias.data && given->bias.size != stacks * p.columns) return "expected a bias for each column";
     if (given->slope.data && given->slope.size != out->size) return "expected a slope for each element of out";
     if (!is_activation(given->activation.integer)) return "unknown activation";
-    if (out->size == 0) return NULL;
     if (last_axis_has_gaps(out)) return "the last axis of out has gaps";
-    if (p.depth == 0) return "expected a depth of 1 or more";
+    if (out->size && p.depth == 0) return "expected a depth of 1 or more";
+    *product = p;
+    return NULL;
+}
 
+static const char *matmul(const void *arguments) {
+    Product p;
+    const char *fault = describe_product(arguments, &p);
+    if (fault || p.given->out.size == 0) return fault;
+    const Argument *out = &p.given->out;
+    Size stacks = out->shape[0];
     cut_into_blocks(&p, stacks);
     if (p.parts > 1 && !(p.partial = malloc(p.parts * out->size * sizeof(float)))) return OUT_OF_MEMORY;
     size_t scratch = sizeof(ProductScratch) + (p.block_depth + 1) * p.block_columns * sizeof(float);
-    const char *fault = run_tasks(product_work, &p, p.tasks, 1, scratch);
+    fault = run_tasks(product_work, &p, p.tasks, 1, scratch);
     if (p.partial && !fault) fault = run_tasks(add_parts_work, &p, stacks * p.rows, grain_of(p.parts * p.columns), 0);
     free(p.partial);
     return fault;
 }
 
-static const Kernel MATMUL = {"matmul",
-                              matmul,
-                              {{"a", FLOAT32 | STRIDED},
-                               {"b", FLOAT32 | BFLOAT16 | STRIDED},
-                               {"out", FLOAT32 | STRIDED | WRITTEN},
-                               {"bias", FLOAT32 | OPTIONAL},
-                               {"slope", FLOAT32 | WRITTEN | OPTIONAL},
-                               {"activation", INTEGER},
-                               {"add", INTEGER},
-                               {"unfused", INTEGER}}};
+#define PRODUCT_PARAMETERS                                                                                             \
+    {"a", FLOAT32 | STRIDED}, {"b", FLOAT32 | BFLOAT16 | STRIDED}, {"out", FLOAT32 | STRIDED | WRITTEN},               \
+        {"bias", FLOAT32 | OPTIONAL}, {"slope", FLOAT32 | WRITTEN | OPTIONAL}, {"activation", INTEGER}, {              \
+        "add", INTEGER                                                                                                 \
+    }
+
+static const Kernel MATMUL = {"matmul", matmul, {PRODUCT_PARAMETERS, {"unfused", INTEGER}}};

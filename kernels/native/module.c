@@ -9,6 +9,7 @@ typedef struct {
     const Kernel *const *kernels;
     Arithmetic *arithmetic;
     bool runs;
+    const char *omitted; /* a kernel that needs more of the processor than the others, if it lacks that */
 } Path;
 
 extern const Kernel *const portable_kernels[];
@@ -134,6 +135,7 @@ static PyObject *functions_of(const Path *path) {
     PyObject *functions = PyDict_New();
     if (functions && !put(functions, "arithmetic", PyLong_FromSize_t((uintptr_t)path->arithmetic))) Py_CLEAR(functions);
     for (const Kernel *const *kernels = path->kernels; functions && *kernels; kernels++) {
+        if (path->omitted && !strcmp((*kernels)->name, path->omitted)) continue;
         PyObject *capsule = PyCapsule_New((void *)*kernels, NULL, NULL);
         if (!capsule || !put(functions, (*kernels)->name, PyCFunction_New(&method, capsule))) Py_CLEAR(functions);
         Py_XDECREF(capsule);
@@ -146,13 +148,14 @@ static PyObject *paths(PyObject *module, PyObject *nothing) {
 #ifdef __x86_64__
     bool avx2 = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
 #ifdef AVX512_AS_AVX2
-    bool avx512 = avx2;
+    bool avx512 = avx2, vnni = true;
 #else
     bool avx512 = avx2 && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
                   __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl");
+    bool vnni = __builtin_cpu_supports("avx512vnni");
 #endif
     Path all[] = {
-        {"avx512", avx512_kernels, avx512_arithmetic, avx512},
+        {"avx512", avx512_kernels, avx512_arithmetic, avx512, vnni ? NULL : "integer_matmul"},
         {"avx2", avx2_kernels, avx2_arithmetic, avx2},
         {"portable", portable_kernels, portable_arithmetic, true},
     };

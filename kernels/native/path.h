@@ -45,6 +45,12 @@ PRAGMA(GCC target(TARGET))
 #include "winograd.c"
 #include "winograd_volumes.c"
 
+#if LANES >= 8
+#include "quantise.c"
+
+#include "integer_matmul.c"
+#endif
+
 const Kernel *const KERNELS[] = {
     &ACTIVATION_BACKWARD,
     &ADAGRAD,
@@ -90,6 +96,9 @@ const Kernel *const KERNELS[] = {
     &WINOGRAD_VOLUMES,
     &WINOGRAD_VOLUMES_WEIGHT_GRADIENT,
     &WINOGRAD_WEIGHT_GRADIENT,
+#if LANES >= 8
+    &INTEGER_MATMUL,
+#endif
     NULL,
 };
 

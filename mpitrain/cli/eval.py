@@ -12,7 +12,7 @@ from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.command.flags import DeviceName, FileFlags
+from mpitrain.training.command.flags import DeviceName, FileFlags, PrecisionName
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
 
@@ -26,6 +26,7 @@ def eval(
     data_dir: Path | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
     device: DeviceName = "cpu",
+    precision: PrecisionName = "fp32",
     options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
@@ -47,6 +48,8 @@ def eval(
         Use the weights of the run's best evaluation, not its last ones.
     device
         Where to compute, in float32, whichever device has trained the run. cuda (or gpu): one GPU for each rank.
+    precision
+        int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
@@ -62,7 +65,8 @@ def eval(
         stored["shard"] = "parameters"
     kept = {*KEPT, "shard"} if stored.get("shard") == "parameters" else KEPT  # perhaps no rank can hold all weights
     own = configuration(
-        {key: value for key, value in stored.items() if key in kept} | {"device": device}, folder.config
+        {key: value for key, value in stored.items() if key in kept} | {"device": device, "precision": precision},
+        folder.config,
     )
     config = with_other_data(own, data, data_dir, options)
     whole = data is not None and data not in NAMES

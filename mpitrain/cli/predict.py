@@ -25,7 +25,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.command.flags import DeviceName, FileFlags
+from mpitrain.training.command.flags import DeviceName, FileFlags, PrecisionName
 
 DEFAULTS = FileFlags()
 AXES = ((), ("step",), ("row", "column"), ("layer", "row", "column"))
@@ -39,6 +39,7 @@ def predict(
     output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
     best: Annotated[bool, Parameter(negative="")] = False,
     device: DeviceName = "cpu",
+    precision: PrecisionName = "fp32",
     options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
@@ -65,6 +66,8 @@ def predict(
         Use the weights of the run's best evaluation, not its last ones.
     device
         Where to compute, in float32, whichever device has trained the run. cuda (or gpu): on a GPU.
+    precision
+        int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.command.trained import trained
@@ -88,7 +91,7 @@ def predict(
         print(note, file=sys.stderr)
     if schema.forecast is not None:
         schema = samples.schema  # with the rollout that is asked for
-    blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
+    blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs, precision))
     blocks = blocks if schema.forecast is None else samples.masked(blocks)
     keys = samples.report.keys
     if schema._task and schema._task.predictions:
@@ -133,9 +136,9 @@ def _show_sequences(schema: Schema, keys: Keys, found: Predictions, output: Path
         print(end="\n" * (len(keys.names) > 1))
 
 
-def _outputs(network: Any, samples: Any, path: Path) -> Iterator[np.ndarray]:
+def _outputs(network: Any, samples: Any, path: Path, precision: str) -> Iterator[np.ndarray]:
     try:
-        yield from network.outputs(samples)
+        yield from network.outputs(samples, precision)
     except UsageError as error:
         raise UsageError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
 

@@ -1,7 +1,7 @@
 """Inference in one process: from a user's arrays, through the network, to outputs on the host."""
 
 import math
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
 from mpitrain.nn.modules.outline import all_with_conditions
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.products import Products, lack_of_integers, warn_of_lack
 from mpitrain.tape.traced import flattened, mapped
 
 SAMPLES_AT_ONCE = 256
@@ -30,6 +31,8 @@ PIXELS_AT_ONCE = 256 * 256
 
 MORE_ON_DEVICES = 16
 """A device takes so many times the pixels, to keep busy."""
+
+_warn_once = cache(warn_of_lack)
 
 
 def pixels_in(arrays: Any) -> int:
@@ -54,13 +57,23 @@ def samples_at_once(most: int, pixels: int, on_host: bool = True, in_step: int =
     return most if pixels <= SMALL_FIELD else max(1, min(most, limit // pixels))
 
 
-def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:
+def products_for(precision: str, on_host: bool) -> Products:
+    """Return the context for an inference in this `precision`. Raise `UsageError` if the device has no such one."""
+    if precision not in (known := ("fp32", "int16") if on_host else ("fp32",)):
+        raise UsageError(f"precision {precision!r}: expected {' or '.join(known)} on a {'CPU' if on_host else 'GPU'}")
+    if precision == "int16":
+        _warn_once(lack_of_integers())
+    return Products(precision)
+
+
+def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None, precision: str = "fp32") -> Any:
     """Do the work of `Layer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch is not None and batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
     like, outputs = some_parameter(model), []
     batch = batch or samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs), namespace(like) is np)
+    products = products_for(precision, namespace(like) is np)
     scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
     if isinstance(inputs, Graph):
         check_takes_graphs(model)
@@ -76,7 +89,8 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) ->
         real = None if mask is None else namespace(like).asarray(mask[part])
         call = Call(False, samples=np.arange(start, min(start + batch, count)), forgetting=True, mask=real)
         try:
-            outputs.append(widened_copy(try_forward(model, x, call)))
+            with products:
+                outputs.append(widened_copy(try_forward(model, x, call)))
         except InputMismatch as error:
             raise UsageError(f"predict: the network does not take these inputs: {error}") from error
     raise_bad_index()

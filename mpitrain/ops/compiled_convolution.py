@@ -24,6 +24,7 @@ import numpy as np
 
 from mpitrain.memory import empty
 from mpitrain.ops.convolution import MODES, ZEROS, Pair, Window
+from mpitrain.ops.products import stacked_product
 
 # Elements of the images that get their border at a time. It must not grow with the threads: the size of a part decides
 # how its sums are cut.
@@ -91,7 +92,7 @@ def add_weight_gradient(
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
             dy_part, out = _by_group(dy[part], groups), _by_group(gradient, groups)
-            kernels.matmul(transposed, dy_part, out, None, None, 0, adds, False)
+            stacked_product(kernels, transposed, dy_part, out, accumulate=adds)
 
 
 def _numbers(modes: tuple[str, ...]) -> Iterator[int]:
@@ -121,7 +122,7 @@ def _convolve(kernels: Any, windows: np.ndarray, weight: np.ndarray, bias: np.nd
     elif groups == 1 and _is_thin(weight[0]):
         kernels.thin_convolution(windows, np.ascontiguousarray(weight[0].swapaxes(2, 3)), bias, out)
     else:
-        kernels.matmul(_by_group(windows, groups), weight, _by_group(out, groups), bias, None, 0, False, False)
+        stacked_product(kernels, _by_group(windows, groups), weight, _by_group(out, groups), bias)
 
 
 def _by_group(array: np.ndarray, groups: int) -> np.ndarray:

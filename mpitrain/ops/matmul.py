@@ -8,6 +8,8 @@ bfloat16 while it packs. Else some columns at a time are converted first.
 
 After a ReLU most activations are zero, and so are their gradients. A product skips the zeros of such a left factor.
 
+With the precision int16, large products of float32 are computed on integers: see `products.py`.
+
 Large products stay with the compiled kernel, although OpenBLAS is some 5 % faster on them. With it the bits of a run
 would depend on the number of threads, and its threads would spin on the cores that ours need for the next operation.
 """
@@ -25,7 +27,9 @@ from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
 from mpitrain.ops.cublas import Span
+from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
+from mpitrain.ops.products import stacked_product, takes_integers
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -81,14 +85,39 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
         if _has_one_row_or_column(a, b) and not reproducible:
             out[...] = _times_vector(kernels, a, b) + out if accumulate else _times_vector(kernels, a, b)
         else:
-            kernels.matmul(*_as_stacks(a, b, out), None, None, 0, bool(accumulate), reproducible)
+            _by_kernel(kernels, a, b, out, accumulate, reproducible)
     elif accumulate:
-        out += matmul(a, b, empty(out.shape, out.dtype))
+        out += matmul(a, b, empty(out.shape, out.dtype), False, reproducible)
     elif is_half(out.dtype):
         copy_rounded(matmul(widened(a), widened(b), empty(out.shape, np.float32)), out)
+    elif not reproducible and _is_for_integers(a, b):
+        _on_integers(a, b, out)
     else:
         np.matmul(a, b, out=out)
     return out
+
+
+def _by_kernel(kernels: Any, a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
+    if reproducible:
+        kernels.matmul(*_as_stacks(a, b, out), None, None, 0, bool(accumulate), True)
+    else:
+        stacked_product(kernels, *_as_stacks(a, b, out), accumulate=bool(accumulate))
+
+
+def _is_for_integers(a: Array, b: Array) -> bool:
+    """Return whether these are matrices of float32, or stacks of them, that are multiplied on integers now."""
+    if min(a.ndim, b.ndim) < 2 or max(a.ndim, b.ndim) > 3:
+        return False
+    return bool(takes_integers(a.shape[-2], *b.shape[-2:]) and a.dtype == b.dtype == np.float32)
+
+
+def _on_integers(a: Array, b: Array, out: Array) -> None:
+    """Multiply on integers where the kernel cannot write into `out`, or there is none."""
+    if _compiled_for(a, b, contiguous := empty(out.shape, out.dtype)):
+        out[...] = matmul(a, b, contiguous)
+        return
+    for left, right, result in zip(*_as_stacks(a, b, out), strict=True):
+        result[...] = integer_product(left, right)
 
 
 def rows_product(
@@ -116,7 +145,7 @@ def rows_product(
 def _times_half(a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
     """Do the work of `matmul` for a matrix b of a half type."""
     if kernels := _compiled_for(a, b, out):
-        kernels.matmul(*_as_stacks(a, for_kernel(b), out), None, None, 0, bool(accumulate), reproducible)
+        _by_kernel(kernels, a, for_kernel(b), out, accumulate, reproducible)
         return
     step = max(FEW_ROWS, CONVERTED // max(1, len(b)))
     for start in range(0, b.shape[1], step):
@@ -138,8 +167,7 @@ def linear(
     """
     has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
     if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
-        stacks = _as_stacks(x, for_kernel(weight), out)
-        kernels.matmul(*stacks, bias, slope, activation_number(activation), False, False)
+        stacked_product(kernels, *_as_stacks(x, for_kernel(weight), out), bias, slope, activation_number(activation))
         return out
     matmul(x, weight, out)
     if bias is not None or activation != "identity":
@@ -151,7 +179,7 @@ def _is_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
     if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
         return False
-    if not (isinstance(a, np.ndarray) and a.flags.forc):
+    if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(*a.shape, b.shape[1]):
         return False
     sample = a.ravel("K")[::SAMPLE_STEP]
     return bool(np.count_nonzero(sample) <= MOST_NONZERO * len(sample))
@@ -188,10 +216,11 @@ def _compiled_for(a: Array, b: Array, out: Array) -> Any:
     return compiled(a, None if is_bfloat16 else b, out, strided=True)
 
 
-def _as_stacks(a: Array, b: Array, out: Array) -> tuple[Array, ...]:
+def _as_stacks(a: Array, b: Array, out: Array) -> tuple[Array, Array, Array]:
     if out.ndim == 2:
         return a[np.newaxis], b[np.newaxis], out[np.newaxis]
-    return *(np.broadcast_to(matrix, (len(out), *matrix.shape[-2:])) for matrix in (a, b)), out
+    a, b = (np.broadcast_to(matrix, (len(out), *matrix.shape[-2:])) for matrix in (a, b))
+    return a, b, out
 
 
 # The sum over the rows of a matrix: the gradient of a bias.

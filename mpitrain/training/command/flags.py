@@ -31,6 +31,9 @@ Whole = Annotated[int, Parameter(converter=_whole)]
 DeviceName = Annotated[str, Parameter(choices=OPTIONS["device"].choices)]
 """The option `--device` of a command that uses a trained run."""
 
+PrecisionName = Annotated[str, Parameter(choices=("fp32", "int16"))]
+"""Its option `--precision`."""
+
 
 def _seed(kind: Any, tokens: Sequence[Any]) -> int:
     """A whole number, or `array` for this job's number in its SLURM array."""

@@ -23,7 +23,7 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.predict import pixels_in, samples_at_once, widened_copy
+from mpitrain.nn.predict import pixels_in, products_for, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
@@ -177,9 +177,9 @@ class Trained:
         self.model = model or config.build_network(self.form, read_schema(checkpoint))
         _bind(self.model, weights, checkpoint.path, device)
 
-    def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
+    def outputs(self, samples: DescribedSamples, precision: str = "fp32") -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time; of a forecast, its whole rollout."""
-        schema = schema_in(samples)
+        schema, products = schema_in(samples), products_for(precision, self.device.on_host)
         network = unrolled(self.model, None if schema is None else schema.forecast)
         at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
         if samples.test_count:
@@ -194,6 +194,7 @@ class Trained:
                 inputs = placed(self.device, inputs, np.dtype(np.float32))
                 mask = None if mask is None else self.device.array(np.ascontiguousarray(mask))
             call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=mask)
-            outputs = widened_copy(network.forward(inputs, call)[0])
+            with products:
+                outputs = widened_copy(network.forward(inputs, call)[0])
             raise_bad_index()
             yield outputs

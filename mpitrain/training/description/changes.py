@@ -19,6 +19,9 @@ StoredRun = Mapping[str, Any]
 
 CALLERS = {"command": "the command line", "program": "a program"}
 
+SAME_VALUES: dict[str, tuple[object, ...]] = {"clip": (None, 0, "inf"), "precision": ("fp32", "int16")}
+"""Values of an option between which a resume may switch."""
+
 
 class Change(NamedTuple):
     """One thing in which two runs differ: as it `was` and as it is `now`, each with its name.
@@ -115,9 +118,9 @@ def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterato
 
 
 def _is_same(name: str, was: object, now: object) -> bool:
-    """Return whether two values of an option mean the same."""
-    off = (None, 0, "inf") if name == "clip" else (None, "none")
-    return was == now or (was in off and now in off)
+    """Return whether two values of an option make the same run."""
+    same = SAME_VALUES.get(name, (None, "none"))
+    return was == now or (was in same and now in same)
 
 
 def _from_json(value: Any) -> Any:

@@ -427,8 +427,8 @@ class Options(DataOptions, Subject):
     precision: str = option(
         COMPUTATION,
         "fp32",
-        "Type of the numbers in the network: fp32, tf32 (products on tensor cores, with cuda), bf16 or fp16. "
-        "Parameters are kept in float32.",
+        "Type of the numbers in the network: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
+        "(products on tensor cores, with cuda), bf16 or fp16. Parameters are kept in float32.",
         choices=PRECISIONS,
         keyword=True,
     )

@@ -4,6 +4,7 @@
 | fp64      | float64                             | same    | to compare ways that round in another order        |
 | fp32      | float32                             | same    |                                                    |
 | tf32      | float32, products by tensor cores   | same    | a mode of the device                               |
+| int16     | float32, large products on integers | same    | on CPUs: ops/products.py                           |
 | bf16      | bfloat16                            | float32 |                                                    |
 | fp16      | float16                             | float32 | losses are scaled, since small gradients are lost  |
 
@@ -33,6 +34,7 @@ PRECISIONS = {
     "fp64": Precision("float64"),
     "fp32": Precision("float32"),
     "tf32": Precision("float32"),
+    "int16": Precision("float32"),
     "bf16": Precision("bfloat16"),
     "fp16": Precision("float16", scaled=True),
 }

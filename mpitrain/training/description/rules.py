@@ -284,6 +284,7 @@ CPU = among("device", "`--device cpu`", "cpu")
 GPU = given("device", "a GPU", usual="cpu")
 NO_CUDA = given("device", "another device than `cuda`", usual="cuda")
 TF32 = among("precision", "`--precision tf32`", "tf32")
+INT16 = among("precision", "`--precision int16`", "int16")
 HALF = among("precision", "`--precision bf16` or `fp16`", "bf16", "fp16")
 FP64 = among("precision", "`--precision fp64`", "fp64")
 GRAPHS, BALANCE = given("graphs"), given("balance")
@@ -418,6 +419,7 @@ RULES = (
     excludes(LINE_SEARCH, STRATEGY, "sync with {it}, whose line search needs one model and its exact gradient"),
     excludes(LINE_SEARCH, CLIP, "none with {it}, whose line search limits the steps"),
     excludes(LINE_SEARCH, HALF, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
+    excludes(LINE_SEARCH, INT16, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
     excludes(LINE_SEARCH, GROUPS, "none with {it}, which moves all parameters along one line"),
     excludes(LINE_SEARCH, GRAPHS, "none with {it}, which repeats the passes of a step"),
     excludes(LINE_SEARCH, BALANCE, "none with {it}, whose steps differ in their number of passes"),
@@ -430,6 +432,7 @@ RULES = (
     excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
+    excludes(GPU, INT16, "tf32 or bf16 with {it}: int16 is a mode of CPUs"),
     excludes(GRAPHS, CPU, "cuda with {it}"),
     excludes(GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
     needs(

@@ -15,8 +15,9 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_rank_0, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.ops.products import lack_of_integers
 from mpitrain.parallel.mesh import REPLICAS, sides_of
-from mpitrain.training.description.rules import BALANCE, broken
+from mpitrain.training.description.rules import BALANCE, INT16, broken
 from mpitrain.training.loop.display import print_listing
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
@@ -31,6 +32,9 @@ FEW_STEPS = 10
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
+
+WORTH_INTEGERS = 1.25
+"""How many times as fast the steps must promise to be with int16, for the summary to name it."""
 
 
 def digest(trainer: BaseTrainer) -> str:
@@ -57,12 +61,13 @@ def apart(trainer: BaseTrainer) -> float:
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
 
-def describe_kernels() -> str:
+def describe_kernels(precision: str = "fp32") -> str:
     """Return the path of this process and its threads, or why it computes with NumPy and what that costs."""
     path, threads = kernel_path(), kernel_threads()
     if path.kernels is None:
         return f"numpy ({path.why}: {LOSS})"
-    return f"{path.name}, {threads} thread{'s' if threads > 1 else ''} a rank"
+    instead = f" (fp32 in place of int16: {lack})" if precision == "int16" and (lack := lack_of_integers()) else ""
+    return f"{path.name}, {threads} thread{'s' if threads > 1 else ''} a rank{instead}"
 
 
 def summarise(
@@ -88,6 +93,8 @@ def summarise(
         own["shares"] = trainer.batches.of_replicas().tolist()
     elif slow := _slow_replica(trainer, spent):
         own["slow_replica"] = slow
+    if trainer.precision == "fp32" and network is None and (gain := _gain_by_integers(trainer, sum(steps))):
+        own["gain_by_int16"] = gain
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
     if held_out is not None and held_out.terms:
@@ -104,7 +111,7 @@ def summarise(
         own |= {"learners": list(networks), "test_loss": None}
         score = score._replace(label=score.label if held_out is None else held_out.main)
     return own | {
-        "kernels": "; ".join(different_texts(world, describe_kernels())) if on_host else None,
+        "kernels": "; ".join(different_texts(world, describe_kernels(trainer.precision))) if on_host else None,
         "flops_per_second": flops / shares.computing if steps and shares.computing and flops and not skipping else None,
         **results,
         "score": score.label,
@@ -132,7 +139,7 @@ def summarise(
         "parameters": sum(one.partition.whole.count for one in networks.values()),
         "frozen_parameters": sum(one.partition.whole.only(trainer.frozen).count for one in networks.values()),
         "device": str(trainer.device),
-        "precision": trainer.precision,
+        "precision": "fp32" if trainer.precision == "int16" and lack_of_integers() else trainer.precision,
         "skipped_steps": sum(one.update.skipped for one in networks.values()),
         "device_bytes_used": memory and memory.used,
         "device_bytes_taken": memory and memory.total,
@@ -159,6 +166,19 @@ def _judge(trainer: BaseTrainer, held_out: Evaluation) -> dict[str, Any]:
         "higher_is_better": judge.higher_is_better,
         "batch": trainer.global_batch if trainer.description.task.whole_batch else None,
     }
+
+
+def _gain_by_integers(trainer: BaseTrainer, seconds: float) -> dict[str, Any] | None:
+    """Return how many times as fast steps of so many `seconds` would be with int16; None if little. Collective."""
+    run, products = trainer.description, trainer._products
+    if any(rule.blamed is INT16 for rule in broken(replace(run, options=replace(run.options, precision="int16")))):
+        return None
+    least = (1 - 1 / WORTH_INTEGERS) * seconds
+    saved = products.seconds_to_save() if products.seconds > least else 0.0
+    share = float(trainer.world.allreduce(np.array([saved / seconds if seconds else 0.0]), "mean")[0])
+    if not 1 - 1 / WORTH_INTEGERS <= share < 1:
+        return None
+    return {"faster": 1 / (1 - share), "option": run.spelled("precision", "int16")}
 
 
 def _slow_replica(trainer: BaseTrainer, spent: TimeShares) -> dict[str, Any] | None:
@@ -276,6 +296,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", "" if alone else summary["engine"]),
         ("kernels", summary["kernels"] or ""),
+        ("faster", _describe_gain(summary.get("gain_by_int16"))),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
@@ -320,6 +341,10 @@ def describe_loads(loads: Mapping[str, list[int]]) -> str:
 def ranks_as(ranks: int, mesh: str) -> str:
     """How many, and how they share the work if not by data alone."""
     return str(ranks) if mesh == f"data={ranks}" else f"{ranks} as {mesh}"
+
+
+def _describe_gain(gain: Mapping[str, Any] | None) -> str:
+    return f"about {gain['faster']:.1f} times with {gain['option']}, whose products round as TF32's do" if gain else ""
 
 
 def _exchange(summary: dict[str, Any]) -> str:

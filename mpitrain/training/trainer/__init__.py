@@ -120,7 +120,8 @@ class Trainer(BaseTrainer):
             return self._record_meeting(step)
         counted, reported = self._begin_batch(step, asked)
         lr = self.lr(step)
-        descended = self._main.descent.step(step, counted, reported, lr)  # passes, exchange and update
+        with self._products:
+            descended = self._main.descent.step(step, counted, reported, lr)  # passes, exchange and update
         return self._record(descended, reported, lr)
 
     def _begin_batch(self, step: int, asked: tuple[float, ...]) -> tuple[Totals, Totals]:

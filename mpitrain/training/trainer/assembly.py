@@ -14,7 +14,7 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, first_text
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph
 from mpitrain.log import logger
@@ -28,6 +28,7 @@ from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.modules.graph_rows import check_takes_graphs
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
+from mpitrain.ops.products import lack_of_integers, warn_of_lack
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of
@@ -134,6 +135,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         logger.warning("%s; the training goes on", warning)
     if options.precision == "tf32" and device.name == "cuda":
         agreed(world, device.allow_tf32)
+    if options.precision == "int16" and (lack := first_text(world, lack_of_integers())) and world.rank == 0:
+        warn_of_lack(lack)
     if options.reproducible:
         prepare(world, run)
     if world.rank == 0:

@@ -14,6 +14,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
+from mpitrain.ops.products import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -79,6 +80,7 @@ class BaseTrainer(ABC):
         self.world, self._learners = world, learners
         self._main = next(learner for learner in learners.values() if learner.learns)
         self.resources = Resources(*(learner.resources.close for learner in learners.values()))
+        self._products = Products(self._main.precision)
         self.done = 0
         self.last_loss = math.nan
         self._last_step: StepDone | None = None

@@ -25,6 +25,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.products import Products
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
@@ -257,7 +258,7 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
     sums: list[tuple[int, list[float]]] = []
     questions = deque[Work]()
     cut_short = False
-    with trainer.consensus():
+    with trainer.consensus(), Products(trainer.precision):
         for part, make in microbatches:
             if sums and asked_to_end is not None:
                 questions.append(world.start_allreduce(np.array([int(asked_to_end())]), "max"))

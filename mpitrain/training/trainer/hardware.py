@@ -34,6 +34,7 @@ from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import rows_of
+from mpitrain.ops.products import Products
 from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.rank_names import numbered
@@ -197,7 +198,7 @@ class Comparisons:
         parts, buffers = stage.parts, replica.buffers.copy()
         gradients = strategy.summed().copy() if trainer.description.caller == "program" else None  # for callbacks
         replica.resume()
-        with nullcontext() if strategy.alike else strategy.consensus():
+        with nullcontext() if strategy.alike else strategy.consensus(), Products(trainer.precision):
             trainer.mesh["data"].bcast(replica.buffers)
             stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
             microbatch = self._microbatch(partial(note, stage.last + 1, False), partial(note, end, False))

@@ -86,7 +86,8 @@ class Computation:
 
     Attributes:
         device: The CPU by default. For another device, the trainer's world must give memory of that device.
-        precision: The type of the network's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64".
+        precision: The type of the network's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64"; or "int16",
+            which is float32 with large products on 16-bit integers.
         graphs: Record the pass over a microbatch as one CUDA graph.
     """
 

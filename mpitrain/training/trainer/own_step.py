@@ -30,6 +30,7 @@ from mpitrain.nn.modules.outline import with_conditions
 from mpitrain.nn.modules.recording import ForeignLayer
 from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.products import Products
 from mpitrain.parallel.lockstep import RanksDiffer
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -229,7 +230,8 @@ class StepTrainer(BaseTrainer):
         lesson = Lesson(lambda like, batch: returned.append(code(batch)), (like, batch))
         token = STEP.set(running)
         try:
-            runner.forward(lesson, call._replace(forgetting=True))
+            with self._products if running else Products(self.precision):  # only the time of steps counts
+                runner.forward(lesson, call._replace(forgetting=True))
         except ForeignLayer as error:
             raise UsageError(
                 f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._learners)}; add "

@@ -22,6 +22,7 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.loss import Scored
+from mpitrain.ops.products import Products
 from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 def prepare(world: World, run: Description) -> None:
     """Refuse ranks of different kinds, and say what is replaced. Collective."""
     options = run.options
-    found = different_texts(world, instruction_set(options.precision == "fp64"))
+    found = different_texts(world, _arithmetic(options.precision))
     if len(found) > 1:
         raise UsageError(
             f"{run.given('reproducible')}: the ranks compute in different ways ({'; '.join(found)}), expected nodes "
@@ -57,6 +58,11 @@ def prepare(world: World, run: Description) -> None:
             )
         if any(learner.network.sums_statistics for learner in run.learners):
             logger.warning("%s: batch norm takes the statistics of each of the %d parts alone", given, parts)
+
+
+def _arithmetic(precision: str) -> str:
+    """Return all that the bits of a part depend on in this process, such as "x86_64 avx2, int16"."""
+    return instruction_set(precision == "fp64") + (", int16" if Products(precision).on_integers else "")
 
 
 def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout) -> dict[str, Any]:
@@ -128,7 +134,7 @@ class ReproduciblePasses(Passes):
         self._algorithm = algorithm
         super().__init__(*arguments)
         self.turns, self._buffers = self.gradients.turns, self.replica.buffers
-        self.instruction_set = instruction_set(self.replica.values.dtype == np.float64)
+        self.instruction_set = _arithmetic(self.options.precision)
         self._before = self._buffers.copy()
         self._sums: dict[int, Any] = {}
         self._moves: dict[int, Any] = {}
