@@ -111,13 +111,15 @@ class OneBatch:
         return np.arange(self.count)
 
 
-def our_trainer(world: World, job: Job, steps: int) -> mpitrain.Trainer:
+def our_trainer(world: World, job: Job, steps: int, precision: str = "fp32") -> mpitrain.Trainer:
     """Return a trainer whose data are one global batch, so that each epoch is a step."""
     text = job.kind == "text"
     model = pretrained(job.name, classes=None if text else LABELS, dropout=0.0, batch_norm="local", lora=job.lora)
     task, optimiser = NEXT_TOKEN if text else CLASSES, partial(AdamW, weight_decay=WEIGHT_DECAY)
     samples: Any = OneBatch(draw_batch(job, world.size * job.batch))
-    return mpitrain.Trainer(world, model, task, samples, optimiser, lr=LR, global_batch=samples.count, epochs=steps)
+    return mpitrain.Trainer(
+        world, model, task, samples, optimiser, lr=LR, global_batch=samples.count, epochs=steps, precision=precision
+    )
 
 
 class Twin:

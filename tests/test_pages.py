@@ -10,9 +10,9 @@ import sys
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
-import xarray
 from own_files import HEADER, plants, write_photos, write_table
 from wrong_programs import RING, source
 
@@ -133,8 +133,8 @@ def test_commands_of_the_pages(tmp_path, command):
     for name in ("plants.csv", "next_year.csv"):
         write_table(tmp_path / name, [HEADER, *plants()])
     if "fields.nc" in command:
-        field = (("sample", "y", "x"), np.random.default_rng(0).random((20, 16, 16), np.float32))
-        xarray.Dataset({"u": field, "v": field}).to_netcdf(tmp_path / "fields.nc")
+        with h5py.File(tmp_path / "fields.nc", "w") as file:
+            file["u"], file["v"] = np.random.default_rng(0).random((2, 20, 16, 16), np.float32)
     if "photos/" in command:
         write_photos(tmp_path / "photos")
     if "RUN next_year" in command or "RUN --data next_year" in command:

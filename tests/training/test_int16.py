@@ -1,0 +1,170 @@
+"""The precision int16: trainings follow those in float32 on any mesh, and all but their large products is the same."""
+
+import json
+from functools import partial
+from itertools import count
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from kernel_paths import INSTALLED, forced, load
+
+import mpitrain
+from mpitrain import Learner, StepTrainer, Trainer, native, nn, virtual
+from mpitrain.data import from_dataset
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
+from mpitrain.models import NUMBERS
+from mpitrain.ops import products
+from mpitrain.ops.integer_matmul import integer_product
+from mpitrain.parallel import SHARDED
+from mpitrain.training.loop.summary import digest
+
+PATH = next((path for path in INSTALLED if hasattr(load(path)[1], "integer_matmul")), "numpy")
+WIDTH, BATCH = 256, 64  # of 8 rows each
+X = np.random.default_rng(0).standard_normal((BATCH, 8, WIDTH), np.float32)
+Y = np.tanh(X[..., ::-1])
+
+
+@pytest.fixture(autouse=True)
+def on_integers():
+    with forced(PATH):
+        yield
+
+
+class Gate(nn.Module):
+    def __init__(self):
+        self.weight = nn.Parameter("weight", (WIDTH, WIDTH), nn.initialise.normal(1 / 16))
+
+    def __call__(self, x):
+        return x * np.tanh(x @ self.weight)
+
+
+def network():
+    return nn.Sequential(up=nn.Linear(WIDTH, WIDTH, activation="gelu"), gate=Gate(), down=nn.Linear(WIDTH, WIDTH))
+
+
+def samples(times=1):
+    pairs = list(zip(X, Y, strict=True))
+    return from_dataset(times * pairs, pairs)
+
+
+def trainer_of(world, precision="int16", **options):
+    options = {"lr": 0.1, "global_batch": BATCH, "epochs": 4} | options
+    return Trainer(world, network(), NUMBERS, samples(options["global_batch"] // BATCH), precision=precision, **options)
+
+
+def first_gradients(world, precision="int16", **options):
+    with trainer_of(world, precision, **options) as trainer:
+        trainer.step()
+        return trainer.gradients()
+
+
+def assert_close_but_rounded(found, expected):
+    for name, exact in expected.items():
+        assert 1e-5 < np.linalg.norm(found[name] - exact) / np.linalg.norm(exact) < 1e-3, name
+
+
+@pytest.mark.thorough(except_for=["1-options0", "2-options2"])
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        (1, {}),
+        (3, {"strategy": SHARDED["parameters"]}),
+        (2, {"mesh": "pipeline=2", "microbatches": 2}),
+        (2, {"mesh": "tensor=2"}),
+        (5, {"global_batch": 2 * BATCH, "recompute": True}),
+        (8, {"global_batch": 2 * BATCH, "mesh": "data=4,pipeline=2", "microbatches": 2}),
+    ],
+)
+def test_gradients_are_those_of_float32_but_for_rounding(ranks, options):
+    exact = first_gradients(SoloWorld(), "fp32")
+    assert_close_but_rounded(virtual.run(partial(first_gradients, **options), ranks).results[0], exact)
+
+
+def test_a_step_of_the_programs_own():
+    def gradients(precision):
+        learner = Learner(network(), lr=0.1)
+
+        def step(batch):
+            learner.learn(lambda batch: np.mean((learner(batch.inputs) - batch.targets) ** 2, axis=(1, 2)), batch)
+
+        with StepTrainer(
+            SoloWorld(), {"net": learner}, samples(), step, global_batch=BATCH, precision=precision
+        ) as trainer:
+            trainer.step()
+            return trainer.gradients()
+
+    assert_close_but_rounded(gradients("int16"), gradients("fp32"))
+
+
+def test_predictions_are_the_definitions_and_other_trainers_keep_their_bits():
+    model = nn.Linear(WIDTH, WIDTH, bias=False)
+    with Trainer(SoloWorld(), model, NUMBERS, samples(), lr=0.1, global_batch=BATCH, precision="int16") as trainer:
+        before = first_gradients(SoloWorld(), "fp32")
+        trainer.step()
+        weight = dict(trainer.weights())["weight"]
+        expected = integer_product(X.reshape(-1, WIDTH), weight).reshape(X.shape)
+        assert (trainer.predict(X) == expected).all() and (model.predict(X, precision="int16") == expected).all()
+        np.testing.assert_allclose(model.predict(X), X @ weight, atol=1e-5)
+        assert all((one == before[name]).all() for name, one in first_gradients(SoloWorld(), "fp32").items())
+        with pytest.raises(UsageError, match=r"^precision 'bf16': expected fp32 or int16 on a CPU$"):
+            model.predict(X, precision="bf16")
+
+
+@pytest.mark.thorough(except_for=["3-options1"])
+@pytest.mark.parametrize(
+    ("ranks", "options"), [(2, {"mesh": "pipeline=2"}), (3, {}), (4, {"strategy": SHARDED["parameters"]})]
+)
+def test_reproducible_runs_have_the_same_bits_on_any_ranks(ranks, options):
+    def run(world, precision="int16", **options):
+        with trainer_of(world, precision, reproducible=True, reproducible_parts=4, **options) as trainer:
+            return [trainer.step().loss for _ in range(2)], trainer.evaluate().loss, digest(trainer)
+
+    assert virtual.run(partial(run, **options), ranks).results[0] == run(SoloWorld()) != run(SoloWorld(), "fp32")
+
+
+def test_a_processor_that_would_not_gain_says_so_and_computes_in_float32(caplog, tmp_path):
+    with forced("portable"):
+        exact, found = (first_gradients(SoloWorld(), precision) for precision in ("fp32", "int16"))
+        summary = mpitrain.fit(trainer_of(SoloWorld(), epochs=1), folder=tmp_path)
+    assert all((found[name] == one).all() for name, one in exact.items()) and summary["precision"] == "fp32"
+    assert "precision int16 would be no faster, since the kernels have no AVX2: products are computed in" in caplog.text
+
+
+def test_avx512_needs_vnni(monkeypatch):
+    monkeypatch.setattr(native, "kernel_path", lambda: native.KernelPath("avx512", SimpleNamespace()))
+    assert products.lack_of_integers() == "the processor has AVX-512 without VNNI"
+
+
+@pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
+@pytest.mark.parametrize(("share", "gain", "faster"), [(0.9, 2, 1 / 0.55), (0.9, 1.2, None), (0.3, 2, None)])
+def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, share, gain, faster):
+    """The large products get that `share` of the steps' time, and the kernel on integers is `gain` times as fast."""
+    trainer, calls = trainer_of(SoloWorld(), "fp32", epochs=1), count()
+
+    class Timed(mpitrain.callbacks.Callback):
+        def after_step(self, run, done):
+            counted = trainer._products
+            counted.count(share * (done.ended - done.begun) - counted.seconds, WIDTH)
+            monkeypatch.setattr(products, "_seconds_of", lambda work: (gain, 1)[next(calls) % 2])
+
+    found = mpitrain.fit(trainer, folder=tmp_path, callbacks=[Timed()]).get("gain_by_int16")
+    assert found == (faster and {"faster": pytest.approx(faster), "option": "precision='int16'"})
+
+
+def test_commands_switch_it_on_and_off(here, tmp_path, monkeypatch):
+    monkeypatch.setattr(products, "LEAST_SIDE", 16)  # a prediction takes only 64 rows at once
+    np.savez(tmp_path / "data.npz", features=X[:, 0], targets=Y[:, 0, :32])
+    start = ("--data", "data.npz", "--hidden", WIDTH, "--global-batch", 32, "--folder", "run")
+    for steps, words in enumerate([start, ("--resume", "run", "--precision", "int16")], 1):
+        assert here(*words, "--steps", steps)[0] == 0
+    assert json.loads((tmp_path / "run/summary.json").read_text())["precision"] == "int16"
+    with forced(PATH) as called:
+        assert here("eval", "run", "--data", "data.npz", "--precision", "int16")[0] == 0
+    assert "matmul" not in called
+    for precision in ("fp32", "int16"):
+        assert here("predict", "run", "data.npz", "-o", f"{precision}.npy", "--precision", precision)[0] == 0
+    assert_close_but_rounded(*({"": np.load(tmp_path / f"{name}.npy")} for name in ("int16", "fp32")))
+    assert here("--resume", "run", "--precision", "fp32", "--steps", 3)[0] == 0
+    assert here("--resume", "run", "--precision", "bf16")[0] == 2
