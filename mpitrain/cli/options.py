@@ -39,7 +39,7 @@ ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""
 
 NOT_WITH_RESUME = {"--config", "--folder", "--run-dir", "--name"} | {
-    flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED
+    flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED and not one.interchangeable
 }
 """The flags that would make it another run, or put it into another folder."""
 

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
+import numpy.ma  # its import reads the docstring of np.empty, which `forced` replaces
 import pytest
 from hypothesis import strategies as st
 

@@ -34,14 +34,14 @@ def on_integers():
 
 class Gate(nn.Module):
     def __init__(self):
-        self.weight = nn.Parameter("weight", (WIDTH, WIDTH), nn.initialise.normal(1 / 16))
+        self.weight = nn.Weight((WIDTH, WIDTH), nn.initialise.lecun_normal)
 
     def __call__(self, x):
         return x * np.tanh(x @ self.weight)
 
 
 def network():
-    return nn.Sequential(up=nn.Linear(WIDTH, WIDTH, activation="gelu"), gate=Gate(), down=nn.Linear(WIDTH, WIDTH))
+    return nn.Sequential(up=nn.Linear(WIDTH, WIDTH, activation="gelu"), down=nn.Linear(WIDTH, WIDTH), gate=Gate())
 
 
 def samples(times=1):
@@ -84,13 +84,13 @@ def test_gradients_are_those_of_float32_but_for_rounding(ranks, options):
 
 def test_a_step_of_the_programs_own():
     def gradients(precision):
-        learner = Learner(network(), lr=0.1)
+        learner = Learner(network(), mpitrain.optim.SGD, lr=0.1)
 
         def step(batch):
             learner.learn(lambda batch: np.mean((learner(batch.inputs) - batch.targets) ** 2, axis=(1, 2)), batch)
 
         with StepTrainer(
-            SoloWorld(), {"net": learner}, samples(), step, global_batch=BATCH, precision=precision
+            SoloWorld(), {"net": learner}, step, samples(), global_batch=BATCH, precision=precision
         ) as trainer:
             trainer.step()
             return trainer.gradients()
@@ -127,7 +127,7 @@ def test_reproducible_runs_have_the_same_bits_on_any_ranks(ranks, options):
 def test_a_processor_that_would_not_gain_says_so_and_computes_in_float32(caplog, tmp_path):
     with forced("portable"):
         exact, found = (first_gradients(SoloWorld(), precision) for precision in ("fp32", "int16"))
-        summary = mpitrain.fit(trainer_of(SoloWorld(), epochs=1), folder=tmp_path)
+        summary = mpitrain.fit(trainer_of(SoloWorld(), epochs=1), tmp_path)
     assert all((found[name] == one).all() for name, one in exact.items()) and summary["precision"] == "fp32"
     assert "precision int16 would be no faster, since the kernels have no AVX2: products are computed in" in caplog.text
 
@@ -147,9 +147,11 @@ def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, shar
         def after_step(self, run, done):
             counted = trainer._products
             counted.count(share * (done.ended - done.begun) - counted.seconds, WIDTH)
+
+        def after_evaluation(self, run, results):
             monkeypatch.setattr(products, "_seconds_of", lambda work: (gain, 1)[next(calls) % 2])
 
-    found = mpitrain.fit(trainer, folder=tmp_path, callbacks=[Timed()]).get("gain_by_int16")
+    found = mpitrain.fit(trainer, tmp_path, callbacks=[Timed()]).get("gain_by_int16")
     assert found == (faster and {"faster": pytest.approx(faster), "option": "precision='int16'"})
 
 
@@ -158,7 +160,8 @@ def test_commands_switch_it_on_and_off(here, tmp_path, monkeypatch):
     np.savez(tmp_path / "data.npz", features=X[:, 0], targets=Y[:, 0, :32])
     start = ("--data", "data.npz", "--hidden", WIDTH, "--global-batch", 32, "--folder", "run")
     for steps, words in enumerate([start, ("--resume", "run", "--precision", "int16")], 1):
-        assert here(*words, "--steps", steps)[0] == 0
+        code, _, said = here(*words, "--steps", steps)
+        assert code == 0, said
     assert json.loads((tmp_path / "run/summary.json").read_text())["precision"] == "int16"
     with forced(PATH) as called:
         assert here("eval", "run", "--data", "data.npz", "--precision", "int16")[0] == 0
@@ -167,4 +170,6 @@ def test_commands_switch_it_on_and_off(here, tmp_path, monkeypatch):
         assert here("predict", "run", "data.npz", "-o", f"{precision}.npy", "--precision", precision)[0] == 0
     assert_close_but_rounded(*({"": np.load(tmp_path / f"{name}.npy")} for name in ("int16", "fp32")))
     assert here("--resume", "run", "--precision", "fp32", "--steps", 3)[0] == 0
-    assert here("--resume", "run", "--precision", "bf16")[0] == 2
+    stored = (tmp_path / "run/config.toml").read_text()
+    code, _, said = here("--resume", "run", "--precision", "bf16")
+    assert code == 2 and "--precision fp32" in said and (tmp_path / "run/config.toml").read_text() == stored

@@ -19,9 +19,6 @@ StoredRun = Mapping[str, Any]
 
 CALLERS = {"command": "the command line", "program": "a program"}
 
-SAME_VALUES: dict[str, tuple[object, ...]] = {"clip": (None, 0, "inf"), "precision": ("fp32", "int16")}
-"""Values of an option between which a resume may switch."""
-
 
 class Change(NamedTuple):
     """One thing in which two runs differ: as it `was` and as it is `now`, each with its name.
@@ -119,8 +116,8 @@ def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterato
 
 def _is_same(name: str, was: object, now: object) -> bool:
     """Return whether two values of an option make the same run."""
-    same = SAME_VALUES.get(name, (None, "none"))
-    return was == now or (was in same and now in same)
+    off = (None, 0, "inf") if name == "clip" else (None, "none")
+    return was == now or any(was in same and now in same for same in (off, OPTIONS[name].interchangeable))
 
 
 def _from_json(value: Any) -> Any:

@@ -67,6 +67,7 @@ class Declaration(NamedTuple):
         ranges: What a value must be. None is allowed if it is the default.
         choices: The names that it takes, if it takes only some.
         resume: Whether a resume may change it.
+        interchangeable: Values between which a resume may switch, even if the option is fixed.
         keyword: Whether `Trainer` takes it as a keyword of this name.
         alias: Another flag for it.
     """
@@ -76,6 +77,7 @@ class Declaration(NamedTuple):
     ranges: tuple[Range, ...]
     choices: tuple[str, ...]
     resume: OnResume
+    interchangeable: tuple[str, ...]
     keyword: bool
     alias: str | None
 
@@ -87,13 +89,14 @@ def option(
     *ranges: Range,
     choices: Iterable[str] = (),
     resume: OnResume = OnResume.FIXED,
+    interchangeable: tuple[str, ...] = (),
     keyword: bool = False,
     alias: str | None = None,
 ) -> Any:
     """Return the field of an option. `Declaration` explains the arguments."""
     if names := tuple(choices):
         ranges += (Range(f"one of {', '.join(names)}", names.__contains__),)
-    declaration = Declaration(help, heading, ranges, names, resume, keyword, alias)
+    declaration = Declaration(help, heading, ranges, names, resume, interchangeable, keyword, alias)
     return field(default=default, metadata={"declaration": declaration})
 
 

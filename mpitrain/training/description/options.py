@@ -430,6 +430,7 @@ class Options(DataOptions, Subject):
         "Type of the numbers in the network: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
         "(products on tensor cores, with cuda), bf16 or fp16. Parameters are kept in float32.",
         choices=PRECISIONS,
+        interchangeable=("fp32", "int16"),
         keyword=True,
     )
     graphs: bool = option(
