@@ -99,6 +99,8 @@ INLINE void integer_tile(const IntegerProduct *p, Size row, Size column, const c
     do {
         integer_step(sums, a, left, right);
         integer_step(sums, a + 2 * LANES, left + 2, right + 2);
+#pragma GCC unroll 4
+        for (int line = 0; line < LANES / 4; line++) prefetch_beyond((const float *)a, 16 * (LANES + line));
         a += 4 * LANES, left += 4, right += 4;
     } while (left < end);
 
