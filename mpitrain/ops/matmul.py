@@ -108,7 +108,7 @@ def _is_for_integers(a: Array, b: Array) -> bool:
     """Return whether these are matrices of float32, or stacks of them, that are multiplied on integers now."""
     if min(a.ndim, b.ndim) < 2 or max(a.ndim, b.ndim) > 3:
         return False
-    return bool(takes_integers(a.shape[-2], *b.shape[-2:]) and a.dtype == b.dtype == np.float32)
+    return bool(takes_integers(a.shape[-2], a.shape[-1], b.shape[-1]) and a.dtype == b.dtype == np.float32)
 
 
 def _on_integers(a: Array, b: Array, out: Array) -> None:
@@ -179,7 +179,7 @@ def _is_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
     if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
         return False
-    if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(*a.shape, b.shape[1]):
+    if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(len(a), len(b), b.shape[1]):
         return False
     sample = a.ravel("K")[::SAMPLE_STEP]
     return bool(np.count_nonzero(sample) <= MOST_NONZERO * len(sample))
