@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from rich.console import Console
 from rich.table import Table
+from unet import CHECKED_STEPS, check
 
 import mpitrain
 from mpitrain import nn
@@ -36,8 +37,6 @@ from mpitrain.training.command.flags import Whole
 
 VARIABLES, UNROLLED = 3, 4
 LR = 1e-4
-CHECKED_STEPS = 3
-TOLERANCE = 1e-3  # of a loss: float32 sums in another order, over a few steps
 CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}  # by the number of axes
 TORCH_SIDES = ("PyTorch", "PyTorch, channels last")
 
@@ -130,14 +129,6 @@ def torch_step(ours: mpitrain.Trainer, fields: np.ndarray, memory: torch.memory_
         return loss.item()
 
     return step
-
-
-def check(steps: dict[str, Callable[[], float]]) -> None:
-    """Raise ArithmeticError if the losses of the first steps differ."""
-    for number in range(1, CHECKED_STEPS + 1):
-        losses = {name: step() for name, step in steps.items()}
-        if not np.allclose(list(losses.values()), losses["mpitrain"], rtol=TOLERANCE, atol=0):
-            raise ArithmeticError(f"step {number}: the losses are {losses}, expected them equal")
 
 
 def seconds_of(step: Callable[[], float]) -> float:

@@ -183,8 +183,9 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
         np.testing.assert_allclose(weights[name], array, atol=1e-9, err_msg=f"{name} on {sides}")
 
 
-def test_ranks_that_share_a_field_do_what_one_does(world):
-    samples = Fields((7, 5, 2), (7, 5, 2)).as_arrays()
+@pytest.mark.parametrize("rows", [7, 137], ids=["thin slabs", "thick slabs"])
+def test_ranks_that_share_a_field_do_what_one_does(world, rows):
+    samples = Fields((rows, 5, 2), (rows, 5, 2)).as_arrays()
 
     def results(mesh):
         options = {"lr": 0.01, "global_batch": 3, "precision": "fp64", "mesh": mesh}
