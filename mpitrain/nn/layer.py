@@ -187,7 +187,7 @@ class Runners:
     """The functions behind `Layer.__call__` and `Layer.predict`. They need all other layers, so `nn` sets them."""
 
     call: ClassVar[Callable[["Layer", Any, Any], Any]]
-    predict: ClassVar[Callable[["Layer", Any, Array | None, int | None, str], Any]]
+    predict: ClassVar[Callable[["Layer", Any, Array | None, int | None], Any]]
 
 
 class _Values:
@@ -495,9 +495,7 @@ class Layer:
                 `store_gradient`.
         """
 
-    def predict(
-        self, inputs: Any, mask: Array | None = None, batch: int | None = None, *, precision: str = "fp32"
-    ) -> Array:
+    def predict(self, inputs: Any, mask: Array | None = None, batch: int | None = None) -> Array:
         """Compute the network's outputs in this process, with the weights that it has now.
 
         A network that a `Trainer` or `mpitrain.load` has set up scales inputs and outputs as its training data were.
@@ -506,9 +504,8 @@ class Layer:
             inputs: An array with one sample in each row, or a tuple of such arrays.
             mask: For padded sequences, (samples, length): True at the real positions.
             batch: How many samples to compute at a time. Default: 256, or fewer of large images and fields.
-            precision: "int16" computes large products of a float32 network on integers, as in a training with it.
 
         Returns:
             One row for each sample: for classes their logits, for numbers the predictions in their own unit.
         """
-        return Runners.predict(self, inputs, mask, batch, precision)
+        return Runners.predict(self, inputs, mask, batch)

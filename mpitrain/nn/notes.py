@@ -31,6 +31,7 @@ class WeightNotes(NamedTuple):
         schema: If `mpitrain.load` has bound them, the `Schema` of that run's data. The next trainer starts from them.
         stored: Weights in files, from which every trainer starts; see stored_weights.py.
         scaling: Of a whole network: the `Scaling` of its training data, for `predict`.
+        precision: Of a whole network: that in which `predict` computes.
     """
 
     frozen: frozenset[str] = frozenset()
@@ -41,6 +42,7 @@ class WeightNotes(NamedTuple):
     schema: Any = None
     stored: Mapping[str, Any] | None = None
     scaling: Any = None
+    precision: str = "fp32"
 
 
 NO_NOTES = WeightNotes()

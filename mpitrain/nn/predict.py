@@ -1,7 +1,7 @@
 """Inference in one process: from a user's arrays, through the network, to outputs on the host."""
 
 import math
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -32,8 +32,6 @@ PIXELS_AT_ONCE = 256 * 256
 MORE_ON_DEVICES = 16
 """A device takes so many times the pixels, to keep busy."""
 
-_warn_once = cache(warn_of_lack)
-
 
 def pixels_in(arrays: Any) -> int:
     """Return the pixels, steps or cells of one sample, in the largest of some batches. 1 for rows of features.
@@ -62,18 +60,18 @@ def products_for(precision: str, on_host: bool) -> Products:
     if precision not in (known := ("fp32", "int16") if on_host else ("fp32",)):
         raise UsageError(f"precision {precision!r}: expected {' or '.join(known)} on a {'CPU' if on_host else 'GPU'}")
     if precision == "int16":
-        _warn_once(lack_of_integers())
+        warn_of_lack(lack_of_integers())
     return Products(precision)
 
 
-def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None, precision: str = "fp32") -> Any:
+def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:
     """Do the work of `Layer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch is not None and batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
     like, outputs = some_parameter(model), []
     batch = batch or samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs), namespace(like) is np)
-    products = products_for(precision, namespace(like) is np)
+    products = Products(notes_on(model).precision)
     scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
     if isinstance(inputs, Graph):
         check_takes_graphs(model)

@@ -99,6 +99,8 @@ def tiny_data(tmp_path):
     np.savez(tmp_path / "images.npz", images=images, labels=labels)
     np.savez(tmp_path / "angles.npz", images=images, angles=random.standard_normal(count, np.float32))
     np.savez(tmp_path / "masks.npz", images=images, masks=images.argmax(-1))
+    tall = images.reshape(count, -1, 3, 2)  # thick slabs on 3 ranks, and thin ones after a pooling
+    np.savez(tmp_path / "tall.npz", images=tall, masks=tall.argmax(-1))
     np.savez(tmp_path / "series.npz", series=images.reshape(count, -1, 6), labels=labels)
     (tmp_path / "text.txt").write_text("All work and no play makes Jack a dull boy.\n" * 24)
     rows = (f"user{n % 7},item{n % 5},{1 + n * n % 5}\n" for n in range(count))
@@ -211,4 +213,4 @@ def test_tasks_of_pretrained_models(check, tmp_path, task):
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_halos_travel_by_each_transport(check, transport):
-    check(3, ["--model unet --data masks.npz --channels 4 4 --global-batch 4 --mesh space=3"], transport)
+    check(3, ["--model unet --data tall.npz --channels 4 4 --global-batch 4 --mesh space=3"], transport)

@@ -105,11 +105,9 @@ def test_predictions_are_the_definitions_and_other_trainers_keep_their_bits():
         trainer.step()
         weight = dict(trainer.weights())["weight"]
         expected = integer_product(X.reshape(-1, WIDTH), weight).reshape(X.shape)
-        assert (trainer.predict(X) == expected).all() and (model.predict(X, precision="int16") == expected).all()
+        assert (trainer.predict(X) == expected).all()
         np.testing.assert_allclose(model.predict(X), X @ weight, atol=1e-5)
         assert all((one == before[name]).all() for name, one in first_gradients(SoloWorld(), "fp32").items())
-        with pytest.raises(UsageError, match=r"^precision 'bf16': expected fp32 or int16 on a CPU$"):
-            model.predict(X, precision="bf16")
 
 
 @pytest.mark.thorough(except_for=["3-options1"])
@@ -169,6 +167,10 @@ def test_commands_switch_it_on_and_off(here, tmp_path, monkeypatch):
     for precision in ("fp32", "int16"):
         assert here("predict", "run", "data.npz", "-o", f"{precision}.npy", "--precision", precision)[0] == 0
     assert_close_but_rounded(*({"": np.load(tmp_path / f"{name}.npy")} for name in ("int16", "fp32")))
+    loaded = [mpitrain.load(tmp_path / "run", precision=precision).predict(X[:, 0]) for precision in ("int16", "fp32")]
+    assert_close_but_rounded(*({"": one} for one in loaded))
+    with pytest.raises(UsageError, match=r"^precision 'bf16': expected fp32 or int16 on a CPU$"):
+        mpitrain.load(tmp_path / "run", precision="bf16")
     assert here("--resume", "run", "--precision", "fp32", "--steps", 3)[0] == 0
     stored = (tmp_path / "run/config.toml").read_text()
     code, _, said = here("--resume", "run", "--precision", "bf16")

@@ -43,7 +43,14 @@ PREDICTED_AT_ONCE = 1 << 16
 HOST = find("cpu")
 
 
-def load(path: str | Path, model: Layer | None = None, *, best: bool = False, name: str | None = None) -> Layer:
+def load(
+    path: str | Path,
+    model: Layer | None = None,
+    *,
+    best: bool = False,
+    name: str | None = None,
+    precision: str = "fp32",
+) -> Layer:
     """Load the weights of a run into a network, for `predict`. It needs no MPI, whatever the mesh was.
 
     Args:
@@ -51,6 +58,7 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False, na
         model: The network, built as it was for the training. Omit it for a run of the command line.
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
         name: Which network to load, if a `StepTrainer` has trained several.
+        precision: With "int16", `predict` computes large products on 16-bit integers, however the run was trained.
 
     Returns:
         The network. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
@@ -60,6 +68,7 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False, na
         UsageError: The folder has no such weights, or they belong to another network.
     """
     path = Path(path)
+    products_for(precision, on_host=True)
     if path.is_file():
         raise UsageError(f"{path}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
     if model is None or RunFolder(path).config.exists():
@@ -89,7 +98,7 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False, na
     schema = schema_of_run(checkpoint, form)
     for _, layer in descendants(model):
         annotate(layer, schema=schema)
-    annotate(model, scaling=Scaling.of(form, schema))
+    annotate(model, scaling=Scaling.of(form, schema), precision=precision)
     return model
 
 
