@@ -22,7 +22,7 @@ import mpitrain
 from mpitrain.data import from_dataset
 from mpitrain.models import CLASSES, NEXT_TOKEN, pretrained
 from mpitrain.native import compiled
-from mpitrain.ops.products import lack_of_integers
+from mpitrain.ops.product_precision import lack_of_integers
 
 MODELS = {
     "openai-community/gpt2": None,

@@ -32,7 +32,7 @@ from mpitrain.data import load
 from mpitrain.engines.cores import limit_threads
 from mpitrain.measure.alternating import take_turns
 from mpitrain.memory import give_back
-from mpitrain.ops.products import lack_of_integers
+from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.training.command.build import build
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World

@@ -10,13 +10,15 @@ enum {
     BLOCK_LINES = 2048,
     BLOCK_DEPTH = 640,
     DEEP = 8192,
-    BLOCK_OF_DEEP = 256,
+    BLOCK_OF_DEEP = 128,
     STAGED_LINES = 32, /* at a time, if the lines are adjacent in memory: else only parts of cache lines are read */
     MOST_SCANS = 16,   /* threads that look for the largest numbers of a factor */
     COARSE_TOP = 127,
     LARGEST_INTEGER = 16383,
     LONGEST_LINE = 46000,
     BALANCE_FLOOR = 16,
+    MOST_SHIFT = 110,
+    MOST_SECOND_SHIFT = 2,
 };
 
 /* A block of a or of b. Number k of line i is stored at line_offsets[i] + depth_offsets[k]. */
@@ -25,10 +27,10 @@ typedef struct {
     Axes line_axes, depth_axes;
     bool along_depth; /* runs of 8 adjacent numbers go along the depth; else across the lines */
     Size lines, depth, line_offsets[BLOCK_LINES], depth_offsets[BLOCK_DEPTH];
-    float tops[MOST_SCANS][BLOCK_DEPTH]; /* for each k the largest magnitude that each scan has found */
-    float balance[BLOCK_DEPTH];          /* powers of two, by which the numbers are multiplied first */
-    float scales[BLOCK_LINES];           /* 2^15 times the value of an integer 1 */
-    int32_t starts[BLOCK_LINES];         /* what Winograd's inner product adds too much, negated */
+    float tops[MOST_SCANS][2][BLOCK_DEPTH]; /* each scan's largest magnitudes in even and in odd lines */
+    float balance[BLOCK_DEPTH];             /* powers of two, by which the numbers are multiplied first */
+    float scales[BLOCK_LINES];              /* 2^15 times the value of an integer 1 */
+    int32_t starts[BLOCK_LINES];            /* what Winograd's inner product adds too much, negated */
     int32_t *words;
 } Factor;
 
@@ -64,15 +66,9 @@ INLINE __m256 larger_magnitude(__m256 top, __m256 x) {
     return (__m256)_mm256_max_epi32((__m256i)top, _mm256_and_si256((__m256i)x, _mm256_set1_epi32(INT32_MAX)));
 }
 
-INLINE float largest_lane(__m256 x) {
-    x = larger_magnitude(x, _mm256_permute2f128_ps(x, x, 1));
-    x = larger_magnitude(x, _mm256_permute_ps(x, 0x4E));
-    return larger_magnitude(x, _mm256_permute_ps(x, 0xB1))[0];
-}
-
 /* Find the largest magnitudes in one of so many `scans` of a block. It reads memory in its order. */
 INLINE void scan_tops(Factor *factor, bool half, Size scan, Size scans) {
-    float *tops = memset(factor->tops[scan], 0, sizeof *factor->tops);
+    float(*tops)[BLOCK_DEPTH] = memset(factor->tops[scan], 0, sizeof *factor->tops);
     const Size *outer = factor->along_depth ? factor->line_offsets : factor->depth_offsets;
     const Size *inner = factor->along_depth ? factor->depth_offsets : factor->line_offsets;
     Size count = factor->along_depth ? factor->lines : factor->depth;
@@ -86,40 +82,78 @@ INLINE void scan_tops(Factor *factor, bool half, Size scan, Size scans) {
             __builtin_prefetch(later + offset, 0, 2);
             __m256 x = load_run(from + offset, half, length - j);
             if (factor->along_depth) {
-                _mm256_storeu_ps(tops + j, larger_magnitude(_mm256_loadu_ps(tops + j), x));
+                _mm256_storeu_ps(tops[i % 2] + j, larger_magnitude(_mm256_loadu_ps(tops[i % 2] + j), x));
             } else {
                 top = larger_magnitude(top, x);
             }
         }
-        if (!factor->along_depth) tops[i] = largest_lane(top);
+        if (factor->along_depth) continue;
+        top = larger_magnitude(top, _mm256_permute2f128_ps(top, top, 1));
+        top = larger_magnitude(top, _mm256_permute_ps(top, 0x4E));
+        tops[0][i] = top[0];
+        tops[1][i] = top[1];
     }
 }
 
-/* Write the size of each channel of a block, as a multiple of their mean. */
-static void relative_sizes(const Factor *factor, Size scans, double *sizes) {
-    double mean = 0;
+INLINE double at_most(double x, double most) { return x < most ? x : most; }
+INLINE double no_less(double x, double least) { return x > least ? x : least; }
+
+/* Merge the scans. Write for each channel the magnitude that even and odd lines both reach, and the largest one. */
+static void channel_sizes(Factor *factor, Size scans, double *shared, double *largest) {
+    float(*tops)[BLOCK_DEPTH] = factor->tops[0];
+    for (Size scan = 1; scan < scans; scan++)
+        for (int odd = 0; odd < 2; odd++)
+            for (Size k = 0; k < factor->depth; k += 8) {
+                __m256 found = _mm256_loadu_ps(factor->tops[scan][odd] + k);
+                _mm256_storeu_ps(tops[odd] + k, larger_magnitude(_mm256_loadu_ps(tops[odd] + k), found));
+            }
     for (Size k = 0; k < factor->depth; k++) {
-        float top = 0;
-        for (Size scan = 0; scan < scans && !isnan(top); scan++)
-            if (!(factor->tops[scan][k] <= top)) top = factor->tops[scan][k];
-        mean += sizes[k] = isfinite(top) ? top : 0;
+        double even = tops[0][k] <= FLT_MAX ? tops[0][k] : 0, odd = tops[1][k] <= FLT_MAX ? tops[1][k] : 0;
+        shared[k] = at_most(even, odd);
+        largest[k] = no_less(even, odd);
     }
-    double inverse = mean ? factor->depth / mean : 0, least = 1.0 / BALANCE_FLOOR;
-    for (Size k = 0; k < factor->depth; k++) sizes[k] = sizes[k] * inverse > least ? sizes[k] * inverse : least;
 }
+
+/* Make the sizes of both factors multiples of their means. */
+static void make_relative(double *of_a, double *of_b, Size depth) {
+    double sum_of_a = 0, sum_of_b = 0;
+    for (Size k = 0; k < depth; k++) sum_of_a += of_a[k], sum_of_b += of_b[k];
+    double for_a = sum_of_a ? 1 / (sum_of_a / depth) : 1, for_b = sum_of_b ? 1 / (sum_of_b / depth) : 1;
+    for (Size k = 0; k < depth; k++) of_a[k] *= for_a, of_b[k] *= for_b;
+}
+
+/* Return half of the ratio's logarithm to the base 2, rounded, and at `most` this far from 0. */
+INLINE int shift_for(double ratio, int most) {
+    int64_t bits;
+    memcpy(&bits, &ratio, sizeof bits);
+    return larger(-most, smaller(((bits >> 52) - 1022) >> 1, most));
+}
+
+INLINE float power_of_two(int exponent) { return float_of((uint32_t)(127 + exponent) << 23); }
 
 /* Move a power of two between each column of a and its row of b, so that they are equally large. */
 static void balance_factors(Factor *a, Factor *b, Size scans) {
-    double of_a[BLOCK_DEPTH], of_b[BLOCK_DEPTH];
-    relative_sizes(a, scans, of_a);
-    relative_sizes(b, scans, of_b);
-    for (Size k = 0; k < round_up(a->depth, 8); k++) {
-        double ratio = k < a->depth ? of_a[k] / of_b[k] : 1;
-        int64_t bits;
-        memcpy(&bits, &ratio, sizeof bits);
-        int shift = ((bits >> 52) - 1022) >> 1; /* half of its logarithm, rounded */
-        a->balance[k] = float_of((uint32_t)(127 - shift) << 23);
-        b->balance[k] = float_of((uint32_t)(127 + shift) << 23);
+    double of_a[BLOCK_DEPTH], of_b[BLOCK_DEPTH], top_of_a[BLOCK_DEPTH], top_of_b[BLOCK_DEPTH], sum = 0;
+    int shifts[BLOCK_DEPTH];
+    Size depth = a->depth;
+    channel_sizes(a, scans, of_a, top_of_a);
+    channel_sizes(b, scans, of_b, top_of_b);
+    make_relative(of_a, of_b, depth);
+    for (Size k = 0; k < depth; k++) sum += of_a[k] * of_b[k];
+    double least = sum ? sum / depth / BALANCE_FLOOR : 1, root = sqrt(least), floor = 1.0 / BALANCE_FLOOR;
+    for (Size k = 0; k < depth; k++) {
+        double left = no_less(of_a[k], least / no_less(of_b[k], root));
+        double right = no_less(of_b[k], least / no_less(of_a[k], root));
+        shifts[k] = shift_for(left / right, MOST_SHIFT);
+        top_of_a[k] *= power_of_two(-shifts[k]);
+        top_of_b[k] *= power_of_two(shifts[k]);
+    }
+    make_relative(top_of_a, top_of_b, depth);
+    for (Size k = 0; k < round_up(depth, 8); k++) {
+        double ratio = k < depth ? no_less(top_of_a[k], floor) / no_less(top_of_b[k], floor) : 1;
+        int shift = (k < depth ? shifts[k] : 0) + shift_for(ratio, MOST_SECOND_SHIFT);
+        a->balance[k] = power_of_two(-shift);
+        b->balance[k] = power_of_two(shift);
     }
 }
 

@@ -53,12 +53,14 @@ def eval(
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.nn.predict import check_precision
     from mpitrain.training.command.build import build, on_device
     from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.command.trained import weights_of
     from mpitrain.training.store.checkpoint import newest
 
+    check_precision(precision, on_host=device == "cpu")
     folder = RunFolder(run)
     stored = options_of(run)
     if "--shard parameters" in stored.get("chosen", ""):

@@ -69,9 +69,11 @@ def predict(
     precision
         int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
+    from mpitrain.nn.predict import check_precision
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.command.trained import trained
 
+    check_precision(precision, on_host=device == "cpu")
     if output is not None:
         check_writable("--output", output)
         sources = [inputs, *(stores_in(inputs) if ending(output) in STORES else ())]

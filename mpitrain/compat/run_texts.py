@@ -21,6 +21,7 @@ from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import Layer, described, is_plain
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.training.description.changes import Change
+from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description
 
 ATTRIBUTES = {
@@ -66,6 +67,8 @@ def text_changes(text: str, run: Description, built: Built) -> Iterator[Change]:
         del was["a network"], now["a network"]
     if run.options.lr is None:  # a function, which is asked only for the step that is due
         was["lr"] = now["lr"]
+    if {was.get("precision"), now["precision"]} <= set(OPTIONS["precision"].interchangeable):
+        was["precision"] = now["precision"]
     for name in was | now:
         old, new = was.get(name), now.get(name)
         if old != new and not (name.startswith("setting") and None in (old, new)):

@@ -18,7 +18,7 @@ from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
 from mpitrain.nn.modules.outline import all_with_conditions
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.ops.indices import raise_bad_index
-from mpitrain.ops.products import Products, lack_of_integers, warn_of_lack
+from mpitrain.ops.product_precision import INTERCHANGEABLE, Products
 from mpitrain.tape.traced import flattened, mapped
 
 SAMPLES_AT_ONCE = 256
@@ -55,13 +55,10 @@ def samples_at_once(most: int, pixels: int, on_host: bool = True, in_step: int =
     return most if pixels <= SMALL_FIELD else max(1, min(most, limit // pixels))
 
 
-def products_for(precision: str, on_host: bool) -> Products:
-    """Return the context for an inference in this `precision`. Raise `UsageError` if the device has no such one."""
-    if precision not in (known := ("fp32", "int16") if on_host else ("fp32",)):
+def check_precision(precision: str, on_host: bool) -> None:
+    """Raise `UsageError` unless an inference can have this `precision`, on the CPU or else on a GPU."""
+    if precision not in (known := INTERCHANGEABLE if on_host else ("fp32",)):
         raise UsageError(f"precision {precision!r}: expected {' or '.join(known)} on a {'CPU' if on_host else 'GPU'}")
-    if precision == "int16":
-        warn_of_lack(lack_of_integers())
-    return Products(precision)
 
 
 def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:

@@ -24,7 +24,7 @@ import numpy as np
 
 from mpitrain.memory import empty
 from mpitrain.ops.convolution import MODES, ZEROS, Pair, Window
-from mpitrain.ops.products import stacked_product
+from mpitrain.ops.product_precision import stacked_product
 
 # Elements of the images that get their border at a time. It must not grow with the threads: the size of a part decides
 # how its sums are cut.

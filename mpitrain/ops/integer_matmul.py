@@ -19,13 +19,15 @@ import numpy as np
 BLOCK_LINES = 2048
 BLOCK_DEPTH = 640
 # A deeper product sums over a vocabulary: many tiny probabilities beside one large, which must not all round to zero.
-DEEP, BLOCK_OF_DEEP = 8192, 256
+DEEP, BLOCK_OF_DEEP = 8192, 128
 
 COARSE_TOP = 127  # a line's length is measured on integers up to this, whose squares have an exact sum
 LARGEST_INTEGER = 16383  # the kernel adds two of them
 LONGEST_LINE = 46000
 SMALLEST_TOP = np.float32(2.0**-112)  # of a line; else its factor would overflow
 BALANCE_FLOOR = 16  # a channel counts as no smaller than the mean over this, which limits what one row does to others
+MOST_SHIFT = 110  # of the first balancing, so that both together give a factor in float32
+MOST_SECOND_SHIFT = 2
 
 
 def integer_product(a: np.ndarray, b: np.ndarray) -> np.ndarray:
@@ -48,18 +50,52 @@ def _blocks(size: int, most: int, unit: int) -> Iterator[slice]:
 
 def _block_product(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Return the inner products of two sets of lines, each (lines, depth)."""
-    shifts = np.frexp(_channel_sizes(left) / _channel_sizes(right))[1] // 2
+    shifts = _balancing_shifts(left, right)
     of_left, left_scales = quantise(np.ldexp(left, -shifts))
     of_right, right_scales = quantise(np.ldexp(right, shifts))
     sums = (of_left @ of_right.T).astype(np.float32)
     return sums * np.float32(2.0**-30) * left_scales * right_scales.T
 
 
-def _channel_sizes(lines: np.ndarray) -> np.ndarray:
-    """Return the largest magnitude at each place of the depth, as a multiple of their mean."""
-    tops = np.nan_to_num(np.abs(lines).max(axis=0).astype(np.float64), posinf=0)
-    total = np.cumsum(tops)[-1]  # in the kernel's order
-    return np.maximum(tops * (len(tops) / total if total else 0), 1 / BALANCE_FLOOR)
+def _balancing_shifts(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+    """Return for each channel, a place of the depth, the exponent of 2 that moves from the left lines to the right.
+
+    First, sizes that many lines share are levelled, however far apart they are: a channel has such a size if both its
+    even and its odd lines reach it. Then the largest numbers are, but only so far that the other lines lose little.
+    """
+    tops = _tops(left), _tops(right)
+    of_left, of_right = (_relative(top.min(axis=0)) for top in tops)
+    least = _mean(of_left * of_right) / BALANCE_FLOOR or 1.0  # a channel adds no less than this to the product
+    of_left, of_right = (
+        np.maximum(own, least / np.maximum(other, np.sqrt(least)))
+        for own, other in ((of_left, of_right), (of_right, of_left))
+    )
+    shifts = _shift_for(of_left / of_right, MOST_SHIFT)
+    of_left, of_right = (
+        np.maximum(_relative(np.ldexp(top.max(axis=0), own)), 1 / BALANCE_FLOOR)
+        for top, own in zip(tops, (-shifts, shifts), strict=True)
+    )
+    return shifts + _shift_for(of_left / of_right, MOST_SECOND_SHIFT)
+
+
+def _shift_for(ratios: np.ndarray, most: int) -> np.ndarray:
+    """Return half of each ratio's logarithm to the base 2, rounded, and at `most` this far from 0."""
+    return np.clip(np.frexp(ratios)[1] // 2, -most, most)
+
+
+def _tops(lines: np.ndarray) -> np.ndarray:
+    """Return each channel's largest magnitude in the even lines and in the odd ones; 0 where that is not finite."""
+    tops = [np.abs(lines[first::2]).max(axis=0, initial=0) for first in (0, 1)]
+    return np.nan_to_num(np.array(tops, np.float64), posinf=0)
+
+
+def _mean(numbers: np.ndarray) -> float:
+    return float(np.cumsum(numbers)[-1] / len(numbers))  # in the kernel's order
+
+
+def _relative(sizes: np.ndarray) -> np.ndarray:
+    """Return sizes as multiples of their mean."""
+    return sizes * (1 / (_mean(sizes) or 1.0))
 
 
 def quantise(lines: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

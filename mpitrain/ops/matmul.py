@@ -8,7 +8,7 @@ bfloat16 while it packs. Else some columns at a time are converted first.
 
 After a ReLU most activations are zero, and so are their gradients. A product skips the zeros of such a left factor.
 
-With the precision int16, large products of float32 are computed on integers: see `products.py`.
+With the precision int16, large products of float32 are computed on integers: see `product_precision.py`.
 
 Large products stay with the compiled kernel, although OpenBLAS is some 5 % faster on them. With it the bits of a run
 would depend on the number of threads, and its threads would spin on the cores that ours need for the next operation.
@@ -29,7 +29,7 @@ from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide
 from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
-from mpitrain.ops.products import stacked_product, takes_integers
+from mpitrain.ops.product_precision import stacked_product, takes_integers
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 

@@ -103,6 +103,11 @@ def test_another_run_is_still_refused_and_stays(resume, tmp_path, stored, old, n
     assert sorted(files_in(tmp_path / "run/checkpoints").values()) == sorted(kept.values())
 
 
+def test_an_old_run_continues_with_int16(resume):
+    resume("dc2c79a/fit", "epochs=4", "epochs=4, precision='int16'")
+    assert json.loads(Path("run/summary.json").read_text())["epochs"] == 4
+
+
 def test_another_clip_is_taken_with_a_warning(resume, capsys):
     resume("dc2c79a/fit", "epochs=4", "epochs=4, clip=2")
     assert "no clip has changed to clip 2; the run continues with that" in capsys.readouterr().err

@@ -2,7 +2,6 @@
 
 import json
 from functools import partial
-from itertools import count
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,9 +14,10 @@ from mpitrain.data import from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import NUMBERS
-from mpitrain.ops import products
+from mpitrain.ops import product_precision
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.parallel import SHARDED
+from mpitrain.training.loop import integer_gain
 from mpitrain.training.loop.summary import digest
 
 PATH = next((path for path in INSTALLED if hasattr(load(path)[1], "integer_matmul")), "numpy")
@@ -132,42 +132,55 @@ def test_a_processor_that_would_not_gain_says_so_and_computes_in_float32(caplog,
 
 def test_avx512_needs_vnni(monkeypatch):
     monkeypatch.setattr(native, "kernel_path", lambda: native.KernelPath("avx512", SimpleNamespace()))
-    assert products.lack_of_integers() == "the processor has AVX-512 without VNNI"
+    assert product_precision.lack_of_integers() == "the processor has AVX-512 without VNNI"
 
 
 @pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
 @pytest.mark.parametrize(("share", "gain", "faster"), [(0.9, 2, 1 / 0.55), (0.9, 1.2, None), (0.3, 2, None)])
 def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, share, gain, faster):
     """The large products get that `share` of the steps' time, and the kernel on integers is `gain` times as fast."""
-    trainer, calls = trainer_of(SoloWorld(), "fp32", epochs=1), count()
+    monkeypatch.setattr(integer_gain, "_speed_up", lambda side: gain)
+    trainer = trainer_of(SoloWorld(), "fp32", epochs=2)
+    trainer.step()
+    trainer._products.seconds += 100  # before `fit`, so it does not count
 
     class Timed(mpitrain.callbacks.Callback):
         def after_step(self, run, done):
-            counted = trainer._products
-            counted.count(share * (done.ended - done.begun) - counted.seconds, WIDTH)
-
-        def after_evaluation(self, run, results):
-            monkeypatch.setattr(products, "_seconds_of", lambda work: (gain, 1)[next(calls) % 2])
+            assert 0 < trainer._products.seconds < 100
+            trainer._products.seconds = share * (done.ended - done.begun)
 
     found = mpitrain.fit(trainer, tmp_path, callbacks=[Timed()]).get("gain_by_int16")
     assert found == (faster and {"faster": pytest.approx(faster), "option": "precision='int16'"})
 
 
-def test_commands_switch_it_on_and_off(here, tmp_path, monkeypatch):
-    monkeypatch.setattr(products, "LEAST_SIDE", 16)  # a prediction takes only 64 rows at once
-    np.savez(tmp_path / "data.npz", features=X[:, 0], targets=Y[:, 0, :32])
+@pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
+@pytest.mark.parametrize("batch", [8, BATCH])
+def test_the_summary_says_if_no_product_was_large(tmp_path, batch):
+    with Trainer(
+        SoloWorld(), network(), NUMBERS, samples(), lr=0.1, global_batch=batch, steps=1, precision="int16"
+    ) as trainer:
+        assert ("int16_unused" in mpitrain.fit(trainer, tmp_path)) == (batch == 8)
+    assert integer_gain._speed_up(131) > 0
+
+
+def test_commands_switch_it_on_and_off(here, tmp_path):
+    rows = X.reshape(-1, WIDTH)
+    np.savez(tmp_path / "data.npz", features=rows, targets=np.tanh(rows[:, :3]))
     start = ("--data", "data.npz", "--hidden", WIDTH, "--global-batch", 32, "--folder", "run")
     for steps, words in enumerate([start, ("--resume", "run", "--precision", "int16")], 1):
         code, _, said = here(*words, "--steps", steps)
         assert code == 0, said
     assert json.loads((tmp_path / "run/summary.json").read_text())["precision"] == "int16"
     with forced(PATH) as called:
-        assert here("eval", "run", "--data", "data.npz", "--precision", "int16")[0] == 0
-    assert "matmul" not in called
+        scored = [here("eval", "run", "--data", "data.npz", "--precision", one) for one in ("fp32", "int16")]
+    assert [code for code, *_ in scored] == [0, 0] and ("integer_matmul" in called or PATH == "numpy")
+    for command in (("eval", "run"), ("predict", "run", "data.npz")):
+        code, _, said = here(*command, "--device", "emulated", "--precision", "int16")
+        assert (code, said) == (2, "mpitrain: precision 'int16': expected fp32 on a GPU\n")
     for precision in ("fp32", "int16"):
         assert here("predict", "run", "data.npz", "-o", f"{precision}.npy", "--precision", precision)[0] == 0
     assert_close_but_rounded(*({"": np.load(tmp_path / f"{name}.npy")} for name in ("int16", "fp32")))
-    loaded = [mpitrain.load(tmp_path / "run", precision=precision).predict(X[:, 0]) for precision in ("int16", "fp32")]
+    loaded = [mpitrain.load(tmp_path / "run", precision=precision).predict(rows) for precision in ("int16", "fp32")]
     assert_close_but_rounded(*({"": one} for one in loaded))
     with pytest.raises(UsageError, match=r"^precision 'bf16': expected fp32 or int16 on a CPU$"):
         mpitrain.load(tmp_path / "run", precision="bf16")

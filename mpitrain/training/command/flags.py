@@ -31,8 +31,8 @@ Whole = Annotated[int, Parameter(converter=_whole)]
 DeviceName = Annotated[str, Parameter(choices=OPTIONS["device"].choices)]
 """The option `--device` of a command that uses a trained run."""
 
-PrecisionName = Annotated[str, Parameter(choices=("fp32", "int16"))]
-"""Its option `--precision`."""
+PrecisionName = Annotated[str, Parameter(choices=OPTIONS["precision"].interchangeable)]
+"""The option `--precision` of a command that uses a trained run."""
 
 
 def _seed(kind: Any, tokens: Sequence[Any]) -> int:

@@ -23,8 +23,9 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.predict import pixels_in, products_for, samples_at_once, widened_copy
+from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.product_precision import Products, enough_samples, lack_of_integers, warn_of_lack
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
@@ -68,7 +69,8 @@ def load(
         UsageError: The folder has no such weights, or they belong to another network.
     """
     path = Path(path)
-    products_for(precision, on_host=True)
+    check_precision(precision, on_host=True)
+    warn_of_lack(lack_of_integers() if precision == "int16" else "")
     if path.is_file():
         raise UsageError(f"{path}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
     if model is None or RunFolder(path).config.exists():
@@ -188,9 +190,10 @@ class Trained:
 
     def outputs(self, samples: DescribedSamples, precision: str = "fp32") -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time; of a forecast, its whole rollout."""
-        schema, products = schema_in(samples), products_for(precision, self.device.on_host)
+        schema, products = schema_in(samples), Products(precision)
+        warn_of_lack(lack_of_integers() if precision == "int16" else "")
         network = unrolled(self.model, None if schema is None else schema.forecast)
-        at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
+        at_once = max(1, min(enough_samples(precision, AT_ONCE), PREDICTED_AT_ONCE // (samples.predictions or 1)))
         if samples.test_count:
             at_once = samples_at_once(at_once, pixels_in(samples.test_batch(slice(0, 1))[0]), self.device.on_host)
         task = self.model._task if isinstance(self.model, Pretrained) else None

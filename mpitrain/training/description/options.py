@@ -18,6 +18,7 @@ from mpitrain.models import MODELS, Recipe
 from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.ops.product_precision import INTERCHANGEABLE
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim import SCHEDULES as RATES
 from mpitrain.parallel import SHARDED
@@ -430,7 +431,7 @@ class Options(DataOptions, Subject):
         "Type of the numbers in the network: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
         "(products on tensor cores, with cuda), bf16 or fp16. Parameters are kept in float32.",
         choices=PRECISIONS,
-        interchangeable=("fp32", "int16"),
+        interchangeable=INTERCHANGEABLE,
         keyword=True,
     )
     graphs: bool = option(

@@ -235,6 +235,7 @@ class TrainingLoop(Run):
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
+        trainer._products.seconds = trainer._products.side_seconds = 0.0  # as the shares, of these steps alone
         self._first = trainer.done
         on_disk = self._opened.saved is not None and not self._opened.saved.is_snapshot
         self._saved = trainer.done if on_disk else -1

@@ -15,10 +15,11 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_rank_0, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
-from mpitrain.ops.products import lack_of_integers
+from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.parallel.mesh import REPLICAS, sides_of
-from mpitrain.training.description.rules import BALANCE, INT16, broken
+from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
+from mpitrain.training.loop.integer_gain import about_integers, describe_integers
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
@@ -32,9 +33,6 @@ FEW_STEPS = 10
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
-
-WORTH_INTEGERS = 1.25
-"""How many times as fast the steps must promise to be with int16, for the summary to name it."""
 
 
 def digest(trainer: BaseTrainer) -> str:
@@ -93,8 +91,8 @@ def summarise(
         own["shares"] = trainer.batches.of_replicas().tolist()
     elif slow := _slow_replica(trainer, spent):
         own["slow_replica"] = slow
-    if trainer.precision == "fp32" and network is None and (gain := _gain_by_integers(trainer, sum(steps))):
-        own["gain_by_int16"] = gain
+    if network is None:
+        own |= about_integers(trainer, sum(steps))
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
     if held_out is not None and held_out.terms:
@@ -166,19 +164,6 @@ def _judge(trainer: BaseTrainer, held_out: Evaluation) -> dict[str, Any]:
         "higher_is_better": judge.higher_is_better,
         "batch": trainer.global_batch if trainer.description.task.whole_batch else None,
     }
-
-
-def _gain_by_integers(trainer: BaseTrainer, seconds: float) -> dict[str, Any] | None:
-    """Return how many times as fast steps of so many `seconds` would be with int16; None if little. Collective."""
-    run, products = trainer.description, trainer._products
-    if any(rule.blamed is INT16 for rule in broken(replace(run, options=replace(run.options, precision="int16")))):
-        return None
-    least = (1 - 1 / WORTH_INTEGERS) * seconds
-    saved = products.seconds_to_save() if products.seconds > least else 0.0
-    share = float(trainer.world.allreduce(np.array([saved / seconds if seconds else 0.0]), "mean")[0])
-    if not 1 - 1 / WORTH_INTEGERS <= share < 1:
-        return None
-    return {"faster": 1 / (1 - share), "option": run.spelled("precision", "int16")}
 
 
 def _slow_replica(trainer: BaseTrainer, spent: TimeShares) -> dict[str, Any] | None:
@@ -296,7 +281,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", "" if alone else summary["engine"]),
         ("kernels", summary["kernels"] or ""),
-        ("faster", _describe_gain(summary.get("gain_by_int16"))),
+        ("int16", describe_integers(summary)),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
@@ -341,10 +326,6 @@ def describe_loads(loads: Mapping[str, list[int]]) -> str:
 def ranks_as(ranks: int, mesh: str) -> str:
     """How many, and how they share the work if not by data alone."""
     return str(ranks) if mesh == f"data={ranks}" else f"{ranks} as {mesh}"
-
-
-def _describe_gain(gain: Mapping[str, Any] | None) -> str:
-    return f"about {gain['faster']:.1f} times with {gain['option']}, whose products round as TF32's do" if gain else ""
 
 
 def _exchange(summary: dict[str, Any]) -> str:

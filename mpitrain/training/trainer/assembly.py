@@ -28,7 +28,7 @@ from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.modules.graph_rows import check_takes_graphs
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
-from mpitrain.ops.products import lack_of_integers, warn_of_lack
+from mpitrain.ops.product_precision import lack_of_integers, warn_of_lack
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of

@@ -14,7 +14,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import BoundLearner

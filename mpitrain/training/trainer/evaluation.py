@@ -25,7 +25,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products, enough_samples
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
@@ -351,7 +351,7 @@ def _microbatches(
 
 def _at_once(trainer: "BaseTrainer", in_step: int, pixels: int) -> int:
     """Return how many samples of so many `pixels` a rank takes at once. A microbatch has `in_step`; 0 if unknown."""
-    most = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
+    most = max(1, min(enough_samples(trainer.precision, EVALUATED_AT_ONCE), PREDICTED_AT_ONCE // trainer.positions))
     if trainer.partition.whole.size > LARGE and in_step:
         most = min(most, in_step)
     trained = trainer.batches.pixels if trainer.form is None else pixels_in(np.empty((0, *trainer.form.shape)))

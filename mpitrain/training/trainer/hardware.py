@@ -34,7 +34,7 @@ from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import rows_of
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.rank_names import numbered

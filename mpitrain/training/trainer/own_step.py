@@ -30,7 +30,7 @@ from mpitrain.nn.modules.outline import with_conditions
 from mpitrain.nn.modules.recording import ForeignLayer
 from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.indices import raise_bad_index
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.lockstep import RanksDiffer
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel

@@ -22,7 +22,7 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.loss import Scored
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products
 from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh

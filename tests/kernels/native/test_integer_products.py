@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kernel_paths import INSTALLED, LAYOUTS, POSITIVE, REBUILT, assert_same_bits, forced, laid_out, load
 
-from mpitrain.ops import products
+from mpitrain.ops import product_precision
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.convolution import Window
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient
 from mpitrain.ops.integer_matmul import integer_product, quantise
 from mpitrain.ops.matmul import linear, matmul
-from mpitrain.ops.products import Products
+from mpitrain.ops.product_precision import Products
 
 pytestmark = pytest.mark.kernels
 
@@ -58,7 +58,21 @@ def with_huge_sparse_row():
     return a, normal(384, 137)
 
 
+def with_outlier_and_large_row():
+    a, b = with_outlier()
+    a[5] = 1e4 * normal(384)
+    return a, b
+
+
+def with_samples_apart():
+    """The gradient of a weight before a norm: the depth counts samples, and a large one has a small gradient."""
+    sizes = np.logspace(-15, 15, 384, dtype=np.float32)
+    return normal(131, 384) * sizes, normal(384, 137) / sizes[:, None]
+
+
 HARD = {
+    "outlier and large row": with_outlier_and_large_row,
+    "samples apart": with_samples_apart,
     "outlier": with_outlier,
     "rows apart": with_rows_apart,
     "huge sparse row": with_huge_sparse_row,
@@ -79,6 +93,12 @@ def test_the_error_on_normal_numbers_is_below_that_of_tf32():
 def test_every_row_is_right(case):
     a, b = HARD[case]()
     assert errors_of_rows(integer_product(a, b), a, b).max() < 1e-3
+
+
+def test_one_huge_number_in_each_factor_costs_the_other_results_little():
+    a, b = normal(131, 384), normal(384, 137)
+    a[3, 5], b[9, 0] = 1e12, 1e12
+    assert errors_of_rows(integer_product(a, b)[4:, 1:], a[4:], b[:, 1:]).max() < 2e-3
 
 
 @settings(max_examples=50)
@@ -105,7 +125,7 @@ def by_kernel(path, a, b, out=None, threads=1):
     """Return a @ b, added to `out` if that is given, by the kernel, whatever the shape."""
     result = np.empty((*a.shape[:-1], b.shape[-1]), np.float32) if out is None else out.copy()
     with forced(path, threads) as called, Products("int16"), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(products, "LEAST_SIDE", 1)
+        patch.setattr(product_precision, "LEAST_SIDE", 1)
         called.clear()
         matmul(a, b, result, out is not None)
     assert called == {"integer_matmul"}

@@ -1,12 +1,11 @@
 """Which products are computed on 16-bit integers: the large ones, inside `with Products("int16")`.
 
-A product is large by its shape alone. In float32 the time of the large ones is counted, so that a run can tell what it
-would gain by integers.
+A product is large by its shape alone. The time of the large ones is counted, so that a run can tell what it would gain
+by integers.
 """
 
 import math
 from contextvars import ContextVar, Token
-from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -16,6 +15,7 @@ from mpitrain import native
 from mpitrain.log import logger
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
+INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone
 RUN = 8  # adjacent numbers that the kernel reads at a time
 
 _CURRENT: ContextVar["Products | None"] = ContextVar("products", default=None)
@@ -35,7 +35,7 @@ def lack_of_integers() -> str:
 
 
 def warn_of_lack(lack: str) -> None:
-    """Say that int16 was asked for in vain, if there is such a `lack`."""
+    """Warn that float32 takes the place of int16, if `lack` gives a reason for that."""
     if lack:
         logger.warning("precision int16 would be no faster, since %s: products are computed in float32", lack)
 
@@ -45,13 +45,14 @@ class Products:
 
     Attributes:
         on_integers: Whether they are computed on integers.
-        seconds: How long they have taken in float32.
+        seconds: How long the compiled ones have taken.
+        side_seconds: The sum of each one's seconds times its shortest side.
     """
 
     def __init__(self, precision: str):
         self.on_integers = precision == "int16" and not lack_of_integers()
         self.seconds = 0.0
-        self._narrowest = 0.0  # the sum of each product's shortest side times its seconds
+        self.side_seconds = 0.0
         self._tokens: list[Token[Products | None]] = []
 
     def __enter__(self) -> None:
@@ -60,27 +61,10 @@ class Products:
     def __exit__(self, *_: object) -> None:
         _CURRENT.reset(self._tokens.pop())
 
-    def count(self, seconds: float, shortest_side: int) -> None:
-        """Note a large product in float32."""
-        self.seconds += seconds
-        self._narrowest += seconds * min(shortest_side, 4 * LEAST_SIDE)
 
-    def seconds_to_save(self) -> float:
-        """Return the seconds that integers would have saved, by timing both kernels on a product like those counted."""
-        if not self.seconds or lack_of_integers():
-            return 0.0
-        side, kernels = round(self._narrowest / self.seconds), native.compiled()
-        a, b, out = (np.ones((1, *shape), np.float32) for shape in ((512, side), (side, 768), (512, 768)))
-        given = (a, b, out, None, None, 0, False)
-        sides = (partial(kernels.matmul, *given, False), partial(kernels.integer_matmul, *given))
-        of_floats, of_integers = np.min([[_seconds_of(one) for one in sides] for _ in range(5)], axis=0)
-        return float(self.seconds * (1 - of_integers / of_floats))
-
-
-def _seconds_of(work: partial[Any]) -> float:
-    begun = perf_counter()
-    work()
-    return perf_counter() - begun
+def enough_samples(precision: str, usual: int) -> int:
+    """Return how many samples an inference may take at once: with int16, enough rows for a large product."""
+    return max(usual, 2 * LEAST_SIDE) if precision == "int16" else usual
 
 
 def takes_integers(rows: int, depth: int, columns: int) -> bool:
@@ -109,10 +93,15 @@ def stacked_product(
     side = products and out.shape[-1] >= LEAST_SIDE and _shortest_side(a, b, out)
     if not (products and side):
         kernels.matmul(a, b, *rest, False)
-    elif products.on_integers:
+        return
+    begun = perf_counter()
+    if products.on_integers:
         kernels.integer_matmul(_with_runs(a, out.ndim - 2), _with_runs(b, b.ndim - 2), *rest)
     else:
-        products.count(_seconds_of(partial(kernels.matmul, a, b, *rest, False)), side)
+        kernels.matmul(a, b, *rest, False)
+    seconds = perf_counter() - begun
+    products.seconds += seconds
+    products.side_seconds += side * seconds
 
 
 def _shortest_side(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> int:
