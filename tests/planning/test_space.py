@@ -71,6 +71,7 @@ def test_memory_is_what_a_trainer_takes(monkeypatch):
     assert forecast.memory.total == pytest.approx(peak, rel=0.15)
 
 
+@pytest.mark.thorough(except_for=["shape1", "shape2"])
 @pytest.mark.parametrize("shape", [(1 << 30, 2), (1 << 16, 1 << 16, 2), (2048, 2048, 2048, 2)])
 def test_a_field_that_fits_into_no_memory_is_planned(shape):
     planner = planner_of(unet(shape, 2, (4, 4)), shape, 1)
