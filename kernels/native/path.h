@@ -32,11 +32,13 @@ PRAGMA(GCC target(TARGET))
 #include "convolution.c"
 #include "cross_entropy.c"
 #include "embedding.c"
+#include "last_query.c"
 #include "layer_norm.c"
 #include "matmul.c"
 #include "matvec.c"
 #include "max_pool.c"
 #include "optimisers.c"
+#include "panels.c"
 #include "softplus.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
@@ -71,6 +73,7 @@ const Kernel *const KERNELS[] = {
     &LAMB,
     &LAMB_MOMENTS,
     &LARS,
+    &LAST_QUERY,
     &LAYER_NORM,
     &LAYER_NORM_BACKWARD,
     &LION,
@@ -78,6 +81,7 @@ const Kernel *const KERNELS[] = {
     &MAX_POOL,
     &MAX_POOL_GRADIENT,
     &PAD,
+    &PANEL_PRODUCT,
     &RANDOM_WORDS,
     &ROW_DOTS,
     &SCALE_COLUMNS,
@@ -90,6 +94,7 @@ const Kernel *const KERNELS[] = {
     &SWIGLU,
     &THIN_CONVOLUTION,
     &THIN_WEIGHT_GRADIENT,
+    &TO_PANELS,
     &UPSAMPLE,
     &UPSAMPLE_GRADIENT,
     &WINOGRAD,

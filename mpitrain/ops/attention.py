@@ -368,6 +368,18 @@ def attention_backward(
         result *= wide.type(scale)
 
 
+def attend_last(q: Array, k: Array, v: Array, scale: float, cap: float | None) -> Array | None:
+    """Return the y of `attention` for a single query that sees all keys, by kernels/native/last_query.c.
+
+    k and v may have fewer heads than q, as on a device. Return None if the kernel does not serve these arrays.
+    """
+    if q.shape[:2] != (1, 1) or not (kernels := compiled(q, k, v)):
+        return None
+    y = np.empty_like(q)
+    kernels.last_query(q[0, 0], k[0], v[0], y[0, 0], scale, cap or 0.0)
+    return y
+
+
 def _compiled_for(*arrays: Array) -> Any:
     """Return the kernels, unless an array is empty or has gaps in the numbers of a head."""
     fit = all(array.size and array.strides[-1] == array.itemsize for array in arrays)

@@ -8,7 +8,7 @@ frequencies theta_i. The CUDA twin is kernels/rotary.cu.
 
 import math
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from types import ModuleType
@@ -58,8 +58,8 @@ def rotate(
 ) -> None:
     """Turn x (batch, length, heads, width) in place, position p of `length` by `start` + p steps.
 
-    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way. On a device,
-    the `origins` of packed samples give the positions.
+    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way. The
+    `origins` of packed samples give the positions, if there are any.
 
     x may be a view of an array (batch, length, ...) whose heads lie one behind the other. Raises ValueError for an odd
     width.
@@ -79,7 +79,10 @@ def rotate(
         raise ValueError(f"rotary positions need heads that lie one behind the other, found strides {x.strides}")
     kind = np.result_type(x.dtype, np.complex64)  # of half types, too: they are turned in float32
     rounded = length if start else -(-length // SHARED_LENGTH) * SHARED_LENGTH
-    turns = _turns(start, rounded, heads, width, rotary, back, kind)[:length]
+    steps = (
+        range(start, start + rounded) if origins is None else tuple((start + origins.rows % origins.length).tolist())
+    )
+    turns = _turns(steps, heads, width, rotary, back, kind)[:length]
     if is_half(x.dtype):
         whole = rows.astype(np.float32).view(kind)
         whole *= turns
@@ -91,10 +94,10 @@ def rotate(
 
 
 @lru_cache(maxsize=8)
-def _turns(start: int, length: int, heads: int, width: int, rotary: float | Rotary, back: bool, kind: Any) -> Array:
-    """(length, heads * width / 2) complex numbers."""
-    angles = np.outer(np.arange(start, start + length), _frequencies(rotary, width))
-    turns = np.ones((length, width // 2), kind)
+def _turns(steps: Sequence[int], heads: int, width: int, rotary: float | Rotary, back: bool, kind: Any) -> Array:
+    """Return (positions, heads * width / 2) complex numbers, for positions that are so many `steps` from the first."""
+    angles = np.outer(steps, _frequencies(rotary, width))
+    turns = np.ones((len(steps), width // 2), kind)
     turns[:, : angles.shape[1]] = _factor(rotary) * np.exp((-1j if back else 1j) * angles)
     return np.tile(turns, heads)
 

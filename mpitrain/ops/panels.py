@@ -1,0 +1,48 @@
+"""A matrix laid out once for many products with few rows, as in generation. The twin is kernels/native/panels.c.
+
+`matmul` packs its right factor in every call, which takes longer than the arithmetic of a few rows. Panels are packed
+already, and keep the matrix's type: a product reads each number once, and widens it in a register.
+"""
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.memory import empty
+from mpitrain.native import compiled
+from mpitrain.ops.bias_activation import activation_number, bias_activation
+from mpitrain.ops.cast import for_kernel
+from mpitrain.ops.matmul import matmul
+
+WIDEST = 32
+"""The columns of a panel on any path divide this number."""
+
+
+class Panels:
+    """A finite `matrix` (depth, columns) of float32 or a half type, on the host. Without kernels it stays as it is."""
+
+    def __init__(self, matrix: np.ndarray):
+        self.depth, self.columns = matrix.shape
+        self._kernels = compiled()
+        self._numbers: Array = matrix
+        if self._kernels is not None:
+            self._numbers = for_kernel(empty((self.depth * -(-self.columns // WIDEST) * WIDEST,), matrix.dtype))
+            self._numbers[...] = 0
+            self._kernels.to_panels(for_kernel(matrix), self._numbers)
+
+    def product(
+        self,
+        x: np.ndarray,
+        bias: np.ndarray | None = None,
+        activation: str = "identity",
+        onto: np.ndarray | None = None,
+    ) -> np.ndarray:
+        """Return activation(x @ matrix + onto + bias) for contiguous rows `x` of float32. It overwrites `onto`.
+
+        With the kernel, the bits of a row do not depend on the other rows.
+        """
+        y = empty((len(x), self.columns), np.float32) if onto is None else onto
+        if self._kernels is None:
+            bias_activation(matmul(x, self._numbers, y, onto is not None), bias, activation, y)
+        else:
+            self._kernels.panel_product(x, self._numbers, bias, y, activation_number(activation), onto is not None)
+        return y
