@@ -22,10 +22,13 @@ if TYPE_CHECKING:
     from mpitrain.engines.reductions import Op
     from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
     from mpitrain.interconnect import Network
+    from mpitrain.onnx.export import export_onnx
     from mpitrain.pages.film import play
     from mpitrain.programs.run import on_ranks
     from mpitrain.tape.grad import grad, value_and_grad
+    from mpitrain.training.command.generation import generate
     from mpitrain.training.command.trained import load
+    from mpitrain.training.inference.prediction import Predictor
     from mpitrain.training.loop import fit
     from mpitrain.training.trainer import Trainer
     from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
@@ -48,6 +51,7 @@ _HOMES = {
     "Optimisation": "training.trainer.keywords",
     "Parallelism": "training.trainer.keywords",
     "Plan": "world",
+    "Predictor": "training.inference.prediction",
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",
     "ScheduleError": "errors",
@@ -57,7 +61,9 @@ _HOMES = {
     "Work": "world",
     "World": "world",
     "draw": "analysis.draw",
+    "export_onnx": "onnx.export",
     "fit": "training.loop",
+    "generate": "training.command.generation",
     "grad": "tape.grad",
     "init": "engines.init",
     "load": "training.command.trained",
@@ -71,9 +77,9 @@ _MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing",
 
 __all__ = [
     "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Learner", "Network", "Op",
-    "Optimisation", "Parallelism", "Plan", "Proof", "Schedule", "ScheduleError", "StepTrainer", "Trainer", "UsageError",
-    "Work", "World", "draw", "fit", "grad", "init", "load", "on_ranks", "play", "price", "prove", "value_and_grad",
-    "virtual",
+    "Optimisation", "Parallelism", "Plan", "Predictor", "Proof", "Schedule", "ScheduleError", "StepTrainer", "Trainer",
+    "UsageError", "Work", "World", "draw", "export_onnx", "fit", "generate", "grad", "init", "load", "on_ranks", "play",
+    "price", "prove", "value_and_grad", "virtual",
 ]  # fmt: skip
 
 

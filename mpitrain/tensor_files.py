@@ -32,6 +32,13 @@ KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "
 _MAPS = weakref.WeakSet[mmap.mmap]()
 
 
+def releasable(array: np.ndarray) -> np.ndarray:
+    """Return an array. If it is a file that is mapped for reading, `release_pages` serves it from now on."""
+    if isinstance(array, np.memmap) and array.mode == "r" and (mapping := getattr(array, "_mmap", None)) is not None:
+        _MAPS.add(mapping)
+    return array
+
+
 def release_pages() -> None:
     """Take what was read of mapped files out of this process's memory. Whoever reads it again gets it again."""
     for mapping in list(_MAPS):
@@ -121,8 +128,7 @@ def mapped(file: BinaryIO) -> np.ndarray:
     nbytes = file.seek(0, 2)
     if nbytes < LENGTH:
         raise DamagedTensors(f"only {nbytes} bytes, expected {EXPECTED}", AGAIN)
-    content = np.memmap(file, np.uint8, "r")
-    _MAPS.add(content.base)  # type: ignore[arg-type]
+    content = releasable(np.memmap(file, np.uint8, "r"))
     return content
 
 

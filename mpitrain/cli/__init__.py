@@ -39,6 +39,12 @@ COMMANDS = {
 }
 """Each is the function of its name in the file of its name, which is loaded when the command is used."""
 
+FOR_ONE_RANK = (
+    "runs", "report", "models", "mesh", "checkpoint", "prove", "draw", "gallery", "price", "export-schedule",
+    "synthesise", "scale", "teach", "autopsy",
+)  # fmt: skip
+"""The commands that have no use for several ranks."""
+
 RANKS = "for several ranks use mpitrain run -n N"
 IN_A_JOB = "in a SLURM job, mpitrain submit"
 SITE = (
@@ -118,6 +124,9 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     launched = environment_rank(os.environ)
     of_process = arguments is None
     arguments = sys.argv[1:] if arguments is None else arguments
+    if of_process and launched is not None and launched.size != 1 and _command_of(arguments) in FOR_ONE_RANK:
+        import_module("mpitrain.cli.launched").leave_to_first_rank()
+        launched = None
     with ExitStack() as stack:
         if of_process:
             stack.enter_context(_shortcut(arguments))

@@ -8,20 +8,25 @@ import numpy as np
 from cyclopts import Parameter
 
 from mpitrain.compat.adapters import share_adapters
+from mpitrain.data.samples.scaling import Scaling
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
+from mpitrain.models.forecast import unrolled
+from mpitrain.nn.notes import annotate
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
-from mpitrain.training.command.trained import saved_run, trained, weights_of
+from mpitrain.training.command.trained import saved_network, saved_run, weights_of
+from mpitrain.training.inference.frozen_network import check_finite
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import describe_metadata, metadata_of
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer.initial import schema_of_run
 
-Layout = Literal["torch", "mpitrain", "transformers", "peft"]
+Layout = Literal["torch", "mpitrain", "transformers", "peft", "onnx"]
 
 
 def checkpoint(
@@ -42,12 +47,12 @@ def checkpoint(
     run
         Folder of the run.
     output
-        File to export to, by default weights.safetensors; for --layout transformers or peft a folder.
+        File to export to, by default weights.safetensors or network.onnx; for --layout transformers or peft a folder.
     layout
         torch: PyTorch's names and shapes, for `load_state_dict`. mpitrain: ours, for --init-weights. transformers: a
-        folder for `from_pretrained`. peft: a folder with only the adapters of --lora, for `PeftModel`. Default:
-        transformers for a run of a published model, else torch. The metadata of a file hold the normalisation, the
-        columns and the classes.
+        folder for `from_pretrained`. peft: a folder with only the adapters of --lora, for `PeftModel`. onnx: the
+        whole function from raw inputs to results, for ONNX Runtime. Default: onnx for a name that ends so, transformers
+        for a pretrained model, else torch. The metadata of a file hold the normalisation, the columns and the classes.
     dtype
         Type of the weights, for --layout transformers or peft. Default: the published type where that rounds nothing,
         else float32.
@@ -57,11 +62,17 @@ def checkpoint(
     if action == "verify":
         return _verify(run)
     published = RunFolder(run).pretrained.exists()
-    layout = layout or ("transformers" if published else "torch")
+    ending = "" if output is None else output.suffix.lower()
+    layout = layout or ("onnx" if ending == ".onnx" else "transformers" if published else "torch")
+    if ending == ".nc" or (ending == ".onnx" and layout != "onnx"):
+        remedy = "NetCDF is for the results of mpitrain predict" if ending == ".nc" else "or omit --layout"
+        raise UsageError(f"--output {output}: expected a name with another ending for --layout {layout}; {remedy}")
     if layout in ("transformers", "peft"):
         return _export_folder(run, output, layout, dtype, best)
     if dtype is not None:
         raise UsageError(f"--dtype {dtype}: expected --layout transformers with it")
+    if layout == "onnx":
+        return _export_onnx(run, output or Path("network.onnx"), best)
     if layout == "torch" and published:
         raise UsageError("--layout torch: expected transformers for a published model; its file is a state_dict, too")
     return _export(run, output or Path("weights.safetensors"), layout, best)
@@ -118,6 +129,25 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
     return 0
 
 
+def _export_onnx(run: Path, output: Path, best: bool) -> int:
+    from mpitrain.onnx.export import PRETRAINED, example_of, export_onnx
+
+    check_writable("--output", output)
+    if RunFolder(run).pretrained.exists():
+        raise UsageError(f"{run}: {PRETRAINED}")
+    if not RunFolder(run).config.exists() and RunFolder(run).saved_steps:
+        raise UsageError(
+            f"{run}: a run of your own program, expected one of the command line; call "
+            f"mpitrain.export_onnx(mpitrain.load(run, model), inputs, file)"
+        )
+    saved = saved_network(SoloWorld(), run, best=best)
+    assert saved.form is not None
+    model = unrolled(saved.bound(), saved.schema.forecast)
+    annotate(model, scaling=Scaling.of(saved.form, saved.schema))
+    print(f"{output}: {export_onnx(model, example_of(saved.form), output)}")
+    return 0
+
+
 def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
     check_writable("--output", output)
     arrays: Mapping[str, np.ndarray]
@@ -132,13 +162,10 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
                 f"{run}: no config.toml, expected a run of one of our models; for a network of your own use --layout "
                 f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
             )
-        network = trained(run, best)
-        schema = schema_of_run(network.checkpoint, network.form)
-        arrays = dict(
-            in_torch(
-                network.model, {name: np.asarray(one) for name, one in network.weights.items()}, network.form.shape[-1]
-            )
-        )
+        network = saved_network(SoloWorld(), run, best=best)
+        assert network.form is not None
+        weights, schema = {name: check_finite(np.asarray(one)) for name, one in network.weights.items()}, network.schema
+        arrays = dict(in_torch(network.model, weights, network.form.shape[-1]))
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
     metadata = metadata_of(schema)
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds), metadata))

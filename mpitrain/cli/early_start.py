@@ -15,7 +15,7 @@ from mpitrain.engines.watch import starting
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import LaunchedRank
 
-ON_ALL_RANKS = ("train", "sweep", "compare", "eval")
+ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
 
 WITHOUT_MPI = {"--help", "-h", "--version", "--virtual"}
 

@@ -12,7 +12,7 @@ from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.command.flags import DeviceName, FileFlags, PrecisionName
+from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
 
@@ -27,6 +27,7 @@ def eval(
     best: Annotated[bool, Parameter(negative="")] = False,
     device: DeviceName = "cpu",
     precision: PrecisionName = "fp32",
+    mesh: MeshSides = None,
     options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
@@ -54,25 +55,26 @@ def eval(
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.nn.predict import check_precision
+    from mpitrain.parallel.mesh import shown as shown_mesh
     from mpitrain.training.command.build import build, on_device
     from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for, schema_of
-    from mpitrain.training.command.trained import weights_of
+    from mpitrain.training.command.trained import sides_of_run, weights_of
+    from mpitrain.training.inference.frozen_network import placement_of
     from mpitrain.training.store.checkpoint import newest
 
     check_precision(precision, on_host=device == "cpu")
     folder = RunFolder(run)
     stored = options_of(run)
-    if "--shard parameters" in stored.get("chosen", ""):
-        stored["shard"] = "parameters"
-    kept = {*KEPT, "shard"} if stored.get("shard") == "parameters" else KEPT  # perhaps no rank can hold all weights
+    was_sharded = stored.get("shard") == "parameters" or "--shard parameters" in stored.get("chosen", "")
+    trained_on = sides_of_run(configuration(stored, folder.config))
     own = configuration(
-        {key: value for key, value in stored.items() if key in kept} | {"device": device, "precision": precision},
+        {key: value for key, value in stored.items() if key in KEPT} | {"device": device, "precision": precision},
         folder.config,
     )
     config = with_other_data(own, data, data_dir, options)
     whole = data is not None and data not in NAMES
-    with init() as hosts, on_device(hosts, config) as (world, own_device):
+    with init() as hosts, on_device(hosts, device) as (world, own_device):
         found = newest(world, folder)
         if found is None:
             raise UsageError(f"{run}: no checkpoint there, expected a run that has saved itself", agreed=True)
@@ -89,9 +91,14 @@ def eval(
         weights, step = agreed(world, lambda: weights_of(run, found, best))
         couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
         batch = found.origin.global_batch if couples else world.size
-        trainer = build(
-            world, replace(config, global_batch=batch, optimiser="sgd", momentum=0.0), samples, own_device, weights
+        sides, sharded = placement_of(world, weights.values(), own_device, mesh, trained_on)
+        if learns := was_sharded and mesh is None and not own_device.on_host:  # GPUs shard only what could learn
+            sides, sharded = {}, True
+        config = replace(config, mesh=shown_mesh(sides) or None, shard="parameters" if sharded else None)
+        config = replace(
+            config, global_batch=batch, optimiser="sgd", momentum=0.0, microbatches=1 if config.stages > 1 else None
         )
+        trainer = build(world, config, samples, own_device, weights, learns)
         held_out, score = trainer.evaluate(), trainer.task.score
         details = held_out.details(trainer)
         if world.rank == 0:

@@ -1,49 +1,64 @@
-"""`mpitrain generate RUN`: a trained language model continues a text, byte by byte or token by token."""
+"""`mpitrain generate RUN`: a trained language model continues texts or answers them."""
 
 import codecs
+import json
+import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.data.samples.schema import Schema
-from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
-from mpitrain.data.text.tokenizer import Tokenizer, definition_of
+from mpitrain.cli.launched import ranks_of_command
+from mpitrain.data.text.prompts import Record, read_prompts, record_of
+from mpitrain.data.text.tokenizer import Tokenizer
+from mpitrain.data.wording import counted
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.models import Pretrained
-from mpitrain.models import generate as draw_tokens
-from mpitrain.nn import Sequential
+from mpitrain.files import check_writable, write_asked
+from mpitrain.launch.environment import stdout_terminal
+from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, Whole
-from mpitrain.training.command.trained import trained
-from mpitrain.training.store.checkpoint import read_schema
+from mpitrain.training.command.generation import Answered, LanguageModel
+from mpitrain.training.command.trained import saved_network
 
 
 def generate(
     run: Path,
     *,
-    prompt: str = "The ",
+    prompt: Annotated[tuple[str, ...], Parameter(negative="", show_default=False)] = (),
+    prompts: Annotated[Path | None, Parameter(negative="", allow_repeating=False)] = None,
+    output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
     nbytes: Annotated[Whole, Parameter(alias=("--tokens", "--max-new-tokens"))] = 400,
     temperature: float = 0.8,
     top: Annotated[Whole | None, Parameter(negative="")] = None,
     seed: Whole = 0,
     tokenizer: str | None = None,
+    encoding: str | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
     device: DeviceName = "cpu",
 ) -> int:
-    """Let a trained language model continue a text: python -m mpitrain generate runs/20261125-173837-gpt
+    """Let a trained language model continue texts, on all ranks: mpitrain generate RUN --prompts questions.txt
+
+    The text for one --prompt is printed as it comes. For several, each gets a line of JSON with the key `answer`, in
+    their order. They run in batches, and the ranks share them.
 
     Parameters
     ----------
     run
         Folder of a run of gpt, GPT-2 or Llama.
     prompt
-        Text to continue. After a training on chats or pairs, it is what the user says, and the model answers.
+        Text to continue; give it again for more. After a training on chats or pairs, it is what the user says, and the
+        model answers. Default: "The ".
+    prompts
+        File with a prompt in each line: text, or JSON with the key prompt or messages. Other keys are copied.
+    output
+        Write the lines of JSON to this file.
     nbytes
-        Bytes to add; of a run with a tokenizer, tokens. A published model stops earlier at its end token.
+        Bytes to add; of a run with a tokenizer, tokens. A pretrained model stops earlier at its end token.
     temperature
         1: draw each byte with the probability that the network gives it; less than 1: prefer likely bytes; 0: always
         take the most likely one.
@@ -53,34 +68,89 @@ def generate(
         Seed of the random draws.
     tokenizer
         Tokenizer of the token files that the run was trained on, if the run does not have it.
+    encoding
+        Encoding of --prompts if it is not UTF-8, such as cp1251.
     best
         Use the weights of the run's best evaluation, not its last ones.
     device
-        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): on a GPU.
+        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): one GPU for each rank.
     """
-    for name, value, least in (("nbytes", nbytes, 1), ("temperature", temperature, 0), ("top", top, 1)):
-        if value is not None and value < least:
+    limits = (("nbytes", nbytes, 1), ("temperature", temperature, 0), ("top", top, 1), ("seed", seed, 0))
+    for name, value, least in limits:
+        if value is not None and not value >= least:
             raise UsageError(f"--{name} {value}: expected {least} or more")
-    text = prompt.encode()
-    if not text:
+    if not all(prompt):
         raise UsageError("--prompt: expected some text, found none")
-    network = trained(run, best, device=device)
-    model, schema = network.model, read_schema(network.checkpoint)
-    published = model.published if isinstance(model, Pretrained) else None
-    if network.config.model != "gpt" and (published is None or published.family.takes != "next token"):
-        raise UsageError(f"{run}: a run of model {network.config.model}, expected a run of gpt, GPT-2 or Llama")
-    assert isinstance(model, Sequential)
-    ends: set[int] = set()
-    if published is not None and schema is not None:
-        ends = {*published.end_tokens, *(end_ids(schema) if schema.tokenizer else ())}
+    if prompt and prompts is not None:
+        raise UsageError("--prompt: expected none with --prompts; add it to that file")
+    texts, notes = prompt or ("The ",), list[str]()
+    with ranks_of_command() as hosts, on_device(hosts, device) as (world, own_device):
+        if output is not None:
+            from_rank_0(world, lambda: _check_output(output, prompts))
+        if prompts is not None:
+            agreed(world, lambda: next(read_prompts(prompts, encoding, notes)))
+        saved = saved_network(world, run, best=best)
+        model = agreed(world, lambda: LanguageModel(run, saved, own_device, tokenizer, temperature, top, seed))
+        if prompts is None and output is None and len(texts) == 1:
+            ids = agreed(world, lambda: model.prompting.ids(record_of(texts[0]), f"--prompt {texts[0]!r}"))
+            if world.rank == 0:
+                _stream(model, texts[0], ids, nbytes)
+            return 0
 
-    def draw(ids: list[int]) -> Iterator[int]:
-        tokens = draw_tokens(model, ids, temperature=temperature, top=top, seed=seed)
-        return takewhile(lambda token: token not in ends, islice(tokens, nbytes))
+        def consume(answered: Answered) -> None:
+            for note in notes:
+                print(note, file=sys.stderr)
+            lines = (_line(record, answer) for record, answer in answered)
+            if output is not None:
+                write_asked("--output", output, (f"{line}\n".encode() for line in lines))
+            for line in lines:
+                print(line, flush=True)
 
-    if schema is not None and schema.vocabulary:
-        _write_tokens(_tokenizer(run, schema, tokenizer), schema, prompt, draw)
-        return 0
+        typed = ((f"--prompt {text!r}", record_of(text)) for text in texts)
+        progress = "none" if output is None and stdout_terminal(os.environ) else "auto"
+        given = read_prompts(prompts, encoding, notes) if prompts else typed
+        count = model.answer_all(world, given, nbytes, consume, progress)
+        if output is not None and world.rank == 0:
+            print(f"{output}: {counted(count, 'answer')}")
+    return 0
+
+
+def _check_output(output: Path, prompts: Path | None) -> None:
+    check_writable("--output", output)
+    if output.suffix.lower() in (".nc", ".onnx", ".npy", ".csv", ".tsv", ".xlsx", ".parquet"):
+        raise UsageError(f"--output {output}: expected a name for JSON Lines, such as {output.stem}.jsonl")
+    if prompts is not None and prompts.exists() and output.exists() and output.samefile(prompts):
+        raise UsageError(f"--output {output}: expected another file than the prompts, which would be lost")
+
+
+def _line(record: Record, answer: str) -> str:
+    """Return a record with its answer as JSON. An answer that it had gets a _ behind its key."""
+    kept = "answer"
+    while kept in record:
+        kept += "_"
+    line = {kept if key == "answer" else key: value for key, value in record.items()} | {"answer": answer}
+    # What could steer a terminal, or end a line for some readers, is escaped.
+    unsafe = "[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+    return re.sub(unsafe, lambda found: f"\\u{ord(found[0]):04x}", json.dumps(line, ensure_ascii=False))
+
+
+def _stream(model: LanguageModel, prompt: str, ids: list[int], most: int) -> None:
+    """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
+    tokens = takewhile(lambda token: token not in model.ends, islice(model.sampler.tokens(ids), most))
+    if not isinstance(model.prompting.tokenizer, Tokenizer):
+        _stream_bytes(bytes(ids), tokens)
+        return
+    print("" if model.prompting.schema.dialogue else prompt, end="", flush=True)
+    drawn, shown = list[int](), 0
+    for token in tokens:
+        drawn.append(token)
+        text = model.prompting.answer(ids, drawn).rstrip("\ufffd")  # a character may take several tokens
+        print(_harmless(text[shown:]), end="", flush=True)
+        shown = max(shown, len(text))
+    print()
+
+
+def _stream_bytes(prompt: bytes, drawn: Iterator[int]) -> None:
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may take several bytes
 
     def write(part: bytes) -> None:
@@ -90,39 +160,10 @@ def generate(
             sys.stdout.buffer.write(part)
         sys.stdout.flush()
 
-    write(text)
-    for byte in draw(list(text)):
+    write(prompt)
+    for byte in drawn:
         write(bytes([byte]))
     write(b"\n")
-    return 0
-
-
-def _tokenizer(run: Path, schema: Schema, name: str | None) -> Tokenizer:
-    if schema.tokenizer:
-        return Tokenizer(schema.tokenizer, str(run))
-    if name is None:
-        raise UsageError(f"{run}: a run on token files, expected --tokenizer with the one that has made them")
-    return Tokenizer(definition_of(name), f"--tokenizer {name}")
-
-
-def _write_tokens(
-    tokenizer: Tokenizer, schema: Schema, prompt: str, draw: Callable[[list[int]], Iterator[int]]
-) -> None:
-    """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
-    vocabulary = schema.vocabulary
-    ids = prompt_ids(schema, prompt) if schema.tokenizer else tokenizer.encode([prompt])[0].tolist()
-    if not ids or max(ids) >= vocabulary:
-        raise UsageError(
-            f"--prompt {prompt!r}: expected a text of tokens that the run knows: those below {vocabulary:,}"
-        )
-    print("" if is_dialogue(schema) else prompt, end="", flush=True)
-    shown = len(tokenizer.decode(ids))
-    for token in draw(list(ids)):
-        ids.append(token)
-        text = tokenizer.decode(ids).rstrip("\ufffd")  # a character may take several tokens
-        print(_harmless(text[shown:]), end="", flush=True)
-        shown = max(shown, len(text))
-    print()
 
 
 def _harmless(text: str) -> str:

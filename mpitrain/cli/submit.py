@@ -27,6 +27,9 @@ SITE = Path("~/.config/mpitrain.toml")
 """What a site wants of every job. Its table [submit] may have `setup`, lines of shell; `requeue`, false where jobs may
 not go back into the queue; and any long option of sbatch, such as `account` and `partition`."""
 
+INFERENCE = ("predict", "eval", "generate")
+"""The commands that use a run. They keep no checkpoints, so a job that reaches its time limit has no result."""
+
 NEVER = "Requested node configuration is not available"
 """What SLURM says of a job that none of its nodes can run."""
 
@@ -91,6 +94,8 @@ def submit(
 
     A sweep continues likewise: mpitrain submit --nodes 2 sweep --vary lr=0.01,0.1 --folder runs/rates
 
+    Inference, too: mpitrain submit --nodes 2 predict RUN FILE -o results.nc, or eval, or generate.
+
     Other programs, too: mpitrain submit --nodes 2 train.py [its arguments], or exec --torch train.py. They get SIGUSR1
     two minutes before the limit, and are started again only if they exit with code 75, as mpitrain.fit does.
 
@@ -141,6 +146,9 @@ def submit(
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
+    elif command[:1] and command[0] in INFERENCE:
+        training, folder, name = None, None, command[0]
+        arguments = _inference(arguments, bool(gpus_per_node), swept is not None or survive)
     else:
         training = _training(arguments, swept, bool(gpus_per_node), preflight)
         arguments, folder, name = training.arguments, training.folder, training.name
@@ -175,11 +183,24 @@ def _name_of_program(command: Sequence[str]) -> str:
     return Path(program[0]).stem
 
 
+def _inference(arguments: Sequence[str], on_gpus: bool, is_of_training: bool) -> tuple[str, ...]:
+    """Return the arguments of a command that uses a run. Raise now for what is wrong with them, not in the job."""
+    from mpitrain.cli import app
+
+    if is_of_training:
+        raise UsageError(f"{arguments[0]}: expected no --array or --survive, which are for trainings; omit it")
+    app.parse_args(list(arguments), exit_on_error=False, print_error=False)
+    return _with_device(arguments, on_gpus)
+
+
+def _with_device(arguments: Sequence[str], on_gpus: bool) -> tuple[str, ...]:
+    lacks_device = on_gpus and not any(argument.startswith("--device") for argument in arguments)
+    return (*arguments, *("--device", "cuda") * lacks_device)
+
+
 def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, preflight: bool) -> Training:
     """Return what a job with these options of `train` or `sweep` trains."""
-    given = list(arguments)
-    if on_gpus and not any(argument.startswith("--device") for argument in arguments):
-        given += ["--device", "cuda"]
+    given = list(_with_device(arguments, on_gpus))
     if given[:1] == ["sweep"]:
         return _sweep(given, swept, preflight)
     tasks = [[]] if swept is None else [[f"--{swept.option}", value] for value in swept.checked]

@@ -17,6 +17,9 @@ from mpitrain.files import write_asked
 SHEET_ROWS, SHEET_COLUMNS, CELL_CHARACTERS = 1 << 20, 1 << 14, 32767
 """What a sheet of a workbook can hold."""
 
+CELLS_IN_GROUP = 1 << 18
+"""Of a row group of Parquet, which is in memory as a whole."""
+
 
 class OutputTable(NamedTuple):
     """A table to write. The `types` of its columns are str, int or float; a cell may be the text of its number."""
@@ -70,8 +73,10 @@ def _parquet(table: OutputTable, path: Path) -> Iterator[bytes]:
     schema = pa.schema(zip(table.distinct_names(), (types[kind] for kind in table.types), strict=True))
     file = io.BytesIO()
     with parquet.ParquetWriter(file, schema) as writer:
-        for rows in table.blocks(1 << 18):
+        for rows in table.blocks(CELLS_IN_GROUP):
             writer.write_table(pa.table(list(zip(*map(table.typed, rows), strict=True)), schema=schema))
+            yield file.getvalue()
+            file.truncate(file.seek(0))  # the writer counts its position itself
     yield file.getvalue()
 
 

@@ -9,7 +9,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, MutableMapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,6 +54,12 @@ def environment_rank(environment: Mapping[str, str]) -> LaunchedRank | None:
         if all(name in environment for name in (rank, size, mark) if name) and not _in_shell_of_srun(environment):
             return LaunchedRank(int(environment[rank]), int(environment[size]) if size else None, launcher)
     return None
+
+
+def forget_launcher(environment: MutableMapping[str, str]) -> None:
+    """Remove the variables that name this process's rank, so that it counts as alone."""
+    for rank, *_ in _LAUNCHES:
+        environment.pop(rank, None)
 
 
 def _in_shell_of_srun(environment: Mapping[str, str]) -> bool:

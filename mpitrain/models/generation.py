@@ -1,27 +1,157 @@
-"""Continuing a sequence with a causal language model, token by token, with a cache of keys and values."""
+"""Continuing texts with a causal language model, token by token, with a cache of keys and values for each.
 
-from collections.abc import Iterator, Sequence
+    text 0: one new token    text 1: one new token    text 2: its whole prompt
+    |         a             |          b             |   c   d   e   f   |         the input of one step
+
+A step's input is one sample without padding, and only attention tells its texts apart. So all texts share each read of
+the weights, and a text can join as soon as another has ended.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace, to_host
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
-from mpitrain.nn.container import Sequential, leaves
+from mpitrain.nn.container import Sequential, descendants, leaves
 from mpitrain.nn.key_value_cache import KeyValueCache
-from mpitrain.nn.layer import Call
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.embedding import LearnedPositions
+from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.predict import some_parameter
+from mpitrain.ops.attention import Variant
+from mpitrain.ops.gather import Origins
 from mpitrain.ops.indices import raise_bad_index
+
+TEXTS_AT_ONCE = 32
+"""With more, a CPU computes hardly more tokens a second, and each text's cache takes memory."""
+
+NEW_POSITIONS = 256
+"""No further prompt joins a step that has so many positions."""
+
+
+@dataclass(eq=False)
+class Continuation:
+    """A text that is being continued: the tokens that the model has `seen`, and those that it has `drawn`."""
+
+    number: int
+    seen: list[int]
+    generator: np.random.Generator
+    drawn: list[int] = field(default_factory=list)
+    cache: KeyValueCache = field(default_factory=KeyValueCache)
+
+    @property
+    def new(self) -> range:
+        """The positions that the cache does not have yet."""
+        return range(self.cache.length, len(self.seen))
+
+
+class SeveralTexts(Positions):
+    """The new positions of some texts, back to back. Each attends to its own cache."""
+
+    def __init__(self, texts: Sequence[Continuation], xp: Any):
+        super().__init__(max(len(text.seen) for text in texts), [text.new for text in texts])
+        self.origins = Origins(xp.asarray(np.concatenate(self.pieces, dtype=np.int32)), self.length)
+        self._caches = [(text.cache, span) for text, (_, span) in zip(texts, spans(self.pieces), strict=True)]
+
+    def attend(self, layer: Any, heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
+        q, k, v = heads
+        mixed = [layer._attend_cached(own, (q[:, at], k[:, at], v[:, at]), None, variant) for own, at in self._caches]
+        return namespace(q).concatenate(mixed, axis=1), None
+
+
+class Sampler:
+    """Draws the next tokens of texts. The arguments are those of `generate`.
+
+    Attributes:
+        longest: The number of tokens that the model sees; None if there is no limit.
+    """
+
+    def __init__(self, model: Sequential, temperature: float, top: int | None, seed: int):
+        layers = [layer for _, layer in leaves(model)]
+        if {layer.causal for layer in layers if isinstance(layer, Attention)} != {True}:
+            raise UsageError("generate: expected a model with causal attention, such as gpt, GPT-2 or Llama")
+        self.longest = next((layer.longest for layer in layers if isinstance(layer, LearnedPositions)), None)
+        if isinstance(model, Pretrained):
+            self.longest = model.published.limit or self.longest
+        self._stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
+        self._xp, self._temperature, self._top, self._seed = namespace(some_parameter(model)), temperature, top, seed
+        self._at_once = TEXTS_AT_ONCE if has_only_built_in(model) else 1  # a custom layer may read `Call.cache`
+
+    def tokens(self, ids: Sequence[int]) -> Iterator[int]:
+        """Yield the tokens that follow one prompt, without end."""
+        text = self._begin(0, ids)
+        while True:
+            self._step([text])
+            yield text.drawn.pop()
+
+    def answers(
+        self, prompts: Iterable[tuple[int, Sequence[int]]], most: int, ends: Collection[int]
+    ) -> Iterator[dict[int, list[int]]]:
+        """Continue numbered `prompts` in batches. After each step, yield the answers that have ended, by number.
+
+        An answer ends after `most` tokens, or before one of the `ends`.
+        """
+        waiting, texts = (self._begin(*prompt) for prompt in prompts), list[Continuation]()
+        while True:
+            while len(texts) < self._at_once and sum(len(text.new) for text in texts) < NEW_POSITIONS:
+                if (text := next(waiting, None)) is None:
+                    break
+                texts.append(text)
+            if not texts:
+                return
+            self._step(texts)
+            ended = [text for text in texts if text.drawn[-1] in ends or len(text.drawn) == most]
+            texts = [text for text in texts if text not in ended]
+            yield {text.number: [token for token in text.drawn if token not in ends] for text in ended}
+
+    def _begin(self, number: int, ids: Sequence[int]) -> Continuation:
+        """Return a new text. Its random numbers depend on its `number`, and not on its batch or its rank."""
+        if not len(ids):
+            raise UsageError("generate: the prompt has no tokens, expected one or more")
+        generator = np.random.default_rng([self._seed, number] if number else self._seed)
+        return Continuation(number, list(ids)[-(self.longest or 0) :], generator)
+
+    def _step(self, texts: Sequence[Continuation]) -> None:
+        """Draw one more token for each text."""
+        xp, longest = self._xp, self.longest
+        for text in texts:
+            if longest is not None and len(text.seen) > longest:
+                text.seen, text.cache = text.seen[len(text.seen) - longest + longest // 4 :], KeyValueCache()
+        call = Call(False, samples=np.arange(1), forgetting=True, cache=texts[0].cache)
+        if len(texts) > 1:
+            call = call._replace(cache=None, positions=SeveralTexts(texts, xp))
+        x = xp.asarray([[token for text in texts for token in text.seen[text.cache.length :]]], np.int64)
+        head = len(self._stack) - 1 - isinstance(self._stack[-1], SoftCap)
+        for number, layer in enumerate(self._stack):
+            if number == head and x.shape[1] > len(texts):
+                x = x[:, xp.asarray(list(accumulate(len(text.new) for text in texts))) - 1]
+            x = layer.forward(x, call)[0]
+        if not all(text.cache.length for text in texts):  # later ids are the model's own
+            raise_bad_index()
+        for text, logits in zip(texts, to_host(x[0]), strict=True):
+            text.cache.length = len(text.seen)
+            text.drawn.append(_draw(logits, self._temperature, self._top, text.generator))
+            text.seen.append(text.drawn[-1])
+
+
+def has_only_built_in(model: Layer) -> bool:
+    """Return whether all layers of a network are of mpitrain's own classes."""
+    return all(is_built_in(layer) for _, layer in descendants(model))
 
 
 def generate(
     model: Sequential, ids: Sequence[int], *, temperature: float = 0.8, top: int | None = None, seed: int = 0
 ) -> Iterator[int]:
-    """Draw the tokens that follow a prompt, for as long as the caller asks for more.
+    """Draw the tokens that follow a prompt, for as long as the caller asks for more. `mpitrain.generate` takes texts.
 
     A model with learned positions sees as many tokens as it has positions, and one with LongRoPE as many as its short
     frequencies serve. When these are used up, it forgets the oldest quarter of them.
@@ -40,36 +170,13 @@ def generate(
     Raises:
         UsageError: The model is not causal, or the prompt is empty.
     """
-    layers = [layer for _, layer in leaves(model)]
-    if {layer.causal for layer in layers if isinstance(layer, Attention)} != {True}:
-        raise UsageError("generate: expected a model with causal attention, such as gpt, GPT-2 or Llama")
-    if not len(ids):
-        raise UsageError("generate: the prompt has no tokens, expected one or more")
-    longest = next((layer.longest for layer in layers if isinstance(layer, LearnedPositions)), None)
-    if isinstance(model, Pretrained):
-        longest = model.published.limit or longest
-    generator, cache = np.random.default_rng(seed), KeyValueCache()
-    seen = list(ids)[-longest:] if longest else list(ids)
-    stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
-    head = len(stack) - 1 - isinstance(stack[-1], SoftCap)
-    xp = namespace(some_parameter(model))
-    while True:
-        if longest is not None and len(seen) > longest:
-            seen, cache = seen[len(seen) - longest + longest // 4 :], KeyValueCache()
-        x = xp.asarray([seen[cache.length :]], np.int64)
-        call = Call(False, samples=np.arange(1), forgetting=True, cache=cache)
-        for number, layer in enumerate(stack):
-            x = layer.forward(x[:, -1:] if number == head else x, call)[0]
-        if not cache.length:  # later ids are the model's own
-            raise_bad_index()
-        cache.length = len(seen)
-        seen.append(_draw(to_host(x[0, 0]).astype(np.float64), temperature, top, generator))
-        yield seen[-1]
+    yield from Sampler(model, temperature, top, seed).tokens(ids)
 
 
 def _draw(logits: np.ndarray, temperature: float, top: int | None, generator: np.random.Generator) -> int:
     if temperature == 0:
         return int(logits.argmax())
+    logits = logits.astype(np.float64)
     if top is not None and top < len(logits):
         logits = np.where(logits >= np.partition(logits, -top)[-top], logits, -np.inf)
     chances = np.exp((logits - logits.max()) / temperature)

@@ -76,11 +76,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) ->
         model = all_with_conditions(model, row_kinds=kinds)
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)
-        x = rows_of(inputs, part)
-        x = x if scaling is None else scaling.inputs(x)
-        if isinstance(x, np.ndarray) and x.dtype.kind in "biu" and _needs_floats(model):
-            x = x.astype(like.dtype)
-        x = _placed(x, like)
+        x = _placed(prepared_rows(model, inputs, part, scaling, like.dtype), like)
         real = None if mask is None else namespace(like).asarray(mask[part])
         call = Call(False, samples=np.arange(start, min(start + batch, count)), forgetting=True, mask=real)
         try:
@@ -113,6 +109,13 @@ def rows_of(inputs: Any, part: slice) -> Any:
     if isinstance(inputs, Graph):
         return inputs[part]
     return tuple(array[part].copy() for array in inputs) if isinstance(inputs, tuple) else inputs[part].copy()
+
+
+def prepared_rows(model: Layer, inputs: Any, part: slice, scaling: Any, dtype: Any) -> Any:
+    """Return some rows of raw `inputs` on the host, as a network that computes in `dtype` takes them."""
+    x = rows_of(inputs, part)
+    x = x if scaling is None else scaling.inputs(x)
+    return x.astype(dtype) if isinstance(x, np.ndarray) and x.dtype.kind in "biu" and _needs_floats(model) else x
 
 
 def concatenated(outputs: list[Any]) -> Any:

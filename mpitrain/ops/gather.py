@@ -12,7 +12,7 @@ class Origins(NamedTuple):
     """Where packed positions stand in their padded batch.
 
     Attributes:
-        rows: (positions,) int32 on a device: the index of the sample times `length`, plus the position in it.
+        rows: (positions,) int32: the index of the sample times `length`, plus the position in it.
         length: The length of the padded batch.
     """
 

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from mpitrain import native
-from mpitrain.log import logger
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
 INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone
@@ -32,12 +31,6 @@ def lack_of_integers() -> str:
     if hasattr(path.kernels, "integer_matmul"):
         return ""
     return "the processor has AVX-512 without VNNI" if path.name == "avx512" else "the kernels have no AVX2"
-
-
-def warn_of_lack(lack: str) -> None:
-    """Warn that float32 takes the place of int16, if `lack` gives a reason for that."""
-    if lack:
-        logger.warning("precision int16 would be no faster, since %s: products are computed in float32", lack)
 
 
 class Products:

@@ -22,6 +22,7 @@ from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape, sum_
 from mpitrain.tape.rules.shapes import as_operand, reshape
 from mpitrain.tape.tape import OPEN, Pull, Tape
 from mpitrain.tape.traced import (
+    Distributed,
     Operand,
     any_traced,
     constant,
@@ -154,6 +155,8 @@ def segment_sum(x: Array, segments: Array, count: int) -> Array:
         ValueError: If the shapes do not fit, or a segment is out of range. A device reports the latter at the end of
             the pass.
     """
+    if isinstance(segments, Distributed):
+        return segments.apply(segment_sum, x, segments, count)
     x, ids = as_operand(x), plain(as_operand(segments))
     if ids.dtype.kind not in "iu" or ids.shape != x.shape[: ids.ndim] or not ids.ndim:
         raise ValueError(f"segment_sum: expected an integer for each row of {x.shape}, found {ids.dtype} {ids.shape}")

@@ -154,7 +154,7 @@ class Traced(Operand):
 
 
 class Distributed(Operand):
-    """An array of which this rank has only the part `local`, plain or traced. parallel/space/ has the one subclass.
+    """An array of which this rank has only a part, `local`: a slab (parallel/space/), or an example (onnx/).
 
     Primitives, and a few functions here, hand such an operand to `apply`. So a rule that is composed of them serves it,
     too. Code that asks for its numbers instead is refused by `resolved`, and never mistakes the part for the whole.

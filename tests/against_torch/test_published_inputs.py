@@ -8,7 +8,7 @@ import pytest
 from model_inputs import chat, sentences, write_json, write_lines, write_sounds, write_text_model
 
 from mpitrain.data import IGNORED, load, preprocessing_of
-from mpitrain.data.text.chats import end_ids, prompt_ids
+from mpitrain.data.text.prompts import Prompting
 
 pytestmark = pytest.mark.torch
 
@@ -56,7 +56,7 @@ def test_documents_have_the_tokenizers_ids_and_its_end_between_them(name, tmp_pa
     expected = [number for text in TEXTS for number in (*theirs(text).input_ids, theirs.eos_token_id)]
     assert inputs.ravel().tolist() == expected[: inputs.size] and inputs.size >= len(expected) - 4
     assert targets.ravel().tolist() == expected[1 : inputs.size + 1]
-    assert prompt_ids(schema, ODD[0]) == theirs(ODD[0]).input_ids
+    assert Prompting(schema).ids({"prompt": ODD[0]}, "prompt") == theirs(ODD[0]).input_ids
 
 
 @models("HuggingFaceTB/SmolLM2-135M-Instruct")
@@ -82,8 +82,8 @@ def test_chats_have_the_ids_of_the_template_and_the_loss_on_the_answers(name, tm
         assert batch.inputs[row, batch.mask[row]].tolist() == ids[: stop - 1].tolist()
         assert batch.targets[row, batch.mask[row]].tolist() == labels[1:stop].tolist()
     np.testing.assert_array_equal(batch.target_mask, batch.targets != IGNORED)
-    assert prompt_ids(schema, ODD[0]) == ids_of(chat(ODD[0]), prompt=True)
-    assert end_ids(schema) == {theirs.eos_token_id}
+    assert Prompting(schema).ids({"prompt": ODD[0]}, "prompt") == ids_of(chat(ODD[0]), prompt=True)
+    assert Prompting(schema).ends() == {theirs.eos_token_id}
 
 
 @pytest.mark.gate

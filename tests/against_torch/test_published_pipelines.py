@@ -102,6 +102,21 @@ def test_a_base_model_that_has_learnt_chats_stops_at_the_end_of_its_turn(command
         assert answer_of(pipeline, [turn("user", prompt)]) == answer + TURN[1]
 
 
+@pytest.mark.parametrize("name", [pytest.param("llama", marks=gate), "gpt2"])
+def test_a_batch_of_greedy_answers_is_that_of_transformers(command, name):
+    save_base_model(name, 257)
+    command("--model base --data pairs.jsonl --lora 2 --lr 0.01 --steps 3 --folder run")
+    command("checkpoint export run -o mine")
+    model, tokenizer = (
+        kind.from_pretrained("mine") for kind in (transformers.AutoModelForCausalLM, transformers.AutoTokenizer)
+    )
+    prompts = [" ".join(np.random.default_rng(at).choice(WORDS, 1 + at % 5)) for at in range(37)]
+    for prompt, ours in zip(prompts, mpitrain.generate("run", prompts, temperature=0, max_new_tokens=6), strict=True):
+        given = tokenizer(prompt, return_tensors="pt")
+        drawn = model.generate(**given, do_sample=False, max_new_tokens=6)[0, given.input_ids.shape[1] :]
+        assert ours == tokenizer.decode(drawn, skip_special_tokens=True), prompt
+
+
 @pytest.mark.parametrize(
     ("name", "tokenizer"),
     [pytest.param("gpt2", "", marks=gate), ("llama", "--tokenizer other"), ("llama", "--tokenizer other.json")],

@@ -9,7 +9,7 @@ from chat_templates import STYLES, marked, plain
 from model_inputs import write_lines
 
 from mpitrain.data import Schema, load, preprocessing_of
-from mpitrain.data.text.chats import end_ids, prompt_ids
+from mpitrain.data.text.prompts import Prompting
 
 pytestmark = pytest.mark.torch
 
@@ -95,9 +95,9 @@ def check_chats(tmp_path, layout, style, draw):
         assert shown(theirs, *ours) == shown(theirs, ids, mask), style
     assert schema.vocabulary == len(theirs)
     if style != "own marks":
-        assert {ids[-1] for ids, _ in expected} | {theirs.eos_token_id} == end_ids(schema), style
+        assert {ids[-1] for ids, _ in expected} | {theirs.eos_token_id} == Prompting(schema).ends(), style
         question = [{"role": "user", "content": "why"}]
-        ours = prompt_ids(schema, "why")
+        ours = Prompting(schema).ids({"prompt": "why"}, "prompt")
         found = theirs.apply_chat_template(
             [*question, {"role": "assistant", "content": "the film"}],
             chat_template=marked(templates["default"]),
@@ -125,7 +125,9 @@ def check_documents_and_pairs(tmp_path, layout, draw):
     schema, batch = read(folder, "next token", [{"prompt": prompt, "completion": answer} for prompt, answer in pairs])
     for (prompt, answer), (ids, mask) in zip(pairs, rows(batch), strict=True):
         first, whole = begun(prompt), [*begun(prompt + answer), theirs.eos_token_id]
-        assert ids[: mask.index(1)] == first == prompt_ids(schema, prompt) and all(mask[len(first) :])
+        assert ids[: mask.index(1)] == first == Prompting(schema).ids({"prompt": prompt}, "prompt") and all(
+            mask[len(first) :]
+        )
         if whole[: len(first)] == first and first[-1] != theirs.unk_token_id:
             assert ids == whole
         elif layout in ("bytes", "llama"):  # a token would reach across, but the model is served with the prompt alone

@@ -117,6 +117,14 @@ def test_options(told, options, lines):
         assert line in text, text
 
 
+@pytest.mark.parametrize("line", ["predict old new.csv -o out.nc", "eval old", "generate old --prompts questions.txt"])
+def test_inference_gets_all_ranks_and_the_gpus(told, line):
+    text = told("--nodes", "2", "--gpus-per-node", "4", *line.split())
+    assert f" run --ranks-per-node 4 {line} --device cuda &" in text and f"--job-name={line.split()[0]}\n" in text
+    assert "expected no --array" in told("--array", "seed=0-3", *line.split())
+    assert "#SBATCH" not in told(*line.split(), "--epochs", "3")
+
+
 def test_options_without_a_value(told):
     text = told(site="[submit]\ncontiguous = true\nspread-job = false\nexclusive = false\n")
     assert "#SBATCH --contiguous\n" in text and "spread-job" not in text and "exclusive" not in text

@@ -19,7 +19,7 @@ from refusals import refused
 
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
 from mpitrain.data.readers.tables import lines
-from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
+from mpitrain.data.text.prompts import Prompting
 
 TOKENS = [*MARKS["next token"], *WORDS]
 PAIRS = list(zip(sentences(12), sentences(12, seed=1), strict=True))
@@ -164,7 +164,7 @@ def test_a_model_without_a_template_takes_pairs_only(model, tmp_path):
     model = replace(model, template="")
     assert one({"question": "why a film", "answer": "not bad"}, model, tmp_path) == ["<s> why a film NOT BAD </S>"]
     schema = load(tmp_path / "a.jsonl", preprocessing=model).schema
-    assert [TOKENS[number] for number in prompt_ids(schema, "why")] == ["<s>", "why"]
+    assert [TOKENS[number] for number in Prompting(schema).ids({"prompt": "why"}, "prompt")] == ["<s>", "why"]
     path = write_lines(tmp_path / "b.jsonl", [{"messages": chat("why", "not")}] * 2)
     assert refused(load, path, preprocessing=model).startswith(f"{path}: chats, but the model has no chat template;")
 
@@ -233,10 +233,13 @@ def test_what_is_held_out(model, tmp_path):
 def test_a_prompt_is_a_turn_only_after_training_on_chats(model, tmp_path):
     path = write_lines(tmp_path / "a.jsonl", [LAYOUTS["alpaca"](*pair) for pair in PAIRS * 3])
     chats, documents = (load(path, preprocessing=model, inputs=inputs).schema for inputs in (None, "text"))
-    assert is_dialogue(chats) and not is_dialogue(documents)
-    assert " ".join(TOKENS[number] for number in prompt_ids(chats, "why")) == "<s> <user> why </s> <assistant>"
-    assert " ".join(TOKENS[number] for number in prompt_ids(documents, "why")) == "<s> why"
-    assert end_ids(chats) == end_ids(documents) == {TOKENS.index("</s>")}
+    assert chats.dialogue and not documents.dialogue
+    assert (
+        " ".join(TOKENS[number] for number in Prompting(chats).ids({"prompt": "why"}, "prompt"))
+        == "<s> <user> why </s> <assistant>"
+    )
+    assert " ".join(TOKENS[number] for number in Prompting(documents).ids({"prompt": "why"}, "prompt")) == "<s> why"
+    assert Prompting(chats).ends() == Prompting(documents).ends() == {TOKENS.index("</s>")}
 
 
 # With a token for each byte, so that a sample can be read as text.
@@ -309,7 +312,10 @@ def test_an_answer_may_be_any_text_that_the_template_has_too(template, read):
 def test_reasoning_is_learnt_after_the_templates_prompt(template, more, read):
     (text,) = read(template, answered(**more))
     assert text.replace("«", "").endswith("assistant\n<think>\nR\n</think>\n\nA<|im_end|>»") and not read.notes
-    assert len(prompt_ids(read.samples.schema, "Q")) == read.samples.batch(slice(1)).target_mask.argmax() + 1
+    assert (
+        len(Prompting(read.samples.schema).ids({"prompt": "Q"}, "prompt"))
+        == read.samples.batch(slice(1)).target_mask.argmax() + 1
+    )
 
 
 def test_marks_say_what_is_learnt_and_the_end_token_is_added(read):
@@ -528,7 +534,7 @@ def test_a_run_of_release_0_3_keeps_its_tokens_and_losses(read):
     records = [answered(content="d", training=False), answered(content="a\r\nb")]
     before = "<|endoftext|><|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\n"
     assert read(THINKING, *records, edition=2) == [f"{before}d«<|im_end|>»", f"{before}«a\nb<|im_end|>»"]
-    assert prompt_ids(read.samples.schema, "Q")[0] == 256 and read.samples.schema.edition == 2
+    assert Prompting(read.samples.schema).ids({"prompt": "Q"}, "prompt")[0] == 256 and read.samples.schema.edition == 2
     assert read(THINKING, *records) == [f"{before.removeprefix('<|endoftext|>')}<think>\n«a\r\nb<|im_end|>»"]
 
 

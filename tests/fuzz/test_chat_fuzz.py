@@ -10,7 +10,7 @@ from chat_templates import STYLES, marked, plain
 from model_inputs import chat, write_json, write_lines, write_text_model
 
 from mpitrain.data import load, preprocessing_of
-from mpitrain.data.text.chats import end_ids, prompt_ids
+from mpitrain.data.text.prompts import Prompting
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.thorough
@@ -65,5 +65,5 @@ def test_nothing_but_a_refusal_goes_wrong(seed, tmp_path):
         with suppress(UsageError):
             samples = load(path, preprocessing=preprocessing_of(folder, "next token"))
             samples.batch(slice(None))
-            end_ids(samples.schema)
-            prompt_ids(samples.schema, "why")
+            Prompting(samples.schema).ends()
+            Prompting(samples.schema).ids({"prompt": "why"}, "prompt")

@@ -24,6 +24,9 @@ from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import NOT_THEIRS, STRATEGIES
 from mpitrain.programs.pytest_plugin import pytest_addoption
 
+BOTH_WAYS = {"predict #2 = --inputs"}
+"""What the parser cannot show: the command itself takes this option for that argument, as its tests check."""
+
 
 def options_of(command):
     """Yield the facts about a command's arguments and options."""
@@ -79,7 +82,7 @@ def missing(released, today):
         choice = re.fullmatch(r"([\w ]+ -\S+) = .*", line)
         return choice and choice[1] not in limited and f"{choice[1]} VALUE" in today
 
-    return [line for line in released if line not in today and not is_free(line)]
+    return [line for line in released if line not in today and line not in BOTH_WAYS and not is_free(line)]
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 from mpitrain.sizes import format_size
+from mpitrain.tensor_files import releasable
 
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
@@ -285,7 +286,7 @@ def _index(folder: Path) -> dict[str, Any] | None:
 def _open(path: Path, shape: list[int], dtype: str) -> np.ndarray:
     if math.prod(shape) * np.dtype(dtype).itemsize <= SMALL:
         return np.frombuffer(path.read_bytes(), dtype).reshape(shape)
-    return np.asarray(np.memmap(path, dtype, "r", shape=tuple(shape)))
+    return np.asarray(releasable(np.memmap(path, dtype, "r", shape=tuple(shape))))
 
 
 def _begin(folder: Path, name: str) -> str:

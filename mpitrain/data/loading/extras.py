@@ -16,6 +16,8 @@ EXTRAS = {
     "tokenizers": "hub",
     "huggingface_hub": "hub",
     "jinja2": "hub",
+    "onnx": "onnx",
+    "onnxruntime": "onnx",
 }
 
 

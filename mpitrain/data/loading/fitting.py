@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.samples.normalise import Statistics, spread
+from mpitrain.data.samples.normalise import Statistics, evenly_spaced, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples.protocols import Converted, Joined, Rows, bands, window_of
 from mpitrain.data.samples.schema import Schema
@@ -111,7 +111,7 @@ def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Seq
         inputs = Joined([window_of(part, 1, range(part.shape[1] // 2, part.shape[1] // 2 + 1)) for part in parts])
     row_bytes = max(1, math.prod(inputs.shape[1:]) * inputs.dtype.itemsize)
     few = max(1, min(len(inputs), 1024, COMPARED // row_bytes))
-    some = np.asarray(inputs[np.arange(few) * len(inputs) // few])
+    some = evenly_spaced(inputs, few)
     values = some.reshape(-1, some.shape[-1]).astype(np.float64)
     if np.isinf(values).any():
         raise UsageError(f"{request.path}: some inputs are infinite, expected finite numbers, or NaN if missing")

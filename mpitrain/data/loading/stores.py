@@ -24,6 +24,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
+from mpitrain.tensor_files import releasable
 
 MOST_NAMES = 8  # under which a group is listed; links to groups of links would multiply without end
 MOST_DEPTH = 16  # of virtual data sets that consist of others
@@ -83,7 +84,7 @@ def open_hdf5(request: Request) -> Store:
             array = _closing(file[name])
             offset = array.id.get_offset() if array.chunks is None and array.dtype.kind in "biuf" else None
             if offset and array.id.get_type() == h5py.h5t.py_create(array.dtype, logical=True):
-                rows: Rows = np.memmap(array.file.filename, array.dtype, "r", offset, array.shape)
+                rows: Rows = releasable(np.memmap(array.file.filename, array.dtype, "r", offset, array.shape))
             else:
                 rows = Chunked(f"{path}: {name}", array)
             return _decoded(request, name, rows, _hdf5_described(array)) if array.dtype.kind in "iuf" else rows

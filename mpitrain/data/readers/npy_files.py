@@ -24,6 +24,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import check_size, sides_of
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing, size, unreadable
+from mpitrain.tensor_files import releasable
 
 LONGEST_HEADER = 1 << 16  # bytes; NumPy's are some hundreds
 LOCAL_HEADER = 30  # bytes, and then the name and an extra field
@@ -101,7 +102,7 @@ def _member(path: Path, member: zipfile.ZipInfo, request: Request | None) -> np.
 def _mapped(where: str, path: Path, file: BinaryIO, end: int) -> np.ndarray:
     """Return the array that begins where `file` is and ends at `end`."""
     shape, dtype, order, begin = _npy_header(where, file, end)
-    return np.memmap(path, dtype, "r", begin, shape, order)
+    return releasable(np.memmap(path, dtype, "r", begin, shape, order))
 
 
 def _npy_header(where: str, file: BinaryIO, end: int) -> tuple[tuple[int, ...], np.dtype[Any], Any, int]:

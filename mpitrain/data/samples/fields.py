@@ -1,7 +1,6 @@
 """The samples of a forecast: fields, with the same fields at later steps as their targets."""
 
 import math
-from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import Any
@@ -39,21 +38,6 @@ class Forecasts(Labelled):
     def predictions(self) -> int | None:
         """Return the number of predictions for one sample, over all its steps; None if some targets may be missing."""
         return math.prod(self.train_targets.shape[1:-1]) if self.complete else None
-
-    def masked(self, blocks: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
-        """Yield the outputs for all held-out samples with NaN where the newest input of a target is missing.
-
-        The loss has never counted such places as land, so that the outputs there mean nothing.
-        """
-        assert self.schema is not None and self.schema.forecast is not None
-        start = 0
-        for outputs in blocks:
-            missing = np.isnan(self.test_inputs[start : start + len(outputs)])
-            for target, channel in enumerate(self.schema.forecast.newest):
-                if channel is not None:
-                    outputs[..., target][missing[..., channel]] = np.nan
-            start += len(outputs)
-            yield outputs
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         return rows  # `_batch` needs to see what is missing

@@ -11,6 +11,8 @@ A variable has one mean and one deviation, as an input and as a target. So an ou
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
+import numpy as np
+
 
 class Variable(NamedTuple):
     """A variable of a simulation. Its `unit` is empty if the file names none."""
@@ -61,6 +63,15 @@ class Forecast:
         """For each target, the channel of the inputs that holds its newest value; None if it is no input."""
         first = (self.history - 1) * len(self.varying)
         return tuple(first + self.varying.index(one) if one in self.varying else None for one in self.targets)
+
+    def masked(self, inputs: Any, outputs: Any) -> Any:
+        """Return the `outputs` for some raw `inputs`, with NaN where the newest input of a target is missing.
+
+        The loss has never counted such places as land, so that the outputs there mean nothing.
+        """
+        is_input = np.array([channel is not None for channel in self.newest])
+        missing = np.isnan(inputs[..., [channel or 0 for channel in self.newest]]) & is_input
+        return np.where(missing[..., np.newaxis, :] if outputs.ndim > inputs.ndim else missing, np.nan, outputs)
 
     def lead_time(self, predictions: int = 1) -> str:
         """Return how far ahead so many predictions in a row reach, such as "12 hours"."""

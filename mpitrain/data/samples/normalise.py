@@ -13,6 +13,7 @@ import numpy as np
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
+from mpitrain.tensor_files import release_pages
 
 LOOKED_AT = 1 << 28  # bytes
 AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larger
@@ -62,13 +63,22 @@ class Statistics(NamedTuple):
         return normalised
 
 
+def evenly_spaced(rows: Rows, count: int) -> np.ndarray:
+    """Return 1 or more rows from all over a file, and leave none of the pages around them in memory."""
+    found = []
+    for places in np.array_split(np.arange(count) * len(rows) // count, -(-count // 32)):
+        found.append(np.asarray(rows[places]))
+        release_pages()
+    return np.concatenate(found)
+
+
 def spread(rows: Rows) -> list[float]:
     """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
     low = high = np.nan
     for band in bands(rows):
-        some = np.asarray(band[np.arange(few) * len(rows) // few])
+        some = evenly_spaced(band, few)
         low = np.fmin(low, float(np.fmin.reduce(some, axis=None)))
         high = np.fmax(high, float(np.fmax.reduce(some, axis=None)))
     return [float(np.nan_to_num(extreme)) for extreme in (low, high)]

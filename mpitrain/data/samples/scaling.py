@@ -49,7 +49,7 @@ class Scaling(NamedTuple):
         """
         if self.of_targets is None:
             return scaled
-        (first, *others), nested = flattened(scaled)
+        (first, *others), nested = flattened(scaled, local=False)
         if first is not scaled and (first.shape[1:] or (1,))[-1] != len(self.of_targets.mean):
             return scaled
         return nested([first * self.of_targets.deviation + self.of_targets.mean, *others])

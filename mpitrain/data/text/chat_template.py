@@ -198,12 +198,12 @@ class ChatTemplate:
 
     # Prompts and samples.
 
-    def prompt(self, messages: Sequence[Message]) -> np.ndarray:
+    def prompt(self, messages: Sequence[Message], tools: Any = None) -> np.ndarray:
         """Return the ids that stand before the answer to these turns in a sample.
 
         A space at the prompt's end is omitted if the tokenizer joins it to the next word: the answer begins with it.
         """
-        text = self._prompt_text(messages, None)
+        text = self._prompt_text(messages, tools)
         if not text[-1:].isspace():
             return self._encode(text)
         ids = self._encode(f"{text}the")

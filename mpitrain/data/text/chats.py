@@ -20,7 +20,6 @@ import numpy as np
 
 from mpitrain.budget import check_room
 from mpitrain.compat.chats import OldChats
-from mpitrain.compat.editions import rules_of
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
@@ -28,11 +27,11 @@ from mpitrain.data.samples.preprocessing import Preprocessing, for_schema
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
-from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample, turn
+from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample
 from mpitrain.data.text.corpus import identity_of, join_scratch
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, split
-from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for, tokenizer_of
+from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, listed
 from mpitrain.errors import UsageError
@@ -307,46 +306,3 @@ def _fitting(request: Request, lengths: np.ndarray, most: int, longest: int) -> 
     if cut := int((kept & (whole > most + 1)).sum()):
         request.note(f"{counted(cut, 'sample')} cut after {most:,} tokens (the longest has {whole.max():,}){remedy}")
     return np.stack([starts, starts + np.minimum(whole, most + 1)], axis=1), kept
-
-
-def is_dialogue(schema: Schema) -> bool:
-    """Return whether a run was trained on chats or on pairs of prompt and answer."""
-    return bool(schema.dialogue)
-
-
-def prompt_ids(schema: Schema, prompt: str) -> list[int]:
-    """Return the tokens that a run's model is to continue.
-
-    After training on chats or pairs, the prompt is a user's turn, and what follows is the answer. Otherwise it is
-    plain text, after the token that begins a text if the tokenizer adds one. Raise `UsageError` without a tokenizer.
-    """
-    tokenizer = tokenizer_of(schema)
-    template = _template_of(schema, tokenizer)
-    if template is None:
-        return [*tokenizer.begin.tolist(), *tokenizer.encode([prompt])[0].tolist()]
-    try:
-        return list(template.prompt([turn("user", prompt)]).tolist())
-    except BadChat as fault:
-        raise UsageError(f"--prompt: {fault}") from None
-
-
-def end_ids(schema: Schema) -> set[int]:
-    """Return the tokens with which a run's model ends a text or an answer."""
-    tokenizer = tokenizer_of(schema)
-    template = _template_of(schema, tokenizer)
-    has_end = isinstance(tokenizer, ModelTokenizer) and (tokenizer.end_text or (schema.dialogue and not template))
-    ends = set(tokenizer.end[-1:].tolist() if has_end else ())
-    try:
-        return ends | (template.end_ids() if template else set())
-    except BadChat as fault:
-        raise UsageError(f"--prompt: {fault}") from None
-
-
-def _template_of(schema: Schema, tokenizer: object) -> ChatTemplate | OldChats | None:
-    """Return what has turned a run's chats into tokens; None if it was trained on plain text."""
-    if not is_dialogue(schema):
-        return None
-    assert schema.preprocessing is not None and isinstance(tokenizer, ModelTokenizer)
-    if not rules_of(schema.edition, by_name=False).tokenizes_as_transformers:
-        return OldChats(schema.preprocessing.template, tokenizer)
-    return ChatTemplate(schema.preprocessing.template, tokenizer) if schema.preprocessing.template else None

@@ -20,7 +20,7 @@ from mpitrain.data.samples.preprocessing import (
 )
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.tokenizer_files import FIXED_CLASSES, USUAL_CLASSES
-from mpitrain.data.text.chats import end_ids
+from mpitrain.data.text.prompts import Prompting
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_of
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
@@ -237,7 +237,7 @@ def _ending(model: Pretrained, schema: Schema | None) -> dict[str, Any]:
         return {}
     ends = list(model.published.end_tokens)
     try:
-        ends += sorted(end_ids(schema).difference(ends)) if schema.tokenizer else []
+        ends += sorted(Prompting(schema).ends().difference(ends)) if schema.tokenizer else []
     except UsageError:
         logger.warning("the chat template does not show how an answer ends: check eos_token_id in the export")
     return {"eos_token_id": ends[0] if len(ends) == 1 else ends or None}

@@ -12,13 +12,14 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal
+from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.nn.parts import bound_part, names_within, parameters_of_parts
 from mpitrain.nn.positions import Heads, Positions, spans
-from mpitrain.ops.attention import Variant, attention, attention_backward, band_of, pairs_seen
+from mpitrain.ops.attention import Variant, attend_last, attention, attention_backward, band_of, pairs_seen
 from mpitrain.ops.dropout import LEVELS, WeightDropout, counters_on_device, drop_level, philox_key
 from mpitrain.ops.rotary import Rotary, rotate
 
@@ -175,9 +176,8 @@ class Attention(Layer):
         heads = q, k, v = *self._queries_and_keys(turned), v
         variant = Variant(self.window, self.cap, self._weight_dropout(qkv, call))
         if call.cache is not None:
-            k, v = call.cache.extended(self.path, self._repeated(k), self._repeated(v), self.window)
-            mask = None if mask is None else mask[:, -k.shape[1] :]
-        if call.positions is None:
+            mixed, logsumexp = self._attend_cached(call.cache, heads, mask, variant), None
+        elif call.positions is None:
             mixed, logsumexp = self.attend((q, k, v), mask, self.causal, variant)
         else:
             mixed, logsumexp = call.positions.attend(self, (q, k, v), mask, variant)
@@ -198,6 +198,14 @@ class Attention(Layer):
         """
         q, k, v = heads
         return attention(q, self._repeated(k), self._repeated(v), self.scale, causal, mask, variant)
+
+    def _attend_cached(self, cache: KeyValueCache, heads: Heads, mask: Array | None, variant: Variant) -> Array:
+        """Add the keys and values of new positions to a `cache`, and return the result for their queries."""
+        q, (k, v) = heads[0], cache.extended(self.path, heads[1], heads[2], self.window)
+        is_plain = mask is None and variant.dropout is None and type(self).attend is Attention.attend
+        if is_plain and (mixed := attend_last(q, k, v, self.scale, self.cap)) is not None:
+            return mixed
+        return self.attend((q, k, v), None if mask is None else mask[:, -k.shape[1] :], self.causal, variant)[0]
 
     def attend_backward(
         self, heads: Heads, mask: Array | None, causal: bool, variant: Variant, result: Heads, gradients: Heads

@@ -36,8 +36,8 @@ from mpitrain.tape.traced import (
 
 _SMALL = SMALLEST // 16  # elements: NumPy itself finds the memory for such a result
 
-UFUNCS: list[Function] = []
-"""The primitives of all ufuncs below."""
+UFUNCS: dict[Function, np.ufunc] = {}
+"""The primitives of all ufuncs below, each with its ufunc."""
 
 
 def _pooled(ufunc: np.ufunc) -> Function:
@@ -66,7 +66,7 @@ def _pooled(ufunc: np.ufunc) -> Function:
 def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
     """Enter a ufunc of one operand into the table. A small array of the host takes a short way."""
     general = primitive(_pooled(ufunc), (rule,))
-    UFUNCS.append(general)
+    UFUNCS[general] = ufunc
 
     def function(a: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
@@ -80,7 +80,7 @@ def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
 def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Function:
     """Enter a ufunc of two operands into the table. Small arrays of the host take a short way."""
     general = primitive(_pooled(ufunc), (left, right), keeps)
-    UFUNCS.append(general)
+    UFUNCS[general] = ufunc
 
     def function(a: Any, b: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:

@@ -33,15 +33,12 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.description import rules
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import Ranks
-from mpitrain.training.trainer.capacity import free_for_each_rank
+from mpitrain.training.trainer.capacity import USABLE, memory_for_each_rank
 from mpitrain.world import World
 
 if TYPE_CHECKING:
     from mpitrain.planning.machine import Machine
     from mpitrain.planning.search import Forecast, Freedom, Planner
-
-USABLE = 0.85
-"""The share of the free memory that a choice may fill: a forecast can be 15 % too low."""
 
 
 def applied(config: Config, arrangement: Arrangement) -> Config:
@@ -225,9 +222,5 @@ def _limit(world: World, config: Config, device: Device | None) -> tuple[float, 
         return parse_size(config.memory) or 0, f"--memory {config.memory}"
     if config.virtual is not None:
         return math.inf, "--mesh auto"
-    if device is None or device.on_host:
-        free, where = free_for_each_rank(world)
-    else:
-        own = device.xp.cuda.runtime.getDeviceProperties(device.index)["totalGlobalMem"]
-        free, where = float(world.allreduce(np.array([own]), "min")[0]), "on the GPU"
+    free, where = memory_for_each_rank(world, device)
     return USABLE * free, f"--mesh auto, with {USABLE:.0%} of the memory {where}"

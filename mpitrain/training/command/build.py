@@ -38,9 +38,12 @@ def build(
     samples: DescribedSamples,
     device: Device | None = None,
     initial: Mapping[str, Array] | None = None,
+    learns: bool = True,
 ) -> Trainer:
-    """`UsageError` on all ranks if its parts do not fit together. `initial`: the weights of a run that goes on.
-    Collective."""
+    """Make the trainer. Raise `UsageError` on all ranks if its parts do not fit together. Collective.
+
+    `initial` are the weights of a run that goes on. Unless it `learns`, all of them are frozen.
+    """
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     if config.mesh == AUTO:
         config = applied(
@@ -77,20 +80,22 @@ def build(
         reinitialise=fresh,
         decays=recipe.decays,
         slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
+        frozen=None if learns else frozenset(one.name for one in model.parameters()),
     )
     return Trainer._of(world, replace(config, global_batch=global_batch).described(), given)
 
 
 @contextmanager
-def on_device(world: World, config: Config, node_rank: int | None = None) -> Iterator[tuple[World, Device]]:
-    """Yield a world that takes the arrays of this rank's device, and the device. Collective."""
+def on_device(world: World, name: str, node_rank: int | None = None) -> Iterator[tuple[World, Device]]:
+    """Yield a world that takes the arrays of this rank's device of this `name`, and the device. Collective."""
     with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
-        if config.device == "cpu":
+        if name == "cpu":
             yield world, find("cpu")
             return
         from mpitrain.engines.devices.transport import reach_devices
 
-        device = agreed(world, lambda: find(config.device, world.node_rank if node_rank is None else node_rank))
+        index = world.node_rank if node_rank is None else node_rank
+        device = agreed(world, lambda: find("cuda" if name == "gpu" else name, index))
         with reach_devices(world, device) as reaching:
             yield reaching, device
 

@@ -35,6 +35,16 @@ PrecisionName = Annotated[str, Parameter(choices=OPTIONS["precision"].interchang
 """The option `--precision` of a command that uses a trained run."""
 
 
+MeshSides = Annotated[
+    str | None,
+    Parameter(
+        help="How the ranks share the network, as in training: tensor=2. Default: they share only the samples, unless "
+        "the weights need more memory than that leaves, or the run has split its fields."
+    ),
+]
+"""The option `--mesh` of a command that uses a trained run."""
+
+
 def _seed(kind: Any, tokens: Sequence[Any]) -> int:
     """A whole number, or `array` for this job's number in its SLURM array."""
     (token,) = tokens

@@ -55,13 +55,13 @@ def train(
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
-    with on_device(world, config, node_rank) as (reaching, device):
+    with on_device(world, config.device, node_rank) as (reaching, device):
         return _train_on(reaching, device, config, resumed, signals or Signals(), into, first_ranks)
 
 
 def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
     """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
-    with on_device(world, config, node_rank) as (reaching, device):
+    with on_device(world, config.device, node_rank) as (reaching, device):
         _, trainer = _built(reaching, device, config, into, None, signals)
         trainer.close()
         trainer.mesh.close()

@@ -3,47 +3,45 @@
 Only a checkpoint of format 1 needs the data, for their shape and their normalisation.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any, NamedTuple, overload
 
 import numpy as np
 
 from mpitrain.compat.run_texts import is_network_of
 from mpitrain.compat.tables import resize
-from mpitrain.data.samples.batch import Batch, without_spare_padding
-from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.data.samples.schema import schema_in
+from mpitrain.data.samples.schema import Schema
 from mpitrain.device import Device, find
+from mpitrain.engines.agreement import agreed
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.models import Pretrained
-from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once, widened_copy
-from mpitrain.ops.indices import raise_bad_index
-from mpitrain.ops.product_precision import Products, enough_samples, lack_of_integers, warn_of_lack
+from mpitrain.nn.predict import check_precision
+from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
 from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network
 from mpitrain.training.description.network import describe_network
+from mpitrain.training.inference.frozen_network import check_finite
+from mpitrain.training.inference.prediction import Predictor
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newest_in, open_weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, about_best
+from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
-from mpitrain.training.trainer.replica import placed
-
-AT_ONCE = 64
-"""Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
-
-PREDICTED_AT_ONCE = 1 << 16
+from mpitrain.world import World
 
 HOST = find("cpu")
 
 
+@overload
 def load(
     path: str | Path,
     model: Layer | None = None,
@@ -51,7 +49,19 @@ def load(
     best: bool = False,
     name: str | None = None,
     precision: str = "fp32",
-) -> Layer:
+) -> Layer: ...
+@overload
+def load(path: str | Path, model: Layer | None = None, *, world: World, **options: Any) -> Predictor: ...
+def load(  # type: ignore[misc]
+    path: str | Path,
+    model: Layer | None = None,
+    *,
+    best: bool = False,
+    name: str | None = None,
+    precision: str = "fp32",
+    world: World | None = None,
+    mesh: str | None = None,
+) -> Layer | Predictor:
     """Load the weights of a run into a network, for `predict`. It needs no MPI, whatever the mesh was.
 
     Args:
@@ -60,48 +70,104 @@ def load(
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
         name: Which network to load, if a `StepTrainer` has trained several.
         precision: With "int16", `predict` computes large products on 16-bit integers, however the run was trained.
+        world: Ranks that load the network together, and share the samples of each `predict`.
+        mesh: How those also share the network, such as "tensor=2" or "space=4".
 
     Returns:
         The network. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
-        network with some of its layers, starts from these weights.
+        network with some of its layers, starts from these weights. With a `world`, a `Predictor`.
 
     Raises:
         UsageError: The folder has no such weights, or they belong to another network.
     """
-    path = Path(path)
     check_precision(precision, on_host=True)
-    warn_of_lack(lack_of_integers() if precision == "int16" else "")
-    if path.is_file():
-        raise UsageError(f"{path}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
-    if model is None or RunFolder(path).config.exists():
-        if not RunFolder(path).config.exists():
-            newest_in(path)  # says so if there is no run
-            raise UsageError(f"{path}: a run of a network of your own, expected that network: load(folder, model)")
-        _network_named(name, {}, path)
-        found = trained(path, best, model)
-        model, checkpoint = found.model, found.checkpoint
-        form: Form | None = found.form
-    else:
-        checkpoint = newest_in(path)
-        form = checkpoint.origin.samples
-        name = _network_named(name, checkpoint.origin.description, path)
-        weights = weights_of(path, checkpoint, best)[0]
-        weights = below(name, weights) if name else weights
-        read = read_schema(checkpoint)
-        if read is not None and resize(model, {key: np.shape(array) for key, array in weights.items()}, read):
-            logger.warning(
-                "%s: the network gets the run's numbers of inputs and classes in the place of its own; an earlier "
-                "release may have read the table otherwise, and load(..., edition=%d) reads it by the run's rules",
-                path,
-                read.edition,
-            )
-        _bind(model, weights, path)
-        _warn_of_other_layers(model, name, checkpoint, path)
-    schema = schema_of_run(checkpoint, form)
+    if world is None and mesh is not None:
+        raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the network")
+    ranks = world or SoloWorld()
+    warn_without_integers(ranks, precision)
+    saved = saved_network(ranks, Path(path), model, best, name)
+    if world is not None:
+        return Predictor(world, saved.model, saved.weights, Scaling.of(saved.form, saved.schema), mesh, precision)
+    model, schema = saved.bound(), saved.schema
     for _, layer in descendants(model):
         annotate(layer, schema=schema)
-    annotate(model, scaling=Scaling.of(form, schema), precision=precision)
+    annotate(model, scaling=Scaling.of(saved.form, schema), precision=precision)
     return model
+
+
+class SavedNetwork(NamedTuple):
+    """The network of a run, and lazy `weights` that fit it. Only a run of the command line has a `config`."""
+
+    model: Layer
+    weights: Mapping[str, Any]
+    checkpoint: Checkpoint
+    form: Form | None
+    config: Config | None
+
+    @property
+    def schema(self) -> Schema:
+        """What is known of the run's data."""
+        return schema_of_run(self.checkpoint, self.form)
+
+    def bound(self, device: Device = HOST) -> Layer:
+        """Return the network with all its weights in float32, in this process. Raise if some are not finite."""
+        model, arrays = self.model, self.weights
+        for array in arrays.values():
+            check_finite(array)
+        if device.on_host:
+            load_weights(model, arrays)
+            return model
+        layout = Layout.of(model).starting(arrays).aligned(ON_DEVICES)
+        values = device.xp.empty(layout.count, np.float32)
+        layout.initialise(values, 0)
+        layout.bind(model, values, values)  # no backward runs, so gradients need no memory of their own
+        return model
+
+
+def saved_network(
+    world: World, run: Path, model: Layer | None = None, best: bool = False, name: str | None = None
+) -> SavedNetwork:
+    """Return the network of a run. The arguments are those of `load`. Collective."""
+
+    def options() -> Config | None:
+        if run.is_file():
+            raise UsageError(f"{run}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
+        is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)
+        if is_of_program and model is None:
+            raise UsageError(f"{run}: a run of a network of your own, expected that network: load(folder, model)")
+        return None if is_of_program else with_model_of(configuration(options_of(run), RunFolder(run).config), run)
+
+    config, checkpoint = agreed(world, options), newest_in(run, world)
+    return agreed(world, lambda: _with_weights(run, checkpoint, config, model, best, name))
+
+
+def _with_weights(
+    run: Path, checkpoint: Checkpoint, config: Config | None, model: Layer | None, best: bool, name: str | None
+) -> SavedNetwork:
+    form, schema = checkpoint.origin.samples, read_schema(checkpoint)
+    name = _network_named(name, {} if config else checkpoint.origin.description, run)
+    weights = weights_of(run, checkpoint, best)[0]
+    weights = dict(below(name, weights) if name else weights)
+    if config is not None:
+        form = form or Form.of(config.load(edition=1))
+        model = model or config.build_network(form, schema)
+    assert model is not None
+    if (
+        config is None
+        and schema is not None
+        and resize(model, {key: np.shape(weights[key]) for key in weights}, schema)
+    ):
+        logger.warning(
+            "%s: the network gets the run's numbers of inputs and classes in the place of its own; an earlier "
+            "release may have read the table otherwise, and load(..., edition=%d) reads it by the run's rules",
+            run,
+            schema.edition,
+        )
+    adapt_network(model, weights)
+    Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
+    if config is None:
+        _warn_of_other_layers(model, name, checkpoint, run)
+    return SavedNetwork(model, weights, checkpoint, form, config)
 
 
 def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
@@ -142,71 +208,14 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
     return weights, about["step"]
 
 
-def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path, device: Device = HOST) -> None:
-    """Let the network compute with these weights. Raise `UsageError` if they are another's, or not finite."""
-    arrays = dict(weights)
-    adapt_network(model, arrays)
-    Layout.of(model).check(arrays, str(where))
-    if not all(np.isfinite(array).all() for array in arrays.values()):
-        raise UsageError(f"{where}: some weights are infinite or NaN, expected finite ones: train again")
-    if device.on_host:
-        load_weights(model, arrays)
-        return
-    layout = Layout.of(model).starting(arrays).aligned(ON_DEVICES)
-    values = device.xp.empty(layout.count, np.float32)
-    layout.initialise(values, 0)
-    layout.bind(model, values, values)  # no backward runs, so gradients need no memory of their own
-
-
-def trained(run: Path, best: bool = False, model: Layer | None = None, device: str = "cpu") -> "Trained":
-    """Return the network of a run of the command line, with its last or its `best` weights, on a `device`."""
-    found = find("cuda" if device == "gpu" else device)
-    config, checkpoint = saved_run(run)
-    return Trained(config, checkpoint, weights_of(run, checkpoint, best)[0], model, found)
-
-
 def saved_run(run: Path) -> tuple[Config, Checkpoint]:
     """Return the options of a run of the command line, and its newest checkpoint."""
     config, checkpoint = configuration(options_of(run), RunFolder(run).config), newest_in(run)
     return with_model_of(config, run), checkpoint
 
 
-class Trained:
-    """A network with the `weights` of a run. Unless a `model` is given, it is built from the run's configuration."""
-
-    def __init__(
-        self,
-        config: Config,
-        checkpoint: Checkpoint,
-        weights: Mapping[str, np.ndarray],
-        model: Layer | None = None,
-        device: Device = HOST,
-    ):
-        self.device = device
-        self.config, self.checkpoint, self.weights = config, checkpoint, weights
-        self.form = checkpoint.origin.samples or Form.of(config.load(edition=1))
-        self.model = model or config.build_network(self.form, read_schema(checkpoint))
-        _bind(self.model, weights, checkpoint.path, device)
-
-    def outputs(self, samples: DescribedSamples, precision: str = "fp32") -> Iterator[np.ndarray]:
-        """Yield the network's outputs for the held-out samples, some at a time; of a forecast, its whole rollout."""
-        schema, products = schema_in(samples), Products(precision)
-        warn_of_lack(lack_of_integers() if precision == "int16" else "")
-        network = unrolled(self.model, None if schema is None else schema.forecast)
-        at_once = max(1, min(enough_samples(precision, AT_ONCE), PREDICTED_AT_ONCE // (samples.predictions or 1)))
-        if samples.test_count:
-            at_once = samples_at_once(at_once, pixels_in(samples.test_batch(slice(0, 1))[0]), self.device.on_host)
-        task = self.model._task if isinstance(self.model, Pretrained) else None
-        at_once = (task and task.predicted_at_once) or at_once
-        for start in range(0, samples.test_count, at_once):
-            batch = Batch(*samples.test_batch(slice(start, start + at_once)))
-            batch = without_spare_padding(batch) if task and task.trims_padding else batch
-            inputs, mask = batch.inputs, batch.mask
-            if not self.device.on_host:
-                inputs = placed(self.device, inputs, np.dtype(np.float32))
-                mask = None if mask is None else self.device.array(np.ascontiguousarray(mask))
-            call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=mask)
-            with products:
-                outputs = widened_copy(network.forward(inputs, call)[0])
-            raise_bad_index()
-            yield outputs
+def sides_of_run(config: Config | None) -> Mapping[str, int]:
+    """Return the sides of the mesh on which a run of the command line was trained."""
+    if config is None or config.chosen is None:
+        return {} if config is None else config.sides
+    return Arrangement.of(config.chosen).sides._asdict()

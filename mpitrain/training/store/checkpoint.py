@@ -745,11 +745,13 @@ def below(name: str, weights: Mapping[str, Any]) -> dict[str, Any]:
     return {key.partition(".")[2]: weights[key] for key in weights if key.partition(".")[0] == name}
 
 
-def newest_in(path: Path) -> Checkpoint:
-    """That of the run in this folder. `UsageError` if there is none."""
-    found = newest(SoloWorld(), RunFolder(path))
+def newest_in(path: Path, world: World | None = None) -> Checkpoint:
+    """Return the newest checkpoint of the run in a folder, or raise `UsageError`. Collective for a `world`."""
+    found = newest(world or SoloWorld(), RunFolder(path))
     if found is None:
-        raise UsageError(f"{path}: no checkpoint there, expected the folder of a run that has saved itself")
+        raise UsageError(
+            f"{path}: no checkpoint there, expected the folder of a run that has saved itself", agreed=True
+        )
     return found
 
 

@@ -44,7 +44,7 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
         "tokenizer": schema.tokenizer and "the tokenizer",
     }
     if words := [text for name, text in held.items() if text and name in metadata]:
-        yield f'the metadata of the file hold {", ".join(words)}; see "Export to PyTorch" in docs/training.md'
+        yield f'the metadata of the file hold {", ".join(words)}; see "PyTorch" in docs/inference.md'
     if lacking := [name for name in FIELDS if name not in metadata]:
         yield f"too long for the metadata: {', '.join(lacking)}; take them from schema.json in the run's checkpoint"
 

@@ -28,7 +28,7 @@ from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.modules.graph_rows import check_takes_graphs
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
-from mpitrain.ops.product_precision import lack_of_integers, warn_of_lack
+from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of
@@ -135,8 +135,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         logger.warning("%s; the training goes on", warning)
     if options.precision == "tf32" and device.name == "cuda":
         agreed(world, device.allow_tf32)
-    if options.precision == "int16" and (lack := first_text(world, lack_of_integers())) and world.rank == 0:
-        warn_of_lack(lack)
+    warn_without_integers(world, options.precision)
     if options.reproducible:
         prepare(world, run)
     if world.rank == 0:
@@ -180,6 +179,12 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     if not run.own_step and _needs_probe(replica.objective, options, mesh):
         passes.probe = CouplingProbe(replica)
     return Assembly(run, passes, samples, shown, first.positions)
+
+
+def warn_without_integers(world: World, precision: str) -> None:
+    """Warn on rank 0 if the `precision` is int16, and some rank computes in float32 instead. Collective."""
+    if precision == "int16" and (lack := first_text(world, lack_of_integers())) and world.rank == 0:
+        logger.warning("precision int16 would be no faster, since %s: products are computed in float32", lack)
 
 
 def drifting_algorithm(strategy: Strategy) -> str:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.allowance import Limit, memory_limits
+from mpitrain.device import Device
 from mpitrain.engines.agreement import from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
@@ -45,6 +46,9 @@ CHECKED_FROM = 1 << 21
 
 LARGE_FIELDS = 1 << 20
 """Numbers in the inputs of a microbatch, from which its activations count."""
+
+USABLE = 0.85
+"""The share of the free memory that a choice of a mesh may fill: a forecast can be 15 % too low."""
 
 HEADROOM = 1.25
 """A remedy is named only if so many times its vectors would fit."""
@@ -105,6 +109,14 @@ def free_for_each_rank(world: World) -> tuple[float, str]:
     shares = [(max(0, one.free) / sharing[one.key], f"that is free {one.what}") for one in every if one.private]
     free, what = from_rank_0(world, lambda: min(shares, default=(math.inf, "")))
     return free, what
+
+
+def memory_for_each_rank(world: World, device: Device | None) -> tuple[float, str]:
+    """Return `free_for_each_rank` on CPUs; else the bytes of the smallest GPU, and words for that. Collective."""
+    if device is None or device.on_host:
+        return free_for_each_rank(world)
+    own = device.xp.cuda.runtime.getDeviceProperties(device.index)["totalGlobalMem"]
+    return float(world.allreduce(np.array([own]), "min")[0]), "on the GPU"
 
 
 class Account(NamedTuple):

@@ -22,14 +22,13 @@ from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
-from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products, enough_samples
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
 from mpitrain.training.trainer.details import Details, details_of, with_forecast
@@ -191,7 +190,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
     scaling = trainer.scaling if scaling is None else scaling
     inputs, mask, count = checked_inputs(inputs, mask)
     world, own = trainer.world, list[Any]()
-    said = texts(world, f"predict {_checksum(inputs, mask)}")
+    said = texts(world, f"predict {inputs_checksum(inputs, mask)}")
     if not all(text.startswith("predict ") for text in said):
         raise UsageError("predict: not all ranks call it, expected all; for one rank alone, use model.predict")
     if len(set(said)) > 1:
@@ -205,8 +204,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
         return Batch(scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        output = widened_copy(trainer.replica.gathered(output))
-        own.append(output if call.positions is None else mapped(partial(_joined, call.positions), output))
+        own.append(trainer.replica.whole_outputs(output, call.positions))
         return Scored(0.0, 0.0, None)
 
     with trainer.replica.computing_all():
@@ -277,15 +275,7 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
     return sums
 
 
-def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
-    """Return the outputs of whole sequences, given those of this rank's `positions`. Collective."""
-    whole = np.zeros((len(own), positions.length, *own.shape[2:]), own.dtype)
-    for piece, span in spans(positions.pieces):
-        whole[:, piece.start : piece.stop] = own[:, span]
-    return np.asarray(positions.sum(whole))
-
-
-def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
+def inputs_checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
     inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]

@@ -33,7 +33,8 @@ from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
 from mpitrain.nn.modules.recording import in_a_loss
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import announce_mask, packed, skippable
-from mpitrain.nn.positions import Positions
+from mpitrain.nn.positions import Positions, spans
+from mpitrain.nn.predict import widened_copy
 from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.frozen import FrozenWeights
@@ -117,6 +118,14 @@ def _forgetting_below_lowest(network: Layer) -> Layer:
             break
         layers[name] = Forgetting(layer)
     return with_layers(network, layers)
+
+
+def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
+    """Return the outputs of whole sequences, given those of this rank's `positions`. Collective."""
+    whole = np.zeros((len(own), positions.length, *own.shape[2:]), own.dtype)
+    for piece, span in spans(positions.pieces):
+        whole[:, piece.start : piece.stop] = own[:, span]
+    return np.asarray(positions.sum(whole))
 
 
 def has_module(network: Layer) -> bool:
@@ -365,6 +374,11 @@ class Replica:
             gradient[chosen] = 0 if found is None else found
         whole = (gradient.reshape(one.shape) for gradient, one in zip(gradients, outputs, strict=True))
         return Scored(scored.loss_sum, scored.score_sum, nested(whole))
+
+    def whole_outputs(self, output: Any, positions: Positions | None) -> Any:
+        """Return a copy of the outputs on the host, with the slabs and `positions` of all ranks. Collective."""
+        output = widened_copy(self.gathered(output))
+        return output if positions is None else mapped(partial(_joined, positions), output)
 
     def place(self, inputs: Inputs) -> Any:
         """A batch on the host as the network takes it."""

@@ -195,6 +195,18 @@ def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndar
     return np.append(numbers, -1)
 
 
+def feature_names(columns: Sequence[Column]) -> list[str]:
+    """Return a name for each feature that `FeatureEncoder` makes of some columns."""
+    names = []
+    for name, kind, *_, values, _, gaps in columns:
+        if kind == "category":
+            names += [f"{name}={value}" for value in values]
+            continue
+        waves = [f"{wave}(2 pi {name} / {period:.12g})" for wave in ("sin", "cos") for period in PERIODS]
+        names += [name, *waves * (kind == "date"), *[f"{name} is missing"] * gaps]
+    return names
+
+
 class FeatureEncoder:
     """Turns prepared cells into features (n, width), float64. `places` say where the columns are among the cells."""
 

@@ -1,0 +1,79 @@
+"""All ranks compute numbered results in turns, and the first one consumes them in order.
+
+After each turn the ranks agree that none has failed. Then rank 0 receives their results one rank at a time, so its
+memory does not grow with their number. The other ranks pay two small allreduces and one message a turn.
+"""
+
+import pickle
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from mpitrain.engines.agreement import TREE, agreed
+from mpitrain.errors import UsageError
+from mpitrain.training.loop.bar import Bar
+from mpitrain.world import World
+
+Results = Mapping[int, Any]
+Consume = Callable[[Iterator[Any]], object]
+
+
+def in_order(world: World, turns: Iterator[Results], total: int, consume: Consume, title: str, progress: str) -> None:
+    """Take `turns` until the ranks have made the results 0 to `total` - 1. Collective.
+
+    Args:
+        consume: Is called on rank 0, with an iterator over the results.
+        title: That of the progress bar.
+        progress: As --progress.
+
+    Raises:
+        UsageError: On all ranks, if a turn has raised it on any, or `consume` has.
+    """
+    faults: list[UsageError] = []
+
+    def checked(own: Results) -> Results:
+        if faults:
+            raise faults[0]
+        return own
+
+    def results() -> Iterator[Any]:
+        bar = Bar(title, total, progress if world.rank == 0 else "none")
+        waiting, due, done = dict[int, Any](), 0, 0
+        try:
+            while done < total:
+                own = agreed(world, lambda: checked(next(turns, {})))
+                done += int(world.allreduce(np.array([len(own)]))[0])
+                for arrived in _at_first_rank(world, own):
+                    waiting |= arrived
+                    while due in waiting:
+                        yield waiting.pop(due)
+                        due += 1
+                bar.show(done)
+        finally:
+            bar.close()
+
+    every = results()
+    try:
+        if world.rank == 0:
+            consume(every)
+    except UsageError as error:
+        if error.agreed:
+            raise
+        faults.append(error)
+    deque(every, maxlen=0)  # here the other ranks work, and rank 0 tells them of its fault
+    agreed(world, lambda: checked({}))
+
+
+def _at_first_rank(world: World, own: Results) -> Iterator[Results]:
+    """Yield the results of each rank on rank 0, and nothing on the others. Collective."""
+    message = np.frombuffer(pickle.dumps(own) if own and world.rank else b"", np.uint8)
+    sizes = world.gather(np.array([message.size]), algorithm=TREE)
+    if sizes is None:
+        if message.size:
+            world.send(message, 0)
+        return
+    yield own
+    for rank in np.flatnonzero(sizes).tolist():
+        yield pickle.loads(world.recv(np.empty(int(sizes.flat[rank]), np.uint8), rank))
