@@ -84,12 +84,20 @@ bench: DEBIAN = iproute2
 test-slurm: PROGRAM = slurmd
 test-slurm: DEBIAN = slurm-wlm munge libpmix-dev iproute2
 
+# Debian has no ONNX Runtime for C. Its Open MPI and its compilers come from conda-forge, too, so that they fit together.
+CONDA ?= micromamba
+test-coupling: .venv-conda/installed
+.venv-conda/installed:
+	rm -rf $(@D)
+	$(CONDA) create --quiet --yes --prefix $(CURDIR)/$(@D) --override-channels -c conda-forge onnxruntime-cpp openmpi gcc gfortran
+	@touch $@
+
 # Jobs start and wait most of their time: four at once on two cores. But MPICH's ranks spin while they wait.
 # Tests that measure, fill the cores themselves or share one cluster or browser run one at a time.
 WORKERS = auto
 test-docs test-jobs: WORKERS = $(if $(filter mpich intel,$(MPI)),0,4)
 test-course test-frameworks: WORKERS = 2
-test-busy test-install test-mpi4py test-pages test-published test-recipes test-slurm test-trainers: WORKERS = 0
+test-busy test-coupling test-install test-mpi4py test-pages test-published test-recipes test-slurm test-trainers: WORKERS = 0
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
@@ -172,7 +180,7 @@ $(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
-READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA))
+READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA)onnx$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
 	$(PIP_INSTALL) --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
 	$(SETTINGS_OF_$(MPI))
