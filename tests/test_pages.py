@@ -14,6 +14,7 @@ import h5py
 import numpy as np
 import pytest
 from own_files import HEADER, plants, write_photos, write_table
+from published import write_data, write_model
 from wrong_programs import RING, source
 
 from mpitrain.cli import main
@@ -135,6 +136,7 @@ def test_commands_of_the_pages(tmp_path, command):
     if "fields.nc" in command:
         with h5py.File(tmp_path / "fields.nc", "w") as file:
             file["u"], file["v"] = np.random.default_rng(0).random((2, 20, 16, 16), np.float32)
+    (tmp_path / "questions.txt").write_text("Why?\nWho?\n")
     if "photos/" in command:
         write_photos(tmp_path / "photos")
     if "RUN next_year" in command or "RUN --data next_year" in command:
@@ -212,6 +214,21 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     printed = shell("python page.py", tmp_path)
     said = re.findall(r"print\(.*\)  # (.*)", code)
     assert said and all(f"\n{line}\n" in f"\n{printed}" for line in said), printed
+
+
+def test_the_code_of_the_guide_to_inference_runs(tmp_path):
+    """tests/against_torch has the other libraries."""
+    write_data(tmp_path)
+    fields = np.random.default_rng(0).random((40, 8, 8, 1), np.float32)
+    np.savez(tmp_path / "fields.npz", images=fields, targets=fields + 1)
+    np.save(tmp_path / "new.npy", fields)
+    shell("mpitrain --model unet --data fields.npz --steps 2 --folder runs/fields", tmp_path)
+    llama = write_model(tmp_path / "tiny", "llama")
+    shell(f"mpitrain --model {llama} --data chats.jsonl --steps 1 --folder runs/chats", tmp_path)
+    own = [block for kind, block in BLOCK.findall(PAGES["inference.md"]) if kind == "python"][:3]
+    checks = "print(len(answers), np.allclose(results, np.load('results.npy')[:10], atol=1e-4))"
+    (tmp_path / "page.py").write_text("\n".join([*own, checks]))
+    assert shell("python page.py", tmp_path) == "2 True\n"
 
 
 def test_the_guide_leads_to_a_forecast_that_beats_persistence(tmp_path):
