@@ -6,6 +6,7 @@ passes `EscapingStream`, and tables pass `mpitrain.console.Console`. Pages escap
 
 import csv
 import io
+import json
 import re
 import shlex
 import sys
@@ -67,7 +68,10 @@ class EscapingStream:
         self.rich_proxied_file = stream  # by this name rich finds the stream for its colours
 
     def write(self, text: str) -> int:
-        self.rich_proxied_file.write(for_terminal(text))
+        try:
+            self.rich_proxied_file.write(for_terminal(text))
+        except UnicodeEncodeError:  # as in the locale C; with these escapes a line of JSON keeps its meaning
+            self.rich_proxied_file.write(re.sub("[^\0-~]+", lambda some: json.dumps(some[0])[1:-1], for_terminal(text)))
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:

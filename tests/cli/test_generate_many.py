@@ -1,5 +1,6 @@
 """Many prompts: each answer is that of the prompt alone, in any batch and on any ranks."""
 
+import io
 import json
 from itertools import islice, takewhile
 from pathlib import Path
@@ -116,6 +117,7 @@ def test_all_forms_of_a_prompt_get_one_answer_and_keep_their_keys(run, here):
     ("name", "content", "told"),
     [
         ("p.txt", "\n \n", "p.txt: no prompts, expected a text file with a prompt in each line"),
+        ("p.jsonl", "", "p.jsonl: no prompts"),
         ("p.csv", "prompt\nhi\n", "p.csv: a table or a binary file"),
         ("p.jsonl", '{"prompt": "hi"}\n{"prompt": \n', "p.jsonl: line 2 is no JSON"),
         ("p.txt", '{"prompt": "hi"}\n\n{"id": 3}', 'p.txt: line 3: found {"id": 3}, expected a text, {"prompt": "Hi"}'),
@@ -134,3 +136,10 @@ def test_the_prompts_are_never_overwritten(run, here):
     assert "expected a name for JSON Lines" in here("generate", run, "--prompts", "p.jsonl", "-o", "p.nc")[2]
     with pytest.raises(UsageError, match=r"expected a list of them: write \[prompt\]"):
         mpitrain.generate(run, "hi")
+
+
+def test_a_screen_that_takes_only_ascii_gets_the_same_json(run, monkeypatch):
+    monkeypatch.setattr("sys.stdout", screen := io.TextIOWrapper(io.BytesIO(), "ascii"))
+    with pytest.raises(SystemExit):
+        main(["generate", str(run), "--prompt", "café 🙂", "--prompt", "hi", "--tokens", "1"])
+    assert [json.loads(line)["prompt"] for line in screen.buffer.getvalue().splitlines()] == ["café 🙂", "hi"]

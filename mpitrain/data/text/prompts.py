@@ -49,11 +49,13 @@ def read_prompts(path: Path, encoding: str | None, notes: list[str]) -> Iterator
     if endings & TABLE_ENDINGS or not is_text(head_of(path)):
         raise UsageError(f"{path}: a table or a binary file, {EXPECTED}")
     request = Request(path.name, path, None, Options(encoding=encoding), notes=notes)  # type: ignore[arg-type]
-    is_json: bool | None = bool(endings & JSON_ENDINGS) or None
+    is_json: bool | None = None
     for number, line in enumerate(lines_of(request, path), 1):
         if not (line := line.removeprefix("\ufeff")).strip():  # files that were joined have several marks
             continue
-        where, is_json = f"{path}: line {number:,}", _is_object(line) if is_json is None else is_json
+        if is_json is None:
+            is_json = bool(endings & JSON_ENDINGS) or _is_object(line)
+        where = f"{path}: line {number:,}"
         with parsing(f"{where} is no JSON", "expected one object in each line, or plain text in a .txt file"):
             yield where, record_of(json.loads(line) if is_json else line)
     if is_json is None:
