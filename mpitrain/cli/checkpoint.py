@@ -8,13 +8,15 @@ import numpy as np
 from cyclopts import Parameter
 
 from mpitrain.compat.adapters import share_adapters
+from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
-from mpitrain.models.forecast import unrolled
 from mpitrain.nn.notes import annotate
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
@@ -130,7 +132,7 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
 
 
 def _export_onnx(run: Path, output: Path, best: bool) -> int:
-    from mpitrain.onnx.export import PRETRAINED, example_of, export_onnx
+    from mpitrain.onnx.export import PRETRAINED, export_onnx, random_samples
 
     check_writable("--output", output)
     if RunFolder(run).pretrained.exists():
@@ -142,9 +144,11 @@ def _export_onnx(run: Path, output: Path, best: bool) -> int:
         )
     saved = saved_network(SoloWorld(), run, best=best)
     assert saved.form is not None
-    model = unrolled(saved.bound(), saved.schema.forecast)
+    model = saved.bound()
     annotate(model, scaling=Scaling.of(saved.form, saved.schema))
-    print(f"{output}: {export_onnx(model, example_of(saved.form), output)}")
+    print(f"{output}: {export_onnx(model, random_samples(saved.form), output)}")
+    if saved.schema.kind == "features" and saved.schema.columns:
+        print(one_line(f"the input has, in this order: {listed(feature_names(saved.schema.columns), 20)}"))
     return 0
 
 

@@ -59,11 +59,12 @@ class Recorded(Distributed):
         return Recorded(self.graph, value_of(np.real(self), local.dtype), self.local.real.astype(local.dtype))
 
     def resolved(self) -> NoReturn:
-        raise NoOperator(
+        self.graph.refusal = NoOperator(
             "this code",
             "branches on the data or takes their numbers, expected only array functions for ONNX; use np.where for an "
             "if, and an Embedding or a Weight for a table",
         )
+        raise self.graph.refusal
 
     def apply(self, function: Any, /, *arguments: Any, **options: Any) -> Any:
         function = UFUNCS.get(function, function)
@@ -72,7 +73,8 @@ class Recorded(Distributed):
                 raise NoOperator(reason="writes into a plain array, expected a result for ONNX; write y = y + x")
             return RULES.get(function, _composed)(function, *arguments, **options)
         except NoOperator as error:
-            raise (error if (name := _name_of(function)) is None else NoOperator(name, error.reason)) from None
+            self.graph.refusal = error if (name := _name_of(function)) is None else NoOperator(name, error.reason)
+            raise self.graph.refusal from None
         except (TypeError, RecursionError) as error:  # the second if the tape leaves these arguments to NumPy
             if (name := _name_of(function)) is None:
                 raise
@@ -122,6 +124,8 @@ def value_of(x: Any, dtype: Any = None) -> Any:
     """Return a real operand as the input of a node, in this type: the name of a recorded array, or else a constant."""
     if not isinstance(x, Recorded):
         return np.asarray(plain(x) if isinstance(x, Operand) else x, dtype)
+    if dtype is not None and np.dtype(dtype).char in "bBhHe" and not np.can_cast(x.dtype, dtype):
+        raise NoOperator(f"astype({np.dtype(dtype)})", "would not round or wrap in ONNX, expected 32 or 64 bits")
     if dtype is None or TYPES[np.dtype(dtype).kind] == TYPES[x.dtype.kind]:
         return x.name
     return x.graph.add("Cast", x.name, to=TYPE_NUMBERS[np.dtype(dtype).kind])

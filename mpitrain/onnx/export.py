@@ -16,19 +16,23 @@ from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.graph import Graph
 from mpitrain.models import Pretrained
+from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.notes import notes_on
-from mpitrain.nn.predict import checked_inputs, prepared_rows, some_parameter
+from mpitrain.nn.notes import annotate, notes_on
+from mpitrain.nn.predict import checked_inputs, pixels_in, prepared_rows, samples_at_once, some_parameter
 from mpitrain.onnx import functions as functions  # which fills the table
 from mpitrain.onnx.array import Recorded, value_of
-from mpitrain.onnx.graph import RECORDED_SIZES, TYPES, OnnxGraph, model_of
+from mpitrain.onnx.graph import RECORDED_SIZES, TYPE_NUMBERS, TYPES, Node, OnnxGraph, model_of
 from mpitrain.onnx.layers import through
 from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.store.export_metadata import metadata_of
 
-CHECKED_SIZES = (5, 1)
+CHECKED_SIZES = (1, 5, 67)
+"""Those of the batches that are checked. The last is left out for large samples."""
+
+EXAMPLES = 6
 TOLERANCE = 1e-4
 """The largest difference from `predict`, as a share of the largest output before it gets its unit."""
 
@@ -41,6 +45,16 @@ PRETRAINED = (
 )
 
 
+class WrongFile(UsageError):
+    """Refuses a file that has failed its check."""
+
+    def __init__(self, why: str):
+        super().__init__(
+            f"no ONNX file is written: {' '.join(why.split())}, expected the same results to {TOLERANCE:g}; does the "
+            f"network keep a state between calls, or compute with the size of its batch?"
+        )
+
+
 class Exported(NamedTuple):
     """What `export_onnx` has written. As text, it is a line that says so.
 
@@ -49,30 +63,33 @@ class Exported(NamedTuple):
         outputs: The same of each output.
         nbytes: The size of the file.
         difference: The largest difference from `predict` in the check, as a share of the largest output.
+        floats: The type of the inputs that are no integers: "float32", or "float64" where that loses too many digits.
     """
 
     inputs: Mapping[str, tuple[int | str, ...]]
     outputs: Mapping[str, tuple[int | str, ...]]
     nbytes: int
     difference: float
+    floats: str
 
     def __str__(self) -> str:
         given, found = (
             ", ".join(f"{name} ({', '.join(map(str, shape))})" for name, shape in shapes.items()) for shapes in self[:2]
         )
         checked = f"in ONNX Runtime it differs from predict by {self.difference:.0e}"
-        return f"{given} -> {found}, {format_size(self.nbytes)}; {checked}"
+        return f"{given}{' in float64' * (self.floats == 'float64')} -> {found}, {format_size(self.nbytes)}; {checked}"
 
 
 def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     """Write what `model.predict` computes as an ONNX file, for batches of any size. It needs the extra `onnx`.
 
-    The file takes raw inputs, and gives logits or numbers in their own units: the normalisation is inside. It is
-    written only after ONNX Runtime has given the results of `predict`, for other samples than were recorded.
+    The file takes raw inputs, and gives logits or numbers in their own units: the normalisation is inside. A
+    forecast has all steps of its rollout. The file is written only after ONNX Runtime has given the results of
+    `predict`, for other samples than were recorded.
 
     Args:
         model: A network with its weights in float32 on the CPU, as from `mpitrain.load` or a `Trainer`.
-        inputs: Two or more samples as for `predict`: an array, or a tuple of arrays. They fix all sides but the first.
+        inputs: Two or more real samples, as for `predict`: an array or a tuple. They fix all sides but the first.
         path: The file, such as "network.onnx".
 
     Returns:
@@ -83,8 +100,33 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     """
     runtime, scaling = library("onnxruntime", "ONNX"), notes_on(model).scaling or Scaling()
     check_writable("path", Path(path))
-    examples = _examples(model, inputs, scaling)
-    recordings = [_record(model, scaling, _rows(examples, [0] * size)) for size in RECORDED_SIZES]
+    examples, model = _examples(model, inputs, scaling), unrolled(model, scaling.forecast)
+    annotate(model, scaling=notes_on(model).scaling or scaling)
+    try:
+        proto, worst = _checked(runtime, model, scaling, examples, np.float32)
+    except WrongFile:  # raw numbers such as times since 1970 lose what matters in float32
+        if scaling.of_inputs is None or getattr(examples, "dtype", None) != np.float64:
+            raise
+        proto, worst = _checked(runtime, model, scaling, examples, np.float64)
+    write_asked("path", Path(path), [content := proto.SerializeToString()])
+    shapes = (
+        {
+            one.name: tuple(side.dim_value or side.dim_param or "?" for side in one.type.tensor_type.shape.dim)
+            for one in ends
+        }
+        for ends in (proto.graph.input, proto.graph.output)
+    )
+    is_double = proto.graph.input[0].type.tensor_type.elem_type == library("onnx", "ONNX").TensorProto.DOUBLE
+    return Exported(next(shapes), next(shapes), len(content), worst, "float64" if is_double else "float32")
+
+
+def _checked(runtime: Any, model: Layer, scaling: Scaling, examples: Any, floats: Any) -> tuple[Any, float]:
+    """Return the `onnx.ModelProto` for inputs in these `floats`, and its difference from `predict`."""
+
+    def typed(inputs: Any) -> Any:
+        return mapped(lambda one: one.astype(floats) if one.dtype.kind == "f" else one, inputs)
+
+    recordings = [_record(model, scaling, typed(_rows(examples, [0] * size))) for size in RECORDED_SIZES]
     (small, given, found), (large, more_given, more_found) = recordings
     proto = model_of(
         small,
@@ -96,34 +138,28 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     proto.producer_name, proto.producer_version = "mpitrain", __version__
     for key, text in _metadata(scaling).items():
         proto.metadata_props.add(key=key, value=text)
-    content = proto.SerializeToString()
-    others = np.arange(1, len(flattened(examples)[0][0]))
-    session = _session(runtime, content)
-    worst = max(_difference(session, model, scaling, _rows(examples, np.resize(others, n))) for n in CHECKED_SIZES)
-    write_asked("path", Path(path), [content])
-    shapes = (
-        {
-            one.name: tuple(side.dim_value or side.dim_param or "?" for side in one.type.tensor_type.shape.dim)
-            for one in ends
-        }
-        for ends in (proto.graph.input, proto.graph.output)
+    session, order = (
+        _session(runtime, proto.SerializeToString()),
+        np.roll(np.arange(len(flattened(examples)[0][0])), -1),
     )
-    return Exported(next(shapes), next(shapes), len(content), worst)
+    most = max(CHECKED_SIZES[1], samples_at_once(CHECKED_SIZES[-1], pixels_in(examples)))
+    batches = (_rows(examples, np.resize(order, size)) for size in CHECKED_SIZES if size <= most)
+    return proto, max(_difference(session, model, scaling, batch, typed(batch)) for batch in batches)
 
 
-def example_of(form: Form) -> Any:
+def random_samples(form: Form) -> Any:
     """Return some random samples of this `form`, in the range of the data."""
-    generator, shape = np.random.default_rng(0), (1 + max(CHECKED_SIZES), *form.shape)
+    generator, shape = np.random.default_rng(0), (EXAMPLES, *form.shape)
     if form.kind in ("text", "texts"):
         return generator.integers(form.cardinalities[0] if form.cardinalities else form.outputs, size=shape)
     if form.kind == "table":
         ids = generator.integers(form.cardinalities, size=(shape[0], len(form.cardinalities)))
         return generator.standard_normal(shape[:2], np.float32), ids
-    return (generator.standard_normal(shape) * (form.deviation or 1) + (form.mean or 0)).astype(np.float32)
+    return generator.standard_normal(shape) * (form.deviation or 1) + (form.mean or 0)
 
 
 def _examples(model: Layer, inputs: Any, scaling: Scaling) -> Any:
-    """Return the first samples in the types of the file. Raise `UsageError` for what cannot be exported."""
+    """Return the first samples; of raw ones, with all their digits. Raise `UsageError` for what cannot be exported."""
     inputs, _, count = checked_inputs(inputs, None)
     if any(isinstance(layer, Pretrained) for _, layer in descendants(model)):
         raise UsageError(f"export_onnx: {PRETRAINED}")
@@ -133,11 +169,15 @@ def _examples(model: Layer, inputs: Any, scaling: Scaling) -> Any:
         raise UsageError("export_onnx: expected 2 or more samples as inputs: one to record with, and others to check")
     if not isinstance(like := some_parameter(model), np.ndarray) or like.dtype != np.float32:
         raise UsageError("export_onnx: expected weights in float32 on the CPU; take the network from mpitrain.load")
-    inputs = _rows(inputs, slice(1 + max(CHECKED_SIZES)))
+    inputs = _rows(inputs, slice(EXAMPLES))
+    if all((one == one[0]).all() for one in flattened(inputs)[0]):
+        raise UsageError("export_onnx: the first samples are all equal, expected real ones, with which it is checked")
     if unknown := [one.dtype for one in flattened(inputs)[0] if one.dtype.kind not in TYPES]:
         raise UsageError(f"export_onnx: inputs of {unknown[0]}, expected real numbers; split complex ones into parts")
     if isinstance(inputs, tuple):
         return tuple(one.astype(TYPES[one.dtype.kind]) for one in inputs)
+    if inputs.dtype == np.float64 and scaling.of_inputs is not None:
+        return inputs
     return inputs.astype(TYPES[prepared_rows(model, inputs, slice(1), scaling, np.float32).dtype.kind])
 
 
@@ -158,17 +198,18 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
     graph, given = OnnxGraph(), _named("input", inputs)
     x = raw = flattened(inputs)[1](Recorded(graph, name, array) for name, array in given.items())
     if scaling.of_inputs is not None and not isinstance(raw, tuple):
-        x = np.where(np.isnan(raw), 0, (raw - scaling.of_inputs.mean) / scaling.of_inputs.deviation)
-    found = _named("output", _masked(scaling, raw, scaling.outputs(through(model, x))))
+        mean, deviation = scaling.of_inputs
+        graph.nodes.append(Node("Sub", ["input", mean.astype(inputs.dtype)], ["centred"], {}, ""))
+        raw = Recorded(graph, graph.add("Cast", "centred", to=TYPE_NUMBERS["f"]), (inputs - mean).astype(np.float32))
+        x = np.where(np.isnan(raw), 0, raw / deviation)
+    found = _named("output", scaling.masked(raw, scaling.outputs(through(model, x))))
+    if graph.refusal is not None:  # the network's code has caught it
+        raise graph.refusal
+    if given.keys() & found.keys():
+        raise UsageError(f"export_onnx: outputs named {', '.join(found)}, expected other names than the inputs have")
     if not all(isinstance(y, Recorded) and y.dtype.kind in TYPES for y in found.values()):
         raise UsageError("export_onnx: an output is complex or does not depend on the inputs, expected neither")
     return graph, given, {name: (value_of(y), y.local) for name, y in found.items()}
-
-
-def _masked(scaling: Scaling, inputs: Any, outputs: Any) -> Any:
-    forecast = scaling.schema and scaling.schema.forecast
-    is_field = forecast and getattr(outputs, "shape", ())[-1:] == (len(forecast.targets),)
-    return forecast.masked(inputs, outputs) if forecast and is_field else outputs
 
 
 def _metadata(scaling: Scaling) -> dict[str, str]:
@@ -187,34 +228,27 @@ def _session(runtime: Any, content: bytes) -> Any:
     try:
         return runtime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
     except Exception as fault:  # its errors have no class in common
-        raise _not_written(f"ONNX Runtime refuses the graph ({fault})") from None
+        raise WrongFile(f"ONNX Runtime refuses the graph ({fault})") from None
 
 
-def _difference(session: Any, model: Layer, scaling: Scaling, inputs: Any) -> float:
-    """Return how far ONNX Runtime is from `predict` for these inputs. Raise `UsageError` beyond the `TOLERANCE`."""
+def _difference(session: Any, model: Layer, scaling: Scaling, inputs: Any, typed: Any) -> float:
+    """Return how far ONNX Runtime, given the inputs `typed` for it, is from `predict`. Raise if too far."""
     count, worst = len(flattened(inputs)[0][0]), 0.0
-    expected = _named("output", _masked(scaling, inputs, model.predict(inputs, batch=count)))
+    expected = _named("output", scaling.masked(inputs, model.predict(inputs, batch=count)))
     try:
-        found = session.run(list(expected), _named("input", inputs))
+        found = session.run(list(expected), _named("input", typed))
     except Exception as fault:
-        raise _not_written(f"ONNX Runtime fails on a batch of {count} ({fault})") from None
+        raise WrongFile(f"ONNX Runtime fails on a batch of {count} ({fault})") from None
     for number, ((name, ours), theirs) in enumerate(zip(expected.items(), found, strict=True)):
         is_scaled = scaling.of_targets is not None and not number and ours.dtype == np.float64
         mean, unit = scaling.of_targets if is_scaled and scaling.of_targets else (0.0, 1.0)
         ours, is_finite = ours.astype(np.float64), np.isfinite(ours)
         if ours.shape != theirs.shape or not np.array_equal(ours[~is_finite], theirs[~is_finite], equal_nan=True):
-            raise _not_written(f"for a batch of {count}, {name} has another shape or other NaN than in predict")
+            raise WrongFile(f"for a batch of {count}, {name} has another shape or other NaN than in predict")
         with np.errstate(invalid="ignore"):
             beyond_rounding = (abs(ours - theirs) - abs(ours) * 2.0**-23) / unit
         size = abs((ours - mean) / unit).max(initial=1e-30, where=is_finite)
         if not (share := float(beyond_rounding.max(initial=0, where=is_finite) / size)) <= TOLERANCE:
-            raise _not_written(f"for a batch of {count}, {name} differs from predict by {share:.1e} of its size")
+            raise WrongFile(f"for a batch of {count}, {name} differs from predict by {share:.1e} of its size")
         worst = max(worst, share)
     return worst
-
-
-def _not_written(why: str) -> UsageError:
-    return UsageError(
-        f"no ONNX file is written: {' '.join(why.split())}, expected the same results to {TOLERANCE:g}; does the "
-        f"network keep a state between calls, or compute with the size of its batch?"
-    )

@@ -83,14 +83,25 @@ def _of_truth(logical: Function) -> Function:
 
 def _remainder(function: Any, a: Any, b: Any) -> Any:
     if example_of(function, a, b).dtype.kind == "f":
-        return a - np.floor(a / b) * b
+        rest = _written(lambda graph, y, *pair: graph.add("Mod", *(value_of(one, y.dtype) for one in pair), fmod=1))
+        return np.where((found := rest(function, a, b)) * np.sign(b) < 0, found + b, found)
     return _written(_each("Mod"))(function, a, b)
 
 
 def _floor_divide(function: Any, a: Any, b: Any) -> Any:
     if example_of(function, a, b).dtype.kind == "f":
-        return np.floor(a / b)
+        return np.rint((a - a % b) / b)
     return _written(_each("Div"))(function, a - a % b, b)
+
+
+def _log1p(x: Any) -> Any:
+    """Take a series near 0, where 1 + x would lose the digits of x."""
+    s = x / (2 + x)
+    return np.where(np.abs(x) < 0.1, 2 * s * (1 + s * s * (1 / 3 + s * s / 5)), np.log(1 + x))
+
+
+def _expm1(x: Any) -> Any:
+    return np.where(np.abs(x) < 0.1, x * (1 + x / 2 * (1 + x / 3 * (1 + x / 4 * (1 + x / 5)))), np.exp(x) - 1)
 
 
 def _nan_to_num(x: Any, *, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Any:
@@ -225,11 +236,18 @@ def _sum(graph: OnnxGraph, y: np.ndarray, x: Any, axes: Any, keepdims: bool, cou
 
 
 def _extreme(graph: OnnxGraph, y: np.ndarray, x: Any, function: str, axes: Any, keepdims: bool) -> str:
-    return graph.add(f"Reduce{function.title()}", x.name, axes, keepdims=int(keepdims), noop_with_empty_axes=1)
+    options: dict[str, Any] = {"keepdims": int(keepdims), "noop_with_empty_axes": 1}
+    found = graph.add(f"Reduce{function.title()}", x.name, axes, **options)
+    if x.dtype.kind != "f":
+        return found
+    gaps = graph.add("ReduceMax", value_of(np.isnan(x), np.float32), axes, **options)  # ONNX Runtime skips them
+    return graph.add("Where", graph.add("Greater", gaps, 0.0), math.nan, found)
 
 
 def _position(operator: str) -> Emit:
     def emit(graph: OnnxGraph, y: np.ndarray, a: Any, axis: int | None = None, keepdims: bool = False) -> str:
+        if a.dtype.kind == "f":
+            a = np.where(np.isnan(a), math.inf if operator == "ArgMax" else -math.inf, a)
         value = value_of(np.ravel(a) if axis is None else a, np.float32 if a.dtype == bool else None)
         return graph.add("Reshape", graph.add(operator, value, axis=axis or 0), y.shape)
 
@@ -374,13 +392,13 @@ _WRITTEN: dict[Any, Emit] = {
 
 _DEFINED: dict[Any, Function] = {
     np.square: lambda x: x * x,
-    np.log1p: lambda x: np.log(1 + x),
-    np.expm1: lambda x: np.exp(x) - 1,
+    np.log1p: _log1p,
+    np.expm1: _expm1,
     np.exp2: lambda x: np.exp(x * math.log(2)),
     np.log2: lambda x: np.log(x) / math.log(2),
     np.log10: lambda x: np.log(x) / math.log(10),
     np.hypot: lambda a, b: np.sqrt(a * a + b * b),
-    np.logaddexp: lambda a, b: np.maximum(a, b) + elementwise._softplus(-np.abs(a - b)),
+    np.logaddexp: lambda a, b: np.maximum(a, b) + elementwise._softplus(np.where(a == b, 0, -np.abs(a - b))),
     np.trunc: lambda x: np.sign(x) * np.floor(np.abs(x)),
     np.not_equal: lambda a, b: ~(a == b),
     np.isfinite: lambda x: ~(np.isnan(x) | np.isinf(x)),

@@ -41,11 +41,14 @@ class OnnxGraph:
     def __init__(self, prefix: str = "") -> None:
         self._prefix = prefix
         self.nodes: list[Node] = []
+        self.refusal: UsageError | None = None
 
     def add(self, operator: str, *inputs: Any, output: int = 0, **attributes: Any) -> str:
         """Append a node, and return the name of one `output`. An input is a name, or else a constant."""
         outputs = [f"{self._prefix}{operator}_{len(self.nodes)}{'_' * number}" for number in range(output + 1)]
         given = [one if isinstance(one, str) else _constant(one) for one in inputs]
+        if operator == "Reshape" and isinstance(given[1], np.ndarray) and 0 in given[1]:
+            attributes["allowzero"] = 1  # else a 0 stands for the side that the input has
         self.nodes.append(Node(operator, given, outputs, attributes, users_line()))
         return outputs[output]
 
@@ -96,7 +99,8 @@ def model_of(
     def declared(name: str, arrays: Sequence[np.ndarray]) -> Any:
         sides = zip(arrays[0].shape, arrays[1].shape, strict=True)
         shape = [a if a == b else "batch" if (a, b) == RECORDED_SIZES else None for a, b in sides]
-        return onnx.helper.make_tensor_value_info(name, TYPE_NUMBERS[arrays[0].dtype.kind], shape)
+        dtype = arrays[0].dtype if name in inputs else TYPES[arrays[0].dtype.kind]
+        return onnx.helper.make_tensor_value_info(name, onnx.helper.np_dtype_to_tensor_dtype(dtype), shape)
 
     nodes = [
         onnx.helper.make_node(one.operator, list(map(named, one.inputs)), one.outputs, **one.attributes)
@@ -140,7 +144,7 @@ def _for_any_size(graph: OnnxGraph, node: Node, small: Any, large: Any) -> str |
 
     small, large = (one.astype(np.int64) if kind == "b" else one for one in (small, large))
     if small.shape == large.shape:
-        if node.operator == "Reshape" and np.count_nonzero(small != large) == 1:
+        if node.operator == "Reshape" and np.count_nonzero(small != large) == 1 and 0 not in small:
             return np.where(small == large, small, -1)
         return line(small - few * rise(small, large), rise(small, large), "batch")
     axis = next((at for at, sides in enumerate(zip(small.shape, large.shape, strict=False)) if len(set(sides)) > 1), 0)

@@ -45,6 +45,16 @@ def test_raw_inputs_with_gaps_give_results_in_their_units(command):
     assert "mean" not in about and (about["kind"], about["targets"]) == ("features", ["targets"])
 
 
+def test_times_since_1970_keep_their_digits(command):
+    x = np.stack([RANDOM.normal(size=70), 1.7e9 + 3 * np.arange(70)], axis=1)
+    np.savetxt("log.csv", np.c_[x[:, ::-1], x[:, 1] % 100], "%.17g", ",", header="when,a,y", comments="")
+    command("--data log.csv --target y --hidden 5 --epochs 1 --folder run")
+    command("predict run log.csv -o out.npy")
+    said = command("checkpoint export run -o net.onnx")
+    assert "input (batch, 2) in float64 ->" in said and "in this order: a, when" in said.replace(" and ", ", ")
+    np.testing.assert_allclose(session_of()[0].run(None, {"input": x})[0], np.load("out.npy"), rtol=1e-5)
+
+
 def test_the_metadata_name_each_feature_of_a_table(command):
     sizes, soils = RANDOM.normal(size=60).round(3), RANDOM.choice(["clay", "sand"], 60)
     rows = [
@@ -78,6 +88,10 @@ def test_a_rollout_of_a_unet_leaves_the_land_out(command):
     found = session.run(None, {"input": np.stack([h[:-1], h[1:]], axis=-1).astype(np.float32)})[0]
     np.testing.assert_allclose(found, np.load("out.npy"), rtol=1e-5)
     assert np.isnan(found[:, 1, 2]).all() and (about["inputs"], about["forecast"]["rollout"]) == (["h", "h"], 3)
+    x = np.stack([h[:-1], h[1:]], axis=-1).astype(np.float32)
+    assert mpitrain.export_onnx(mpitrain.load("run"), x, "own.onnx").outputs == {"output": ("batch", 7, 6, 3, 1)}
+    with mpitrain.init() as world:
+        np.testing.assert_allclose(mpitrain.load("run", world=world).predict(x), found, rtol=1e-5)
 
 
 OPTIONS = {

@@ -1,6 +1,7 @@
 """ONNX files, run by ONNX Runtime: every layer against its own forward, and the tape's functions against NumPy."""
 
 import re
+from contextlib import suppress
 from itertools import count
 
 import numpy as np
@@ -68,7 +69,7 @@ WITHOUT_OPERATOR = re.compile(
     r"solve|inv\(|det\(|cholesky|cbrt|arctan2|copysign|sinc|np.angle|<<|not in|argpartition|"
     r"np\.(sin|cos|tanh|sqrt|log|reciprocal|sign)\(z\)|z \*\* 3|"  # of complex numbers
     r"np.where\(a > 0\)\]|\[a > 0\]|w > 0\)|nonzero\(\)|"  # shapes that depend on the data
-    r"np.sort\(a, None\)|dtype=a.dtype|\+ \[s, s\]|a\[\[\]\]"  # rare arguments
+    r"np.sort\(a, None\)|dtype=a.dtype|\+ \[s, s\]"  # rare arguments
 )
 
 
@@ -160,6 +161,31 @@ def test_a_layer_with_a_backward_of_its_own_is_recorded_through_its_forward(tmp_
     np.testing.assert_allclose(run(tmp_path / "net.onnx", ROWS)[0], np.sin(ROWS), atol=1e-6)
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        np.log1p, np.expm1, lambda x: x % 0.1, lambda x: x % -0.3, lambda x: x // 0.1, lambda x: np.logaddexp(x, x),
+        lambda x: x.max(1), lambda x: x.argmax(1), lambda x: x.argmin(1), lambda x: np.prod(x, 1),
+        lambda x: np.cumprod(x, 1),
+    ],
+)  # fmt: skip
+def test_tiny_round_and_missing_numbers_give_what_numpy_gives(function, tmp_path):
+    x = np.array([[1e-8, -1e-6, 0.09, -0.11], [0.5, 1, -0.5, 0], [3, np.nan, -np.inf, 2]], np.float32)
+    with np.errstate(all="ignore"):
+        mpitrain.export_onnx(Function(function), abs(ROWS), tmp_path / "net.onnx")
+        np.testing.assert_allclose(run(tmp_path / "net.onnx", x)[0], function(x), rtol=2e-6)
+
+
+def test_a_refusal_that_the_network_catches_still_counts(tmp_path):
+    def careful(x):
+        with suppress(Exception):
+            return x * (2 if x.max() > 100 else 1)
+        return x * 1
+
+    with pytest.raises(UsageError, match="this code branches on the data"):
+        mpitrain.export_onnx(Function(careful), ROWS, tmp_path / "net.onnx")
+
+
 CALLS = count()
 
 
@@ -168,6 +194,7 @@ CALLS = count()
     [
         (lambda x: x if x.sum() > 0 else -x, "this code branches on the data"),
         (lambda x: x * float(x[0, 0]), "this code branches on the data or takes their numbers"),
+        (lambda x: x.astype(np.uint8), r"astype\(uint8\) would not round or wrap"),
         (lambda x: x[x > 0], r"x\[mask\] has a shape that depends on the data"),
         (lambda x: np.linalg.inv(x.reshape(-1, 2, 2)), "np.linalg.inv has no operator in ONNX"),
         (lambda x: np.unique(x), "np.unique has no operator in ONNX"),
@@ -183,10 +210,12 @@ def test_what_has_no_operator_is_refused_with_the_users_line(function, told, tmp
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("function", [lambda x: x / np.sqrt(len(x)), lambda x: x + next(CALLS) // 2])
+@pytest.mark.parametrize(
+    "function", [lambda x: x / np.sqrt(len(x)), lambda x: x + next(CALLS) // 2, lambda x: x - x[:8].mean(0)]
+)
 def test_a_file_that_would_be_wrong_is_not_written(function, tmp_path):
     (tmp_path / "net.onnx").write_text("earlier")
-    with pytest.raises(UsageError, match="no ONNX file is written: for a batch of 5, output differs from predict"):
+    with pytest.raises(UsageError, match=r"no ONNX file is written: for a batch of \d+, output differs from predict"):
         mpitrain.export_onnx(Function(function), ROWS, tmp_path / "net.onnx")
     assert (tmp_path / "net.onnx").read_text() == "earlier"
 
@@ -195,6 +224,7 @@ def test_a_file_that_would_be_wrong_is_not_written(function, tmp_path):
     ("inputs", "told"),
     [
         (ROWS[:1], "expected 2 or more samples"),
+        (ROWS * 0, "the first samples are all equal"),
         (ROWS + 0j, "inputs of complex64, expected real numbers"),
         ([mpitrain.data.Graph(ROWS, [[0], [1]])] * 2, "graphs of different sizes"),
     ],

@@ -4,6 +4,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
@@ -29,6 +30,17 @@ class Scaling(NamedTuple):
             targets = Statistics(np.array(schema.target_mean), np.array(schema.target_deviation))
             scaling = scaling._replace(of_targets=targets)
         return scaling._replace(schema=schema)
+
+    @property
+    def forecast(self) -> Forecast | None:
+        """What the data say of their steps, if they are a forecast."""
+        return None if self.schema is None else self.schema.forecast
+
+    def masked(self, raw: Any, outputs: Any) -> Any:
+        """Return the outputs for some `raw` inputs; if they are the fields of a forecast, as its `masked` does."""
+        if self.forecast is None or getattr(outputs, "shape", ())[-1:] != (len(self.forecast.targets),):
+            return outputs
+        return self.forecast.masked(raw, outputs)
 
     def inputs(self, raw: Any) -> Any:
         """Return a batch as the network got it in training. NaN is missing, and becomes the mean."""
