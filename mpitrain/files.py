@@ -154,14 +154,17 @@ def unreadable(path: Path, fault: OSError, expected: str) -> UsageError:
 
 
 def write_at_once(
-    path: Path, content: Iterable[bytes | memoryview], before_rename: Callable[[], None] = lambda: None
+    path: Path,
+    content: Iterable[bytes | memoryview],
+    before_rename: Callable[[], None] = lambda: None,
+    unfinished: Path | None = None,
 ) -> None:
     """A reader finds the old file or the new one, never a part. `OSError` if it cannot be written.
 
     It is written under another name first. What is there of that name is removed, not opened: in a folder from
     elsewhere it may be a link to any file.
     """
-    unfinished = path.with_name(path.name + ".unfinished")
+    unfinished = unfinished or path.with_name(path.name + ".unfinished")
     unfinished.unlink(missing_ok=True)
     try:
         with unfinished.open("xb") as file:
@@ -172,6 +175,11 @@ def write_at_once(
         unfinished.replace(path)
     finally:
         unfinished.unlink(missing_ok=True)  # there only if something went wrong, Ctrl-C included
+
+
+def private_name(path: Path) -> Path:
+    """Return a name under which to begin a file, which another job that writes the same file does not use."""
+    return path.with_name(f"{path.name[:50]}.{os.urandom(4).hex()}.unfinished")
 
 
 def check_writable(option: str, path: Path) -> None:
@@ -188,7 +196,7 @@ def write_asked(option: str, path: Path, content: str | Iterable[bytes | memoryv
             with path.open("wb") as file:
                 file.writelines(parts)
         else:
-            write_at_once(path, parts)
+            write_at_once(path, parts, unfinished=private_name(path))
     except OSError as error:
         raise UsageError(f"{option} {path}: cannot be written: {error.strerror}") from None
 

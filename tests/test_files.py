@@ -36,6 +36,16 @@ def test_an_error_is_one_line_whatever_it_quotes():
     assert long.startswith("file: 999") and long.endswith("999: expected less") and len(long) < 1000
 
 
+def test_two_jobs_that_write_one_file_each_leave_it_whole(tmp_path):
+    def slowly():
+        yield b"first "
+        files.write_asked("-o", tmp_path / "out", "second job")
+        yield b"job"
+
+    files.write_asked("-o", tmp_path / "out", slowly())
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["first job"]
+
+
 def test_nothing_is_written_through_a_link(tmp_path):
     """A run folder from elsewhere may have one where a file is begun, and where it ends up."""
     other = tmp_path / "other"

@@ -14,7 +14,7 @@ from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
 from mpitrain.escaping import escaped_output
 from mpitrain.garbage import collector_paused
-from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.environment import environment_rank, forget_launcher, is_started_by_script
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
     from cyclopts import App, ArgumentCollection
@@ -124,8 +124,8 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     launched = environment_rank(os.environ)
     of_process = arguments is None
     arguments = sys.argv[1:] if arguments is None else arguments
-    if of_process and launched is not None and launched.size != 1 and _command_of(arguments) in FOR_ONE_RANK:
-        import_module("mpitrain.cli.launched").leave_to_first_rank()
+    if of_process and launched is not None and launched.size != 1 and _is_alone(_command_of(arguments), launched.rank):
+        forget_launcher(os.environ)
         launched = None
     with ExitStack() as stack:
         if of_process:
@@ -140,6 +140,18 @@ def main(arguments: list[str] | None = None) -> NoReturn:
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
         _run_command(arguments, of_process)
+
+
+def _is_alone(command: str, rank: int) -> bool:
+    """Return whether this one of several ranks runs its command by itself. Exit if the first one does that for all."""
+    if command in (*FOR_ONE_RANK, "predict", "generate") and is_started_by_script():  # it must not wait for the others
+        if command not in FOR_ONE_RANK and rank == 0:
+            remedy = "to share the work, launch the command itself, or an executable wrapper that ends in `exec`"
+            print(f"mpitrain: a script has started {command}, so each process works alone; {remedy}", file=sys.stderr)
+        return True
+    if command in FOR_ONE_RANK:
+        import_module("mpitrain.cli.launched").leave_to_first_rank()
+    return command in FOR_ONE_RANK
 
 
 def _shortcut(arguments: list[str]) -> AbstractContextManager[None]:

@@ -22,7 +22,7 @@ from mpitrain.files import check_writable, write_asked
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, Whole
-from mpitrain.training.command.generation import Answered, LanguageModel
+from mpitrain.training.command.generation import Answered, LanguageModel, check_drawing, check_memory
 from mpitrain.training.command.trained import saved_network
 
 
@@ -75,10 +75,7 @@ def generate(
     device
         Where to compute, in float32, whichever device has trained the run. cuda (or gpu): one GPU for each rank.
     """
-    limits = (("nbytes", nbytes, 1), ("temperature", temperature, 0), ("top", top, 1), ("seed", seed, 0))
-    for name, value, least in limits:
-        if value is not None and not value >= least:
-            raise UsageError(f"--{name} {value}: expected {least} or more")
+    check_drawing({"--nbytes ": nbytes, "--top ": top, "--seed ": seed, "--temperature ": temperature})
     if not all(prompt):
         raise UsageError("--prompt: expected some text, found none")
     if prompt and prompts is not None:
@@ -90,6 +87,7 @@ def generate(
         if prompts is not None:
             agreed(world, lambda: next(read_prompts(prompts, encoding, notes)))
         saved = saved_network(world, run, best=best)
+        check_memory(world, saved, own_device)
         model = agreed(world, lambda: LanguageModel(run, saved, own_device, tokenizer, temperature, top, seed))
         if prompts is None and output is None and len(texts) == 1:
             ids = agreed(world, lambda: model.prompting.ids(record_of(texts[0]), f"--prompt {texts[0]!r}"))

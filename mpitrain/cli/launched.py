@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.init import init
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.launch.environment import environment_rank, forget_launcher
+from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.wrong_launcher import WrongLauncher
 from mpitrain.world import World
 
@@ -22,7 +22,7 @@ def ranks_of_command() -> Iterator[World]:
 
 
 def leave_to_first_rank() -> None:
-    """Exit on all ranks of this command but the first, which goes on as if no launcher had started it."""
+    """Exit on all ranks of this command but the first. Collective."""
     try:
         with ranks_of_command() as world:
             rank = world.rank
@@ -30,4 +30,3 @@ def leave_to_first_rank() -> None:
         rank = launched.rank if (launched := environment_rank(os.environ)) else 0
     if rank:
         sys.exit(0)
-    forget_launcher(os.environ)

@@ -1,7 +1,6 @@
 """Write predictions as NetCDF-4, which is HDF5 with named dimensions. One block of samples is in memory at a time."""
 
 import os
-import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.stores import ONLY_A_DIMENSION
 from mpitrain.data.samples.report import Grid
 from mpitrain.errors import UsageError
+from mpitrain.files import private_name
 
 ENDINGS = (".nc", ".nc4")
 
@@ -36,7 +36,7 @@ def write_netcdf(
     if path.exists() and not path.is_file():
         raise UsageError(f"--output {path}: a pipe or a device, expected a file for NetCDF")
     final = Path(os.path.realpath(path))
-    unfinished = final.with_name(f".{uuid.uuid4().hex}.unfinished")
+    unfinished = private_name(final)
     try:
         with h5py.File(unfinished, "w", locking=False, track_order=True) as file:
             _write(file, grid, shape, variables, blocks)

@@ -184,7 +184,7 @@ def _name_of_program(command: Sequence[str]) -> str:
 
 
 def _inference(arguments: Sequence[str], on_gpus: bool, is_of_training: bool) -> tuple[str, ...]:
-    """Return the arguments of a command that uses a run. Raise now for what is wrong with them, not in the job."""
+    """Return the arguments of a command that uses a run. Raise if its parser refuses them; files may come later."""
     from mpitrain.cli import app
 
     if is_of_training:

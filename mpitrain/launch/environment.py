@@ -10,6 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Collection, Mapping, MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,6 +47,7 @@ _LAUNCHES = [
 ]
 
 _SHELLS = {"bash", "csh", "dash", "fish", "ksh", "sh", "tcsh", "zsh"}
+_RUNNERS = ("busybox", "find", "make", "perl", "python", "xargs")
 
 
 def environment_rank(environment: Mapping[str, str]) -> LaunchedRank | None:
@@ -54,6 +56,25 @@ def environment_rank(environment: Mapping[str, str]) -> LaunchedRank | None:
         if all(name in environment for name in (rank, size, mark) if name) and not _in_shell_of_srun(environment):
             return LaunchedRank(int(environment[rank]), int(environment[size]) if size else None, launcher)
     return None
+
+
+def is_started_by_script() -> bool:
+    """Return whether a rank's script or program has started this process. The other ranks may then run anything.
+
+    A container, a profiler or `timeout` between the launcher and this process is no script.
+    """
+    if os.environ.get("OMPI_COMMAND") in _SHELLS:  # `bash -c` becomes its last command, and leaves no process
+        return True
+    own, process = environment_rank(os.environ), Path(f"/proc/{os.getppid()}")
+    with suppress(OSError):
+        while True:
+            variables = os.fsdecode((process / "environ").read_bytes()).split("\0")
+            if environment_rank(dict(one.split("=", 1) for one in variables if "=" in one)) != own:
+                break
+            if (program := (process / "exe").readlink().name) in _SHELLS or program.startswith(_RUNNERS):
+                return True
+            process = process.with_name((process / "stat").read_bytes().rpartition(b")")[2].split()[1].decode())
+    return False
 
 
 def forget_launcher(environment: MutableMapping[str, str]) -> None:

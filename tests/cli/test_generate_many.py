@@ -143,3 +143,16 @@ def test_a_screen_that_takes_only_ascii_gets_the_same_json(run, monkeypatch):
     with pytest.raises(SystemExit):
         main(["generate", str(run), "--prompt", "café 🙂", "--prompt", "hi", "--tokens", "1"])
     assert [json.loads(line)["prompt"] for line in screen.buffer.getvalue().splitlines()] == ["café 🙂", "hi"]
+
+
+@pytest.mark.parametrize("options", [{"max_new_tokens": 2.5}, {"seed": -1}, {"top": 0}, {"temperature": np.nan}])
+def test_numbers_out_of_range(run, options):
+    with pytest.raises(UsageError, match=rf"{next(iter(options))}=\S+: expected [01] or more"):
+        mpitrain.generate(run, ["hi"], **options)
+
+
+def test_ranks_that_cannot_each_hold_the_weights_are_refused(run, monkeypatch):
+    monkeypatch.setattr("mpitrain.training.command.generation.CONSTANT_FROM", 0)
+    monkeypatch.setattr("mpitrain.training.trainer.capacity.free_for_each_rank", lambda world: (100, "that are free"))
+    with pytest.raises(UsageError, match="too little memory: each rank needs"):
+        mpitrain.generate(run, ["hi"])

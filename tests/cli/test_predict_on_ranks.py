@@ -224,6 +224,10 @@ def test_a_program_shares_its_samples(command):
 
     def program(world):
         mpitrain.load("numbers", world=world).predict(np.load("new.npy", mmap_mode="r"), output="out.npy")
+        network = mpitrain.load("numbers", world=world)
+        assert network.predict(X[:0]).shape == (0, 2)
+        with pytest.raises(UsageError, match="expected another file than the inputs"):
+            network.predict(np.load("new.npy", mmap_mode="r"), output="new.npy")
         network = mpitrain.load("own", Twice(), world=world)
         with pytest.raises(UsageError, match="expected a network with one output"):
             network.predict(X, output="two.npy")
@@ -279,3 +283,16 @@ def test_ranks_with_commands_of_their_own_work_alone(command, launch, words):
     job = launch(2, "-c", program)
     assert job.wait(60) == 0, job.stderr.read()
     assert Path("0.out").read_bytes() == Path("1.out").read_bytes()
+
+
+@pytest.mark.jobs
+@pytest.mark.parametrize("words", ["predict numbers new.npy", "checkpoint export numbers"])
+def test_the_script_of_one_rank_runs_commands_without_the_others(command, launch, words):
+    program = (
+        "import os, subprocess, sys; from mpitrain.launch.environment import environment_rank as rank\n"
+        "for name in ('a.out', 'b.out') * rank(os.environ).rank:\n"
+        f"    subprocess.run([sys.executable, *'-m mpitrain {words} -o'.split(), name], check=True)"
+    )
+    job = launch(2, "-c", program)
+    assert job.wait(60) == 0, job.stderr.read()
+    assert Path("a.out").read_bytes() == Path("b.out").read_bytes()

@@ -45,7 +45,7 @@ def read_prompts(path: Path, encoding: str | None, notes: list[str]) -> Iterator
     """Yield the place and the record of each line that is not blank. Add to the `notes` what was decided."""
     if path.exists() and not (path.is_file() or path.is_dir()):
         raise UsageError(f"{path}: a pipe or a device, expected a file, which all ranks can read; save the prompts")
-    endings = {ending.lower() for ending in path.suffixes[-2:]}
+    endings = {ending.lower() for ending in path.suffixes[-1 if path.suffix == ".txt" else -2 :]}
     if endings & TABLE_ENDINGS or not is_text(head_of(path)):
         raise UsageError(f"{path}: a table or a binary file, {EXPECTED}")
     request = Request(path.name, path, None, Options(encoding=encoding), notes=notes)  # type: ignore[arg-type]

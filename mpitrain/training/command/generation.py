@@ -1,7 +1,9 @@
 """The language model of a run answers prompts. Rank r of P takes the prompts r, r + P, and so on."""
 
 import json
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from numbers import Integral, Real
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -21,11 +23,14 @@ from mpitrain.nn.container import Sequential, with_layers
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.panel_weights import with_panels
 from mpitrain.ops.cast import is_half
+from mpitrain.parallel.frozen import CONSTANT_FROM
 from mpitrain.parallel.pieces import unconverted
+from mpitrain.sizes import format_size
 from mpitrain.tensor_files import release_pages
 from mpitrain.training.command.trained import SavedNetwork, saved_network
-from mpitrain.training.inference.frozen_network import check_finite
+from mpitrain.training.inference.frozen_network import bytes_on, check_finite
 from mpitrain.training.inference.turns import Results, in_order
+from mpitrain.training.trainer.capacity import memory_for_each_rank
 from mpitrain.world import World
 
 TURN_SECONDS = 2.0
@@ -70,16 +75,36 @@ def generate(
     """
     if isinstance(prompts, str | Mapping):
         raise UsageError("generate: found one prompt, expected a list of them: write [prompt]")
-    for name, value, least in (("max_new_tokens", max_new_tokens, 1), ("temperature", temperature, 0), ("top", top, 1)):
-        if value is not None and not value >= least:
-            raise UsageError(f"generate: {name}={value}: expected {least} or more")
+    check_drawing({"max_new_tokens=": max_new_tokens, "top=": top, "seed=": seed, "temperature=": temperature})
     ranks, answers = world or SoloWorld(), list[str]()
     own_device = agreed(ranks, lambda: find(device, ranks.node_rank))
     saved = saved_network(ranks, Path(path), model, best)
+    check_memory(ranks, saved, own_device)
     writer = agreed(ranks, lambda: LanguageModel(Path(path), saved, own_device, None, temperature, top, seed))
     numbered = ((f"prompts[{number}]", record_of(prompt)) for number, prompt in enumerate(prompts))
     writer.answer_all(ranks, numbered, max_new_tokens, lambda found: answers.extend(text for _, text in found), "none")
     return list(json.loads(text_of(ranks, json.dumps(answers))))
+
+
+def check_drawing(given: Mapping[str, Any]) -> None:
+    """Raise `UsageError` unless the most tokens, the top, the seed and the temperature, by name, are in range."""
+    for (name, value), least, kind in zip(given.items(), (1, 1, 0, 0), (Integral,) * 3 + (Real,), strict=True):
+        if not (value is None and "top" in name) and not (isinstance(value, kind) and float(value) >= least):
+            raise UsageError(
+                f"{name}{value}: expected {least} or more{'' if isinstance(value, kind) else ', as an int'}"
+            )
+
+
+def check_memory(world: World, saved: SavedNetwork, device: Device) -> None:
+    """Raise `UsageError` unless each rank has the memory for a copy of the weights. Collective."""
+    nbytes = bytes_on(device, saved.weights.values())
+    free, where = memory_for_each_rank(world, device) if nbytes >= CONSTANT_FROM else (math.inf, "")
+    if nbytes > free:
+        raise UsageError(
+            f"too little memory: each rank needs {format_size(nbytes)} for the weights, expected at most the "
+            f"{format_size(int(free))} {where}; use fewer ranks on a node, or a device with more memory",
+            agreed=True,
+        )
 
 
 class LanguageModel:

@@ -42,6 +42,11 @@ class Placement(NamedTuple):
     sharded: bool = False
 
 
+def bytes_on(device: Device, weights: Iterable[Any]) -> int:
+    """Return the memory of some lazy weights: in their stored types on a CPU, and in float32 on a GPU."""
+    return sum(math.prod(one.shape) * (unconverted(one).dtype.itemsize if device.on_host else 4) for one in weights)
+
+
 def placement_of(
     world: World, weights: Iterable[Any], device: Device, asked: str | None, trained_on: Mapping[str, int]
 ) -> Placement:
@@ -49,7 +54,7 @@ def placement_of(
 
     The mesh that they were `trained_on` is taken if they need one, or if it has split the fields.
     """
-    nbytes = sum(math.prod(one.shape) * (unconverted(one).dtype.itemsize if device.on_host else 4) for one in weights)
+    nbytes = bytes_on(device, weights)
     free, where = memory_for_each_rank(world, device) if nbytes >= CONSTANT_FROM else (math.inf, "")
     free *= int(world.allreduce(np.array([world.node_size]), "min")[0]) if device.on_host else 1
     if device.on_host and world.node_size == world.size and nbytes > free:

@@ -25,6 +25,7 @@ from mpitrain.engines.agreement import agreed, from_rank_0, texts, vector_from
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.graph import Graph, arrays_of
+from mpitrain.models.forecast import unrolled
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.predict import (
     SAMPLES_AT_ONCE,
@@ -32,6 +33,7 @@ from mpitrain.nn.predict import (
     concatenated,
     pixels_in,
     prepared_rows,
+    rows_of,
     samples_at_once,
 )
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
@@ -83,7 +85,7 @@ def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> 
             samples, counts = samples_of(block), tuple(len(samples_of(block + at * each)) for at in tensor_ranks)
             found = [one.network.outputs(batch, samples, counts) for one, batch in zip(members, given, strict=True)]
             if found[0] is not None and block < blocks:
-                results[block] = [one.finish(y, _as_slice(samples)) for one, y in zip(members, found, strict=True)]
+                results[block] = found
         return results
 
     first, each = 0, 1 if stages == 1 else 4 * stages  # a pipeline fills and drains in each turn
@@ -98,9 +100,12 @@ def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> 
         for member in members:
             member.network.raise_fault()
         cost = max((perf_counter() - begun) / TURN_SECONDS, _bytes_in([held, results]) / TURN_BYTES)
-        yield results
         first += places * each
         each *= 2 if mesh.world.allreduce(np.array([cost]), "max")[0] < 1 else 1
+        yield {  # after the turn's last collective, since it may fail on one rank
+            block: [one.finish(y, _as_slice(samples_of(block))) for one, y in zip(members, found, strict=True)]
+            for block, found in results.items()
+        }
 
 
 def _as_slice(span: range) -> slice:
@@ -133,7 +138,7 @@ class Predictor:
     def __init__(
         self, world: World, model: Layer, weights: Mapping[str, Any], scaling: Scaling, mesh: str | None, precision: str
     ):
-        device = find("cpu")
+        device, model = find("cpu"), unrolled(model, scaling.forecast)
         sides, sharded = placement_of(world, weights.values(), device, mesh, {})
         self._world, self._mesh, self._model, self._scaling = world, Mesh(world, **sides), model, scaling
         self._make = partial(
@@ -152,18 +157,19 @@ class Predictor:
             output: Write the outputs to this .npy file, block by block, so that no rank holds them all.
 
         Returns:
-            On every rank, one row for each sample. None if there is an `output`.
+            On every rank, one row for each sample; of a forecast, with all steps of its rollout, and NaN where the
+            newest input is missing. None if there is an `output`.
 
         Raises:
             UsageError: The ranks have different inputs, the network does not take them, or the file cannot be written.
         """
         world = self._world
-        mapped(releasable, (inputs, mask))
-        inputs, mask, count = agreed(world, lambda: checked_inputs(inputs, mask))
+        mapped(releasable, given := (inputs, mask))
+        inputs, mask, count = agreed(world, lambda: checked_inputs(*given))
         if len(set(texts(world, inputs_checksum(inputs, mask)))) > 1:
             raise UsageError("predict: the ranks have different inputs, expected the same on all", agreed=True)
         if output is not None:
-            from_rank_0(world, partial(_check_npy, Path(output)))
+            from_rank_0(world, partial(_check_npy, Path(output), given))
 
         def read(part: slice) -> Batch:
             rows = prepared_rows(self._model, inputs, part, self._scaling, np.float32)
@@ -172,7 +178,7 @@ class Predictor:
         def finish(outputs: Any, part: slice) -> Any:
             if output is not None and (not isinstance(outputs, np.ndarray) or len(outputs) != part.stop - part.start):
                 raise UsageError(f"output={output}: expected a network with one output, and a row for each sample")
-            return self._scaling.outputs(outputs)
+            return self._scaling.masked(rows_of(inputs, part), self._scaling.outputs(outputs))
 
         def consume(blocks: Iterator[list[Any]]) -> None:
             if output is None:
@@ -181,7 +187,9 @@ class Predictor:
                 write_asked("output", Path(output), npy_parts(count, (outputs for (outputs,) in blocks)))
 
         found: list[Any] = []
-        member = Member(self._network_for(agreed(world, lambda: read(slice(0, 1)).inputs)), read, finish)
+        example = agreed(world, lambda: read(slice(0, 1)).inputs)
+        example = example if count else mapped(lambda none: np.zeros((1, *none.shape[1:]), none.dtype), example)
+        member = Member(self._network_for(example), read, finish)
         predict_all([member], count, samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs)), consume, "auto")
         if output is not None:
             return None
@@ -197,7 +205,10 @@ class Predictor:
         return self._network
 
 
-def _check_npy(path: Path) -> None:
+def _check_npy(path: Path, inputs: Any) -> None:
     if path.suffix.lower() != ".npy":
         raise UsageError(f"output={path}: expected a name that ends in .npy; `mpitrain predict` writes other formats")
     check_writable("output", path)
+    sources = [Path(name) for one in flattened(inputs)[0] if (name := getattr(one, "filename", None))]
+    if path.exists() and any(source.exists() and path.samefile(source) for source in sources):
+        raise UsageError(f"output={path}: expected another file than the inputs, which would be lost")

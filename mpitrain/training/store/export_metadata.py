@@ -1,6 +1,6 @@
 """The metadata of exported weights: what another program must know of the data to get the run's answers.
 
-Each key is a field of the run's `Schema`, and its value is JSON. docs/training.md lists them.
+Each key is a field of the run's `Schema`, and its value is JSON. docs/inference.md lists them.
 """
 
 import json
