@@ -130,7 +130,10 @@ def npy_parts(samples: int, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
 
 
 class Predictor:
-    """A trained network on all ranks of a world. `mpitrain.load(folder, world=world)` makes it.
+    """A trained network on all ranks of a world.
+
+    `mpitrain.load(folder, world=world)` makes it, from a run's model, weights and scaling, and its own arguments `mesh`
+    and `precision`.
 
     The ranks of a node share one copy of large weights. Nodes divide those that are too large for one.
     """
