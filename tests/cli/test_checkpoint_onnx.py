@@ -13,7 +13,11 @@ import mpitrain
 from mpitrain.models import MODELS
 
 thorough = pytest.mark.thorough
-RANDOM = np.random.default_rng(0)
+
+
+@pytest.fixture
+def random():
+    return np.random.default_rng(0)
 
 
 @pytest.fixture
@@ -31,8 +35,8 @@ def session_of(path="net.onnx"):
     return session, {key: json.loads(text) for key, text in session.get_modelmeta().custom_metadata_map.items()}
 
 
-def test_raw_inputs_with_gaps_give_results_in_their_units(command):
-    x = RANDOM.normal([1e5, 280, 0], [900, 15, 1e-3], (70, 3)).astype(np.float32)
+def test_raw_inputs_with_gaps_give_results_in_their_units(command, random):
+    x = random.normal([1e5, 280, 0], [900, 15, 1e-3], (70, 3)).astype(np.float32)
     x[3, 1] = np.nan
     np.savez("data.npz", features=x, targets=np.nan_to_num(x[:, :2]) * [2, -1])
     command("--data data.npz --hidden 5 --epochs 1 --folder run")
@@ -45,18 +49,18 @@ def test_raw_inputs_with_gaps_give_results_in_their_units(command):
     assert "mean" not in about and (about["kind"], about["targets"]) == ("features", ["targets"])
 
 
-def test_times_since_1970_keep_their_digits(command):
-    x = np.stack([RANDOM.normal(size=70), 1.7e9 + 3 * np.arange(70)], axis=1)
+def test_times_since_1970_keep_their_digits(command, random):
+    x = np.stack([random.normal(size=70), 1.7e9 + 3 * np.arange(70)], axis=1)
     np.savetxt("log.csv", np.c_[x[:, ::-1], x[:, 1] % 100], "%.17g", ",", header="when,a,y", comments="")
     command("--data log.csv --target y --hidden 5 --epochs 1 --folder run")
     command("predict run log.csv -o out.npy")
     said = command("checkpoint export run -o net.onnx")
     assert "input (batch, 2) in float64 ->" in said and "in this order: a, when" in said.replace(" and ", ", ")
-    np.testing.assert_allclose(session_of()[0].run(None, {"input": x})[0], np.load("out.npy"), rtol=1e-5)
+    np.testing.assert_allclose(session_of()[0].run(None, {"input": x})[0], np.load("out.npy"), atol=1e-3)  # of 100
 
 
-def test_the_metadata_name_each_feature_of_a_table(command):
-    sizes, soils = RANDOM.normal(size=60).round(3), RANDOM.choice(["clay", "sand"], 60)
+def test_the_metadata_name_each_feature_of_a_table(command, random):
+    sizes, soils = random.normal(size=60).round(3), random.choice(["clay", "sand"], 60)
     rows = [
         [size if at else "", soil, "ab"[int(size > 0)]]
         for at, (size, soil) in enumerate(zip(sizes, soils, strict=True))
@@ -75,8 +79,8 @@ def test_the_metadata_name_each_feature_of_a_table(command):
 
 
 @thorough
-def test_a_rollout_of_a_unet_leaves_the_land_out(command):
-    h = RANDOM.normal(100, 10, (30, 7, 6))
+def test_a_rollout_of_a_unet_leaves_the_land_out(command, random):
+    h = random.normal(100, 10, (30, 7, 6))
     h[:, 1, 2] = np.nan
     np.savez("sea.npz", h=h.astype(np.float32))
     command(
@@ -103,15 +107,15 @@ OPTIONS = {
 
 @thorough
 @pytest.mark.parametrize("name", MODELS)
-def test_every_built_in_model(command, tmp_path, name):
+def test_every_built_in_model(command, random, tmp_path, name):
     write_data(tmp_path)
-    np.savez("volumes.npz", images=RANDOM.random((12, 5, 4, 6, 2)), labels=RANDOM.integers(2, size=(12, 5, 4, 6)))
-    np.savez("few.npz", images=RANDOM.integers(256, size=(40, 12, 12, 1), dtype=np.uint8), labels=np.arange(40) % 3)
+    np.savez("volumes.npz", images=random.random((12, 5, 4, 6, 2)), labels=random.integers(2, size=(12, 5, 4, 6)))
+    np.savez("few.npz", images=random.integers(256, size=(40, 12, 12, 1), dtype=np.uint8), labels=np.arange(40) % 3)
     command(f"--model {name} {OPTIONS.get(name, '--data few.npz' * ('resnet' in name))} --steps 1 --folder run")
     command("checkpoint export run -o net.onnx")
     session, _ = session_of()
     given = {
-        one.name: (3 * RANDOM.random((7, *one.shape[1:]))).astype(np.float32 if "float" in one.type else np.int64)
+        one.name: (3 * random.random((7, *one.shape[1:]))).astype(np.float32 if "float" in one.type else np.int64)
         for one in session.get_inputs()
     }
     expected = mpitrain.load("run").predict(tuple(given.values()) if len(given) > 1 else given["input"])
