@@ -18,7 +18,7 @@ SHEET_ROWS, SHEET_COLUMNS, CELL_CHARACTERS = 1 << 20, 1 << 14, 32767
 """What a sheet of a workbook can hold."""
 
 CELLS_IN_GROUP = 1 << 18
-"""Of a row group of Parquet, which is in memory as a whole."""
+"""The cells in one row group of a Parquet file. A row group is in memory as a whole while it is written."""
 
 
 class OutputTable(NamedTuple):

@@ -80,9 +80,6 @@ class Recorded(Distributed):
                 raise
             raise NoOperator(name, f"has no operator in ONNX with these arguments, {LISTED}") from error
 
-    def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
-        return self.apply(function, *arguments, **options)
-
     def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
         if method == "__call__":
             return self.apply(ufunc, *operands, **options)

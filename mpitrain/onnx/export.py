@@ -30,7 +30,7 @@ from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.store.export_metadata import metadata_of
 
 CHECKED_SIZES = (1, 5, 67)
-"""Those of the batches that are checked. The last is left out for large samples."""
+"""The batch sizes with which an export is checked. The last is left out for large samples."""
 
 EXAMPLES = 6
 TOLERANCE = 1e-4

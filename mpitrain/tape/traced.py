@@ -172,6 +172,9 @@ class Distributed(Operand):
         """Call a function of NumPy or of the tape, among whose arguments is this array."""
         raise NotImplementedError
 
+    def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
+        return self.apply(function, *arguments, **options)
+
 
 def first_distributed(*values: Any) -> Distributed | None:
     """Return the first of some values that is a distributed array."""

@@ -125,9 +125,6 @@ class Split(Distributed):
                 raise
             raise SplitError(f"does not take these arguments with a split array ({error}), {LISTED}", name) from error
 
-    def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
-        return self.apply(function, *arguments, **options)
-
     def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
         if method == "__call__":
             return self.apply(ufunc, *operands, **options)

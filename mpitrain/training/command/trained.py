@@ -215,7 +215,7 @@ def saved_run(run: Path) -> tuple[Config, Checkpoint]:
 
 
 def sides_of_run(config: Config | None) -> Mapping[str, int]:
-    """Return the sides of the mesh on which a run of the command line was trained."""
+    """Return the dimensions of the mesh on which a run of the command line was trained."""
     if config is None or config.chosen is None:
         return {} if config is None else config.sides
     return Arrangement.of(config.chosen).sides._asdict()
