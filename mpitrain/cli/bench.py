@@ -2,12 +2,11 @@
 
 import os
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-import numpy as np
 from cyclopts import App, Parameter
 
 from mpitrain.cli import bench_predict
@@ -17,21 +16,13 @@ from mpitrain.cli.bench_step import step
 from mpitrain.cli.explain import explained
 from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import agreed
-from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_json
-from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, environment, spread, take_turns, uncounted
-from mpitrain.measure.calibration import barrier_seconds
+from mpitrain.measure.alternating import environment
 from mpitrain.measure.contenders import (
     BENCHED,
-    Contender,
-    Memory,
-    algorithm_bandwidth,
-    bus_bandwidth,
-    check,
-    library_contender,
-    named,
-    our_contenders,
 )
+from mpitrain.measure.records import Measurement, Record, records_of
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 
@@ -101,6 +92,14 @@ class Options:
     def several(self) -> bool:
         """Whether more than one algorithm is measured."""
         return "all" in listed(self.algorithm) or "," in self.algorithm
+
+    @property
+    def measurement(self) -> Measurement:
+        """The calls that these options ask for."""
+        is_predicted = self.predict is not None
+        return Measurement(
+            self.sizes, self.rounds, self.algorithm, self.dtype, self.memory, self.call, self.seed, is_predicted
+        )
 
     def tables(self) -> list["Options"]:
         """Return the options of each table. Pictures, predictions and comparisons of algorithms are of one."""
@@ -176,8 +175,6 @@ COLUMNS = {
     "ratio": ("ratio", ">5", ".2f"),
 }
 """Title: key of the record, width, format."""
-
-Record = dict[str, Any]
 
 
 def header(collective: str, dtype: str, memory: Any, call: Any, rounds: int, facts: dict[str, Any]) -> str:
@@ -284,7 +281,7 @@ def print_table(world: World, collective: str, options: Options, facts: dict[str
     """Measure, print each row as it comes, and return the records. Collective."""
     print(before + header(collective, options.dtype, options.memory, options.call, options.rounds, facts), flush=True)
     records = []
-    for record in measure(world, collective, options):
+    for record in records_of(world, collective, options.measurement):
         print(line(record), flush=True)
         records.append(record)
     if options.several:
@@ -292,86 +289,6 @@ def print_table(world: World, collective: str, options: Options, facts: dict[str
     if not options.several or records[0]["why_no_ratio"]:
         print(summary(records, every_size=options.call == "adhoc"), flush=True)
     return records
-
-
-def measure(world: World, collective: str, options: Options) -> Iterator[dict[str, Any]]:
-    """A record for each size and way. Collective.
-
-    Each size has its own arrays, as in real programs: a part of a much larger one may lie on huge pages, on which the
-    kernel copies three times as fast.
-    """
-    import ml_dtypes  # noqa: F401 - from now on NumPy knows bfloat16
-
-    dtype, kind = np.dtype(options.dtype), BENCHED[collective]
-    sizes = [0] if kind.bus is None else options.sizes
-    most = kind.room(kind.elements(max(sizes), dtype.itemsize, world.size))
-    window = world.empty(most, dtype) if options.memory == "window" else None
-    adhoc = options.call == "adhoc"
-    for nbytes in sizes:
-        count = kind.elements(nbytes, dtype.itemsize, world.size)
-        room = kind.room(count)
-        ours = np.empty(room, dtype) if window is None else window[:room]
-        theirs = Memory.of(world, collective, np.empty(room, dtype), count)
-        library, why_not = library_or_reason(world, collective, theirs)
-        names = named(world, collective, options.algorithm, adhoc, library is not None)
-        ways = our_contenders(world, collective, Memory.of(world, collective, ours, count), names, adhoc)
-        sides = ways if library is None else [*ways, library]
-        for side in sides:
-            check(world, collective, side, options.seed)
-        calls = calls_in_a_row(nbytes)
-        runs, predicted = [side.run for side in sides], options.predict is not None
-        before = barrier_seconds(world) if predicted else 0.0
-        seconds = take_turns(world, runs, options.rounds, calls, uncounted(calls) if predicted else 0)
-        barrier = {"barrier_us": 1e6 * min(before, barrier_seconds(world))} if predicted else {}
-        for number, way in enumerate(ways):
-            way.free()
-            yield record_of(world, collective, options, way, calls, seconds[:, [number, -1]], why_not) | barrier
-
-
-def library_or_reason(world: World, collective: str, memory: Memory) -> tuple[Contender | None, str | None]:
-    try:
-        return library_contender(world, collective, memory), None
-    except ScheduleError as error:
-        return None, str(error).partition(":")[0]  # without the advice to take ours: we do
-
-
-def record_of(
-    world: World,
-    collective: str,
-    options: Options,
-    way: Contender,
-    calls: int,
-    seconds: np.ndarray,
-    why_not: str | None,
-) -> dict[str, Any]:
-    """One line of the table and more, as --json writes it; bandwidths in GB/s. `seconds`: ours and the library's."""
-    ours, nbytes = spread(seconds[:, 0] * 1e6), way.memory.nbytes
-    library = spread(seconds[:, 1] * 1e6) if why_not is None else None
-    return {
-        "collective": collective,
-        "ranks": world.size,
-        "nbytes": nbytes,
-        "count": way.memory.count,
-        "dtype": options.dtype,
-        "memory": options.memory,
-        "call": options.call,
-        "algorithm": way.algorithm,
-        "engine": way.engine,
-        "why": way.why,
-        "rounds": options.rounds,
-        "calls": calls,
-        "quartile_us": float(np.quantile(seconds[:, 0], QUANTILE)) * 1e6,
-        "median_us": ours.median,
-        "min_us": ours.least,
-        "max_us": ours.most,
-        "algbw": algorithm_bandwidth(nbytes, ours.median / 1e6),
-        "busbw": bus_bandwidth(collective, world.size, nbytes, ours.median / 1e6),
-        "library_median_us": library and library.median,
-        "library_min_us": library and library.least,
-        "library_max_us": library and library.most,
-        "ratio": library and library.median / ours.median,
-        "why_no_ratio": why_not,
-    }
 
 
 bench = App(name="bench", help="Measure collectives on all ranks: mpitrain run -n 2 bench allreduce")

@@ -1,6 +1,5 @@
 """`mpitrain run -n 2 calibrate`: what messages, waits and bytes cost here, for `price` and `bench --predict`."""
 
-import time
 from pathlib import Path
 
 import numpy as np
@@ -11,8 +10,8 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.engines.shared.tables import TILE
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, read, write_asked
-from mpitrain.measure.alternating import environment
-from mpitrain.measure.calibration import MEASURED, flat_network, measure
+from mpitrain.measure.alternating import machine_of, method_of
+from mpitrain.measure.calibration import MEASURED, flat_network, measure, network_text
 from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
 from mpitrain.measure.costs.model import CostModel, Sample, fit
 from mpitrain.measure.costs.terms import COUNTED
@@ -53,11 +52,8 @@ def calibrate(*, nbytes: Sizes = MEASURED_SIZES, out: Path = Path("calibration.j
         samples, barrier = measure(world, ("mpi",) if only_flat else world.engines, sizes, rounds)
 
         def write() -> None:
-            flat, network = flat_network(samples["mpi"]), out.with_suffix(".toml")
-            text = (
-                f"# {world.tuning.place}\n"
-                f'topology = "flat"\nalpha = {flat.alpha:.4g}\nbeta = {flat.beta:.4g}\ngamma = {flat.gamma:.4g}\n'
-            )
+            network = out.with_suffix(".toml")
+            text = network_text(flat_network(samples["mpi"]), str(world.tuning.place))
             write_asked("--out", network, text)
             if not only_flat:
                 calibration = _calibration(world, samples, barrier, sizes, rounds)
@@ -87,18 +83,12 @@ def _check(world: World, out: Path, sizes: list[int]) -> tuple[Calibration, ...]
 def _calibration(
     world: World, samples: dict[str, list[Sample]], barrier: float, sizes: list[int], rounds: int
 ) -> Calibration:
-    facts = environment(world)
-    about = {
-        "date": time.strftime("%Y-%m-%d"),
-        "dtype": "float32",
-        "memory": "world.empty",
-        "rounds": rounds,
+    about = method_of(rounds) | {
         "nbytes": sizes,
         "algorithms": [f"{collective} {name}" for collective, names in MEASURED.items() for name in names],
     }
     models = {engine: fit(engine, found, TILE) for engine, found in samples.items()}
-    machine = {key: facts[key] for key in ("cores", "cpu", "python", "numpy", "mpitrain")}
-    return Calibration(world.tuning.place, barrier, models, flat_network(samples["mpi"]), machine, about)
+    return Calibration(world.tuning.place, barrier, models, flat_network(samples["mpi"]), machine_of(world), about)
 
 
 # What it prints: costs in the words of the textbooks, and how well they fit.

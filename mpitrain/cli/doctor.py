@@ -4,31 +4,39 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
 from mpitrain.console import Console, styled
-from mpitrain.doctor.checks import FAIL, NOTE, OK, Finding, Report, diagnose
-from mpitrain.doctor.facts import PROBES, look
+from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
+from mpitrain.doctor.facts import PROBES, Facts, look
 from mpitrain.doctor.trial import try_launch
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
-from mpitrain.launch.environment import environment_rank, stdout_terminal
+from mpitrain.launch.environment import environment_rank, extra_start_seconds, stdout_terminal
 from mpitrain.launch.wrong_launcher import wrong_launcher
 
+if TYPE_CHECKING:
+    from mpitrain.doctor.evidence import Evidence
+
 PATIENCE = 45.0
-"""Seconds within which all ranks must have told what they see."""
+"""Seconds within which the ranks of a small job must have started, and again for their reports."""
 
 STYLES = {OK: "green", NOTE: "yellow", FAIL: "bold red"}
 
 
-def doctor(*, json_file: Annotated[Path | None, Parameter(name="--json")] = None) -> int:
-    """Check this machine, its MPI and this Python environment; say what is wrong and what to do.
+def doctor(
+    *,
+    json_file: Annotated[Path | None, Parameter(name="--json")] = None,
+    report_file: Annotated[Path | None, Parameter(name="--report")] = None,
+) -> int:
+    """Check this machine or job, its MPI and its Python; say what is wrong and what to do.
 
     Alone it starts two ranks, to see whether they find each other. Under a launcher (mpirun -n 4 python -m mpitrain
     doctor) it checks all ranks, and names those that differ. Exit code 0: nothing failed; 1: something failed; 2: wrong
@@ -37,57 +45,117 @@ def doctor(*, json_file: Annotated[Path | None, Parameter(name="--json")] = None
     Parameters
     ----------
     json_file
-        Write everything that was found to this file, as JSON.
+        Write everything that the checks found to this file, as JSON.
+    report_file
+        Also measure the job, for about five minutes at most, and write this page: FILE.html. It shows nodes and links,
+        our collectives beside the MPI library's, small trainings, and what to do. FILE.json gets the same facts. Both
+        are free of user names, paths and secrets.
     """
     launched = environment_rank(os.environ)
     alone = launched is None or (launched.size == 1 and launched.launcher.startswith("srun"))
-    report = _report_alone() if alone else _report_of_ranks()
+    speaks = launched is None or launched.rank == 0
+    try:
+        evidence, refusal = None if report_file is None else _evidence(report_file, json_file, speaks), ""
+    except UsageError as error:  # the other ranks may not see it, and would wait in the start of MPI
+        evidence, refusal = None, str(error)
+    here = _own_facts(alone)
+    has_mpi = not alone and _start_mpi(here)
+    if refusal := _from_rank_0(refusal, here) if has_mpi and report_file is not None else refusal:
+        raise UsageError(refusal, agreed=True)
+    if has_mpi and evidence is not None:
+        evidence.try_links()
+    report = _report_alone(here) if alone else _report_of_ranks(here)
+    findings = [] if report is None else diagnose(report)
+    if report is not None:
+        if json_file is not None and speaks:
+            write_json(json_file, {
+                "findings": [finding._asdict() for finding in findings],
+                "ranks": list(report.ranks),
+                "launch": report.trial._asdict() if report.trial else None,
+            })  # fmt: skip
+        ranks = f"{len(report.ranks)} ranks" if len(report.ranks) > 1 else "one process"
+        _console().print(styled(f"mpitrain {here['mpitrain']} on {here['host']}, {ranks}\n", "bold"))
+        _show(findings)
+    if evidence is not None:
+        evidence.add_checks(report, findings)
+        for finding in evidence.measure(here, can_start=launched is None or "size" in here):
+            findings.append(finding)
+            _show([finding])
     if report is None:  # rank 0 speaks
         return 0
-    findings = diagnose(report)
-    if json_file is not None and (launched is None or launched.rank == 0):
-        write_json(json_file, {
-            "findings": [finding._asdict() for finding in findings],
-            "ranks": list(report.ranks),
-            "launch": report.trial._asdict() if report.trial else None,
-        })  # fmt: skip
-    _show(findings, report)
-    return int(any(finding.verdict == FAIL for finding in findings))
+    failed = [finding.name for finding in findings if finding.verdict == FAIL]
+    text = f"{len(failed)} of {len(findings)} failed: {', '.join(failed)}" if failed else "Ready to train."
+    where = "" if report_file is None else f" The report is {report_file}."
+    _console().print(styled(f"\n{text}{'.' * bool(failed and where)}{where}", STYLES[FAIL if failed else OK]))
+    return int(bool(failed))
 
 
-def _report_alone() -> Report:
-    here = look({**PROBES, "library": _library})
-    if not here["library"] or not here["launcher"]:
-        return Report(here, [here], None)
-    return Report(here, [here], try_launch())
+def _evidence(page: Path, json_file: Path | None, speaks: bool) -> "Evidence":
+    """Begin the report, which only the rank that `speaks` writes. Raise `UsageError` if it cannot be written."""
+    from mpitrain.doctor.evidence import Evidence
+
+    if page.suffix != ".html":
+        raise UsageError(f"--report {page}: expected a name that ends in .html, such as cluster.html")
+    if json_file is not None and json_file.resolve() == page.with_suffix(".json").resolve():
+        raise UsageError(f"--json {json_file}: --report writes this file; omit --json, or name another")
+    return Evidence(page, speaks)
 
 
-def _report_of_ranks() -> Report | None:
-    """Everybody's facts, at rank 0; None elsewhere. Where MPI does not start, what this process knows alone."""
-    # The launcher has done its part; to look for it again would only cost every rank some time.
-    probes = {name: probe for name, probe in PROBES.items() if name != "launcher"}
-    here = look({**probes, "library": _library})
+def _from_rank_0(text: str, here: Facts) -> str:
+    from mpitrain.engines.mpi.start import MPI
+
+    with _patience(here):
+        return str(MPI.COMM_WORLD.bcast(text))
+
+
+def _own_facts(alone: bool) -> Facts:
+    # If a launcher has done its part, to look for it again would only cost every rank some time.
+    probes = {name: probe for name, probe in PROBES.items() if alone or name != "launcher"}
+    return look({**probes, "library": _library})
+
+
+def _report_alone(here: Facts) -> Report:
+    return Report(here, [here], try_launch() if here["library"] and here["launcher"] else None)
+
+
+def _start_mpi(here: Facts) -> bool:
+    """Start MPI, and add what it says of this rank to its facts. Return False if it does not start."""
     if not here["library"]:
-        return Report(here, [here], None)
-    rank, size = here["started_by"]["rank"], here["started_by"]["size"]
-    silence = (
-        f"mpitrain: doctor: rank {rank} of {size or 'some'} got no answer from the others within {PATIENCE:g} s: "
-        f"do all ranks run the same Python and MPI, and can their hosts reach each other?"
-    )
-    patience = PATIENCE if rank == 0 else PATIENCE + 2  # rank 0 speaks first, and the launcher ends the others
-    with limited((patience, silence)):
+        return False
+    with _patience(here):
         try:
             from mpitrain.engines.mpi.start import MPI
         except UsageError as trap:
             here["trap"] = str(trap)
-            return Report(here, [here], None)
-        world = MPI.COMM_WORLD
-        here["trap"] = wrong_launcher(os.environ, MPI.Get_library_version(), world.size)
-        here |= {"rank": world.rank, "size": world.size, "threads": MPI.Query_thread() == MPI.THREAD_MULTIPLE}
+            return False
+    world = MPI.COMM_WORLD
+    here["trap"] = wrong_launcher(os.environ, MPI.Get_library_version(), world.size)
+    here |= {"rank": world.rank, "size": world.size, "threads": MPI.Query_thread() == MPI.THREAD_MULTIPLE}
+    return True
+
+
+def _report_of_ranks(here: Facts) -> Report | None:
+    """Return the facts of all ranks on rank 0, and None on the others. Without MPI, return those of this process."""
+    if "size" not in here:
+        return Report(here, [here], None)
+    from mpitrain.engines.mpi.start import MPI
+
+    with _patience(here):
         ours = look({"window": lambda: _window(MPI)})
         here |= {"window": ours["window"], "faults": here["faults"] | ours["faults"]}
-        ranks = world.gather(here)
+        ranks = MPI.COMM_WORLD.gather(here)
     return Report(here, ranks, None) if ranks else None
+
+
+def _patience(here: Facts) -> AbstractContextManager[None]:
+    """Return a block that ends this rank, with a line, if the others do not answer."""
+    rank, size = here["started_by"]["rank"], here["started_by"]["size"]
+    seconds = PATIENCE + extra_start_seconds(size or 1)
+    silence = (
+        f"mpitrain: doctor: rank {rank} of {size or 'some'} got no answer from the others within {seconds:g} s: "
+        f"do all ranks run the same Python and MPI, and can their hosts reach each other?"
+    )
+    return limited((seconds + 2 * bool(rank), silence))  # rank 0 speaks first, and the launcher ends the others
 
 
 def _library() -> dict[str, str]:
@@ -139,20 +207,18 @@ def _window(mpi: Any) -> int:
     return int(node.size)
 
 
-def _show(findings: Sequence[Finding], report: Report) -> None:
+def _console() -> Console:
     size = stdout_terminal(os.environ)
-    console = Console(width=size[0] if size else 100, force_terminal=size is not None, highlight=False)
+    return Console(width=size[0] if size else 100, force_terminal=size is not None, highlight=False)
+
+
+def _show(findings: Sequence[Finding]) -> None:
     table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
-    for column in ("verdict", "name"):
-        table.add_column(column, no_wrap=True)
+    table.add_column("verdict", width=len(FAIL))
+    table.add_column("name", width=max(map(len, CHECKS)))
     table.add_column("text", overflow="fold")
     for finding in findings:
         table.add_row(styled(finding.verdict, STYLES[finding.verdict]), finding.name, styled(finding.text))
         if finding.mend:
             table.add_row("", "", styled(f"→ {finding.mend}", STYLES[finding.verdict]))
-    ranks = f"{len(report.ranks)} ranks" if len(report.ranks) > 1 else "one process"
-    console.print(styled(f"mpitrain {report.here['mpitrain']} on {report.here['host']}, {ranks}\n", "bold"))
-    console.print(table)
-    failed = [finding.name for finding in findings if finding.verdict == FAIL]
-    text = f"{len(failed)} of {len(findings)} failed: {', '.join(failed)}" if failed else "Ready to train."
-    console.print(styled(f"\n{text}", STYLES[FAIL if failed else OK]))
+    _console().print(table)

@@ -27,8 +27,8 @@ SITE = Path("~/.config/mpitrain.toml")
 """What a site wants of every job. Its table [submit] may have `setup`, lines of shell; `requeue`, false where jobs may
 not go back into the queue; and any long option of sbatch, such as `account` and `partition`."""
 
-INFERENCE = ("predict", "eval", "generate")
-"""The commands that use a run. They keep no checkpoints, so a job that reaches its time limit has no result."""
+WITHOUT_CHECKPOINTS = ("predict", "eval", "generate", "doctor")
+"""The commands that train nothing to continue from, so that their jobs do not go back into the queue."""
 
 NEVER = "Requested node configuration is not available"
 """What SLURM says of a job that none of its nodes can run."""
@@ -96,6 +96,8 @@ def submit(
 
     Inference, too: mpitrain submit --nodes 2 predict RUN FILE -o results.nc, or eval, or generate.
 
+    To try a cluster: mpitrain submit --nodes 4 --time 15 doctor --report cluster.html
+
     Other programs, too: mpitrain submit --nodes 2 train.py [its arguments], or exec --torch train.py. They get SIGUSR1
     two minutes before the limit, and are started again only if they exit with code 75, as mpitrain.fit does.
 
@@ -146,9 +148,9 @@ def submit(
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
-    elif command[:1] and command[0] in INFERENCE:
+    elif command[:1] and command[0] in WITHOUT_CHECKPOINTS:
         training, folder, name = None, None, command[0]
-        arguments = _inference(arguments, bool(gpus_per_node), swept is not None or survive)
+        arguments = _other_command(arguments, bool(gpus_per_node), swept is not None or survive)
     else:
         training = _training(arguments, swept, bool(gpus_per_node), preflight)
         arguments, folder, name = training.arguments, training.folder, training.name
@@ -183,14 +185,14 @@ def _name_of_program(command: Sequence[str]) -> str:
     return Path(program[0]).stem
 
 
-def _inference(arguments: Sequence[str], on_gpus: bool, is_of_training: bool) -> tuple[str, ...]:
-    """Return the arguments of a command that uses a run. Raise if its parser refuses them; files may come later."""
+def _other_command(arguments: Sequence[str], on_gpus: bool, is_of_training: bool) -> tuple[str, ...]:
+    """Return the arguments of a command that is no training. Raise if its parser refuses them; files may come later."""
     from mpitrain.cli import app
 
     if is_of_training:
         raise UsageError(f"{arguments[0]}: expected no --array or --survive, which are for trainings; omit it")
     app.parse_args(list(arguments), exit_on_error=False, print_error=False)
-    return _with_device(arguments, on_gpus)
+    return _with_device(arguments, on_gpus and arguments[0] != "doctor")  # which finds them by itself
 
 
 def _with_device(arguments: Sequence[str], on_gpus: bool) -> tuple[str, ...]:

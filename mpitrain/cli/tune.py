@@ -1,9 +1,8 @@
 """`mpitrain run -n 8 tune`: measure all ways, so that `auto` knows."""
 
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
@@ -13,7 +12,7 @@ from mpitrain.cli.explain import collectives_of
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
-from mpitrain.measure.alternating import environment
+from mpitrain.measure.alternating import machine_of, method_of
 from mpitrain.measure.search import measure
 from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import Candidate
@@ -56,8 +55,8 @@ def tune(
 
     with init() as world:
         earlier = agreed(world, lambda: _check(world, out, sizes, export))
-        table = PlaceTable(world.tuning.place, {}, {}, _machine(world))
-        about = {"date": time.strftime("%Y-%m-%d"), "dtype": "float32", "memory": "world.empty", "rounds": rounds}
+        table = PlaceTable(world.tuning.place, {}, {}, machine_of(world))
+        about = method_of(rounds)
         ours, theirs = {}, {}
         for name in names:
             ours[name] = measure(world, name, sizes, rounds, about)
@@ -88,11 +87,6 @@ def _check(world: World, out: Path, sizes: list[int], export: tuple[str, Path] |
     if export is not None:
         check_writable("--export openmpi", export[1])
     return read_tables(out, "--out") if out.exists() else ()
-
-
-def _machine(world: World) -> dict[str, Any]:
-    facts = environment(world)
-    return {key: facts[key] for key in ("cores", "cpu", "python", "numpy", "mpitrain")}
 
 
 def _told(name: str, measured: Measured) -> str:

@@ -12,6 +12,7 @@ import platform
 import re
 import statistics
 import sys
+import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,6 +39,17 @@ def environment(world: World) -> dict[str, Any]:
         "blas": blas(),
         "mpitrain": __version__,
     }
+
+
+def machine_of(world: World) -> dict[str, Any]:
+    """Return the facts of the machine that tuning tables and calibrations keep."""
+    facts = environment(world)
+    return {key: facts[key] for key in ("cores", "cpu", "python", "numpy", "mpitrain")}
+
+
+def method_of(rounds: int) -> dict[str, Any]:
+    """Return how and when the plans of a tuning table or a calibration are measured."""
+    return {"date": time.strftime("%Y-%m-%d"), "dtype": "float32", "memory": "world.empty", "rounds": rounds}
 
 
 def mpi_library() -> str | None:

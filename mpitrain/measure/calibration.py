@@ -132,3 +132,9 @@ def flat_network(samples: Sequence[Sample]) -> Flat:
     """Return the flat network with the least squares of relative errors on the samples; no number is negative."""
     rows = [[float(price(s.schedule, s.nbytes, axis)) / s.seconds for axis in AXES] for s in samples]
     return Flat(*nonnegative(np.array(rows), np.ones(len(rows))).tolist())
+
+
+def network_text(flat: Flat, comment: str) -> str:
+    """Return the file of a flat network, as --network takes it."""
+    costs = "".join(f"{name} = {value:.4g}\n" for name, value in flat._asdict().items())
+    return f'# {comment}\ntopology = "flat"\n{costs}'

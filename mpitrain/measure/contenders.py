@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, listed
+from mpitrain.engines.agreement import first_text
 from mpitrain.engines.chunks import even_cuts
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.measure.alternating import take_turns
@@ -44,8 +45,10 @@ class Given:
     def seeded(cls, rank: int, size: int, count: int, seed: int) -> "Given":
         return cls(rank, count, np.random.default_rng(seed).integers(0, 4, (size, PERIOD)))
 
-    def of(self, rank: int) -> np.ndarray:
-        return np.resize(self.numbers[rank], self.count)
+    def of(self, rank: int, part: slice = slice(None)) -> np.ndarray:
+        """Return what one rank has brought, or a part of it."""
+        start, stop, _ = part.indices(self.count)
+        return np.resize(np.roll(self.numbers[rank], -start), stop - start)
 
     def sum(self, ranks: int | None = None) -> np.ndarray:
         """Of the first so many ranks, or of all."""
@@ -57,14 +60,13 @@ class Given:
 
     def gathered(self) -> np.ndarray:
         """Every rank's own block."""
-        found = np.empty(self.count, self.numbers.dtype)
-        for rank, (start, stop) in enumerate(pairwise(even_cuts(self.count, len(self.numbers)))):
-            found[start:stop] = self.of(rank)[start:stop]
-        return found
+        blocks = pairwise(even_cuts(self.count, len(self.numbers)))
+        return np.concatenate([self.of(rank, slice(*ends)) for rank, ends in enumerate(blocks)])
 
     def exchanged(self) -> np.ndarray:
         """This rank's block of every rank."""
-        return np.concatenate([self.of(rank)[self.block(self.rank)] for rank in range(len(self.numbers))])
+        block = self.block(self.rank)
+        return np.concatenate([self.of(rank, block) for rank in range(len(self.numbers))])
 
 
 class Share(Enum):
@@ -216,16 +218,18 @@ def library_contender(world: World, collective: str, memory: Memory) -> Contende
     if world.size == 1:
         raise ScheduleError("one rank alone sends nothing; start more, with mpitrain run -n 2")
     from mpitrain.engines.mpi.library import bare_call
+    from mpitrain.engines.mpi.world import MPIWorld
 
-    bare = bare_call(collective, memory.given, ROOT, received=memory.received)
+    assert isinstance(world, MPIWorld)
+    bare = bare_call(collective, memory.given, ROOT, world.library_comm, memory.received)
     return Contender(LIBRARY, "mpi", "to compare with", bare.run, memory, bare.result, lambda: None)
 
 
 def check(world: World, collective: str, way: Contender, seed: int) -> None:
-    """Run it once on numbers. `RuntimeError` on a rank that gets others than NumPy does; zeros are left behind."""
-    if fault := fault_of(world, collective, way, seed):
-        raise RuntimeError(fault)
-    world.barrier()  # before it, others may still read this rank's buffer
+    """Run a contender once on numbers, and leave zeros. Raise `RuntimeError` on all ranks if a result is wrong."""
+    fault = fault_of(world, collective, way, seed)
+    if first := first_text(world, fault and f"{fault} on rank {world.rank}"):  # until now, others may read this buffer
+        raise RuntimeError(first)
     clear(way.memory)
 
 

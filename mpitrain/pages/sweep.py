@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 
 from mpitrain.pages.page import Page, page
-from mpitrain.pages.report import Sheet
 from mpitrain.pages.run_data import RunData
+from mpitrain.pages.sheet import Sheet
 from mpitrain.training.loop.results import beside_guessing
 
 MOST_CURVES = 7

@@ -1,5 +1,6 @@
 """Jobs on plain hosts, reached by what stands for ssh: found to be alike, started, and ended everywhere."""
 
+import json
 import os
 import re
 import shlex
@@ -78,12 +79,16 @@ def test_a_job_ends_everywhere_with_its_launcher(run, hosts):
     process.communicate(timeout=15)
 
 
-def test_a_link_that_is_cut_is_named(run, hosts):
+def cut_h2_from_h3():
     """h1 reaches both others. What they send to each other is lost, as behind a firewall."""
     space = subprocess.run(["ip", "netns"], capture_output=True, text=True).stdout.split()
     prefix = next(name for name in space if name.endswith("-h2"))
     nowhere = ("lladdr", "02:00:00:00:00:99", "dev", "eth0", "nud", "permanent")
     subprocess.run(["ip", "-n", prefix, "neigh", "replace", f"{emulated.NETWORK}.3", *nowhere], check=True)
+
+
+def test_a_link_that_is_cut_is_named(run, hosts):
+    cut_h2_from_h3()
     out, _ = run("--hosts", "h1,h2,h3", "--preflight", *SHORT).communicate(timeout=120)
     assert "mpitrain: preflight: no messages pass between h2 and h3" in out, out
     assert "OMPI_MCA_btl_tcp_if_include" in out
@@ -113,3 +118,30 @@ def test_hosts_that_cannot_be(run, words, told):
     process = run(*words, *SHORT)
     out, _ = process.communicate(timeout=60)
     assert process.returncode == 2 and out.startswith("mpitrain: ") and told in out, out
+
+
+def parts_of(report):
+    return {part["name"]: part for part in json.loads(report.read_text())["parts"]}
+
+
+def test_the_report_of_the_doctor_names_a_slow_link(run, hosts, tmp_path):
+    """What h3 sends to h2 passes at 80 Mbit/s."""
+    space = subprocess.run(["ip", "netns"], capture_output=True, text=True).stdout.split()
+    h3 = next(name for name in space if name.endswith("-h3"))
+    for words in (
+        "qdisc add dev eth0 root handle 1: htb",
+        "class add dev eth0 parent 1: classid 1:1 htb rate 80mbit",
+        f"filter add dev eth0 parent 1: protocol ip u32 match ip dst {emulated.NETWORK}.2 flowid 1:1",
+    ):
+        subprocess.run(["tc", "-n", h3, *words.split()], check=True)
+    out, _ = run("--hosts", "h1:2,h2,h3", "doctor", "--report", "it.html").communicate(timeout=420)
+    parts = parts_of(tmp_path / "it.json")
+    assert parts["links"]["verdict"] == "note" and "(h2 and h3)" in parts["links"]["text"], out
+    assert [node["host"] for node in parts["nodes"]["records"]] == ["h1", "h2", "h3"]
+    assert not [name for name, part in parts.items() if part["verdict"] == "FAIL"], out
+
+
+def test_the_report_of_the_doctor_names_a_cut_link(run, hosts, tmp_path):
+    cut_h2_from_h3()
+    out, _ = run("--hosts", "h1,h2,h3", "doctor", "--report", "it.html").communicate(timeout=120)
+    assert parts_of(tmp_path / "it.json")["links"]["text"] == "messages do not pass on 1 link: h2 and h3", out

@@ -86,17 +86,36 @@ def preflight(data: Path | None, knows_data: bool = True) -> None:
     know the `data`.
     """
     comm = MPI.COMM_WORLD
+    places, task, links = _try_links(comm)
+    own = tuple(facts().items()) if task.reads_installation else None
+    content = content_of(data) if task.partners is not None and knows_data else None
+    results = _gather(comm, Result(own, content, links), _patience(comm))
+    if comm.rank == 0:
+        _conclude(places, {rank: result for result, ranks in results.items() for rank in ranks}, data)
+    _scatter(comm, {}, 2 * _patience(comm))  # nobody goes on before the verdict
+
+
+def sample_links() -> tuple[list[Link], dict[int, str]]:
+    """Try only the links. Return them and the hosts by rank on rank 0, and nothing on the others. Collective."""
+    comm = MPI.COMM_WORLD
+    places, _, links = _try_links(comm)
+    every = _gather(comm, links, _patience(comm))
+    _scatter(comm, {}, 2 * _patience(comm))
+    hosts = {rank: host for (host, _), ranks in places.items() for rank in ranks}
+    return [link for of_node in every for link in of_node], hosts
+
+
+def _try_links(comm: MPI.Intracomm) -> tuple[dict[tuple[str, int], list[int]], Task, tuple[Link, ...]]:
+    """Return the ranks by host and view on rank 0, this rank's task, and its links to higher ranks."""
     _greet(comm)
     places = _gather(comm, (platform.node(), _view()), 4 * (DEADLINE + IMPORTING))
     task = _scatter(comm, _tasks(places), 8 * (DEADLINE + IMPORTING))
-    links = _meet_all(comm, task.partners or [])
-    own = tuple(facts().items()) if task.reads_installation else None
-    patience = LOOKING + 4 * DEADLINE * len(_masks(comm.size))
-    content = content_of(data) if task.partners is not None and knows_data else None
-    results = _gather(comm, Result(own, content, links), patience)
-    if comm.rank == 0:
-        _conclude(places, {rank: result for result, ranks in results.items() for rank in ranks}, data)
-    _scatter(comm, {}, 2 * patience)  # nobody goes on before the verdict
+    return places, task, _meet_all(comm, task.partners or [])
+
+
+def _patience(comm: MPI.Intracomm) -> float:
+    """Return the seconds in which a rank must have reported its results."""
+    return LOOKING + 4 * DEADLINE * len(_masks(comm.size))
 
 
 def _view() -> int:

@@ -109,6 +109,11 @@ class MPIWorld(ScheduledWorld):
         job = MPI.Intracomm(MPI.COMM_WORLD)
         return cls(job, clock_offset(job), engine, agreed_tables(job, tuning))
 
+    @property
+    def library_comm(self) -> MPI.Intracomm:
+        """These ranks, for calls of the MPI library's own collectives."""
+        return self._comm
+
     def _shared_engine(self, asked: str) -> SharedEngine | None:
         """The engine of one node, if the ranks are on one, and may reach each other's memory."""
         if asked == "mpi" or self.size == 1:
