@@ -54,16 +54,11 @@ def doctor(
     launched = environment_rank(os.environ)
     alone = launched is None or (launched.size == 1 and launched.launcher.startswith("srun"))
     speaks = launched is None or launched.rank == 0
-    try:
-        evidence, refusal = None if report_file is None else _evidence(report_file, json_file, speaks), ""
-    except UsageError as error:  # the other ranks may not see it, and would wait in the start of MPI
-        evidence, refusal = None, str(error)
+    evidence = None if report_file is None else _evidence(report_file, json_file, speaks)
     here = _own_facts(alone)
     has_mpi = not alone and _start_mpi(here)
-    if refusal := _from_rank_0(refusal, here) if has_mpi and report_file is not None else refusal:
-        raise UsageError(refusal, agreed=True)
-    if has_mpi and evidence is not None:
-        evidence.try_links()
+    if evidence is not None:
+        evidence.meet(has_mpi)
     report = _report_alone(here) if alone else _report_of_ranks(here)
     findings = [] if report is None else diagnose(report)
     if report is not None:
@@ -91,21 +86,14 @@ def doctor(
 
 
 def _evidence(page: Path, json_file: Path | None, speaks: bool) -> "Evidence":
-    """Begin the report, which only the rank that `speaks` writes. Raise `UsageError` if it cannot be written."""
+    """Begin the report, which only the rank that `speaks` writes. Raise `UsageError` for a wrong name."""
     from mpitrain.doctor.evidence import Evidence
 
     if page.suffix != ".html":
-        raise UsageError(f"--report {page}: expected a name that ends in .html, such as cluster.html")
+        raise UsageError(f"--report {page}: expected a name that ends in .html, such as cluster.html", agreed=True)
     if json_file is not None and json_file.resolve() == page.with_suffix(".json").resolve():
-        raise UsageError(f"--json {json_file}: --report writes this file; omit --json, or name another")
+        raise UsageError(f"--json {json_file}: --report writes this file; omit --json, or name another", agreed=True)
     return Evidence(page, speaks)
-
-
-def _from_rank_0(text: str, here: Facts) -> str:
-    from mpitrain.engines.mpi.start import MPI
-
-    with _patience(here):
-        return str(MPI.COMM_WORLD.bcast(text))
 
 
 def _own_facts(alone: bool) -> Facts:

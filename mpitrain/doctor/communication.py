@@ -24,13 +24,17 @@ SIZES = (64, KIB, 16 * KIB, 128 * KIB, MIB, 4 * MIB, 16 * MIB)
 COPIES = 16
 """How many times the size a rank needs in memory, with the numbers of the check."""
 
-ROUNDS = 11
+ROUNDS, SAMPLE = 11, 5e-3
+"""Samples of each call, and the seconds that one should take at most."""
 
 OF_TRAINING = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 """The collectives that are tuned."""
 
 MATTERS = 1.25
 """From this ratio on, a difference of two times is more than the noise of so few rounds."""
+
+IMPLAUSIBLE = 8
+"""No MPI library is so many times slower on average, unless its ranks spin on cores that they share."""
 
 MOST_CALIBRATED = 8
 """Ranks. The fit follows the programs of all of them."""
@@ -69,7 +73,7 @@ def _beside_library(occasion: Occasion, world: World | None) -> Iterator[Record]
     with_data = [name for name, kind in BENCHED.items() if kind.bus is not None]
     for nbytes, collective in occasion.in_time([(0, "barrier"), *product(_sizes(occasion), with_data)]):
         if world is not None:
-            yield from records_of(world, collective, Measurement([nbytes], ROUNDS))
+            yield from records_of(world, collective, Measurement([nbytes], ROUNDS, longest_sample=SAMPLE))
 
 
 def _sizes(occasion: Occasion) -> list[int]:
@@ -84,11 +88,13 @@ def judge_collectives(records: Sequence[Record]) -> Judgement:
     """Say how much faster we are than the MPI library, and where it wins."""
     ratios = {name: [one["ratio"] for one in records if one["collective"] == name] for name in BENCHED}
     means = {name: geometric_mean(found) for name, found in ratios.items() if found}
+    mean, largest = geometric_mean(means.values()), format_size(max(one["nbytes"] for one in records))
     text = (
-        f"{counted(len(means), 'collective')} on {records[0]['ranks']:,} ranks give the MPI library's results, up to "
-        f"{format_size(max(one['nbytes'] for one in records))}; on average they are "
-        f"{geometric_mean(means.values()):.2f} times as fast"
+        f"ours and the MPI library's give the same, right results on {records[0]['ranks']:,} ranks, in "
+        f"{counted(len(records), 'case')} up to {largest}; on average ours are {mean:.2f} times as fast"
     )
+    if mean > IMPLAUSIBLE:
+        return NOTE, f"{text}, which is not plausible", "give each rank a core of its own, and measure again"
     losses = sorted((one for one in records if one["ratio"] * MATTERS < 1), key=lambda one: one["ratio"])
     if not losses:
         return OK, text

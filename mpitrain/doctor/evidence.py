@@ -57,6 +57,7 @@ START, LINKS = "start", "links"
 
 UNFINISHED = (FAIL, "has not ended: it still runs, or the job has stopped in it", "see the job's output")
 NOT_RUN = (NOTE, "not run")
+ONE_NODE = (NOTE, f"not run: it needs {NODES}")
 
 FREE_TEXTS = ("text", "remedy", "host", "hosts", "file")
 """The fields that may hold something of the user's. The others hold numbers, or names of software and hardware."""
@@ -77,28 +78,41 @@ class Evidence:
         self._abandoned: list[BaseException] = []  # with their frames: other ranks may still read that memory
         for name in (START, LINKS, *(part.name for part in PARTS)):
             self._note(name, NOT_RUN)
-        self._note(LINKS, (NOTE, f"not run: it needs {NODES}"))
-        for file in (page, page.with_suffix(".json")) * writes:
-            check_writable("--report", file)
-        self._begin(START)
+        self._refusal = ""  # which the other ranks hear of when MPI has started
+        try:
+            for file in (page, page.with_suffix(".json")) * writes:
+                check_writable("--report", file)
+            self._begin(START)
+        except UsageError as error:
+            self._refusal, self._writes = str(error), False
 
-    def try_links(self) -> None:
-        """Sample the links between the hosts. End the job if one is broken: all else would hang. Collective."""
+    def meet(self, has_mpi: bool) -> None:
+        """Try the links. Then raise `UsageError` on all ranks if the files cannot be written. Collective."""
+        if has_mpi:
+            from mpitrain.engines.mpi.start import MPI
+
+            self._try_links()
+            self._refusal = MPI.COMM_WORLD.bcast(self._refusal)
+        if self._refusal:
+            raise UsageError(self._refusal, agreed=True)
+
+    def _try_links(self) -> None:
+        """Sample the links between the hosts. End the job if one is broken: all else would hang."""
         from mpitrain.engines.mpi.preflight import sample_links
         from mpitrain.engines.mpi.start import MPI
 
+        self._begin(LINKS)
         links, hosts = sample_links()
         records = [
             {"hosts": [hosts[rank] for rank in link.ranks], "seconds": link.latency, "bytes_per_second": link.rate}
             for link in links
         ]
-        if records:
-            finding = self._note(LINKS, communication.judge_links(records), records)
-            if finding.verdict == FAIL:
-                self._note(START, (NOTE, "not run: it would wait for the broken links"))
-                self._write()
-                say_last(f"mpitrain: doctor: {finding.text}; {finding.mend}. The report is {self._page}")
-                MPI.COMM_WORLD.Abort(1)
+        finding = self._note(LINKS, communication.judge_links(records) if records else ONE_NODE, records)
+        if finding.verdict == FAIL:
+            self._note(START, (NOTE, "not run: it would wait for the broken links"))
+            self._write()
+            say_last(f"mpitrain: doctor: {finding.text}; {finding.mend}. The report is {self._page}")
+            MPI.COMM_WORLD.Abort(1)
 
     def add_checks(self, report: Report | None, findings: Sequence[Finding]) -> None:
         """Add what the doctor has found without measuring. Only rank 0 has a `report`."""

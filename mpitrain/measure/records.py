@@ -26,7 +26,10 @@ Record = dict[str, Any]
 
 
 class Measurement(NamedTuple):
-    """The calls to measure; the fields are options of `bench`. By default, the plain call on an ordinary array."""
+    """The calls to measure, as the options of `bench` name them. By default, the plain call on an ordinary array.
+
+    With a `longest_sample`, in seconds, slow calls are repeated less often.
+    """
 
     sizes: Sequence[int]
     rounds: int
@@ -36,6 +39,7 @@ class Measurement(NamedTuple):
     call: str | None = "adhoc"
     seed: int = 0
     is_predicted: bool = False
+    longest_sample: float | None = None
 
 
 def records_of(world: World, collective: str, options: Measurement) -> Iterator[Record]:
@@ -64,6 +68,8 @@ def records_of(world: World, collective: str, options: Measurement) -> Iterator[
             check(world, collective, side, options.seed)
         calls = calls_in_a_row(nbytes)
         runs, predicted = [side.run for side in sides], options.is_predicted
+        if options.longest_sample is not None:
+            calls = max(1, min(calls, int(options.longest_sample / take_turns(world, runs, rounds=1).max())))
         before = barrier_seconds(world) if predicted else 0.0
         seconds = take_turns(world, runs, options.rounds, calls, uncounted(calls) if predicted else 0)
         barrier = {"barrier_us": 1e6 * min(before, barrier_seconds(world))} if predicted else {}

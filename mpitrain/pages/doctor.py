@@ -16,6 +16,9 @@ SHOWN_FIRST = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 MOST_ROWS = 8
 """Of nodes and of links: the slowest are shown."""
 
+LEAST_GAIN = 1.1
+"""Smaller gains of a tuning table are noise."""
+
 JOB = {
     "nodes": "nodes",
     "ranks": "ranks",
@@ -127,7 +130,9 @@ def _training(sheet: Sheet, meshes: Sequence[Record], scaling: Sequence[Record])
 
 
 def _tuning(sheet: Sheet, records: Sequence[Record]) -> None:
-    gains = sorted((record for record in records if (record["gain"] or 1) > 1), key=lambda record: -record["gain"])
+    gains = sorted(
+        (record for record in records if (record["gain"] or 1) > LEAST_GAIN), key=lambda record: -record["gain"]
+    )
     if gains:
         sheet.text("h2", "Where a tuning table gains most")
         rows = [

@@ -125,6 +125,11 @@ def test_inference_gets_all_ranks_and_the_gpus(told, line):
     assert "#SBATCH" not in told(*line.split(), "--epochs", "3")
 
 
+def test_the_doctor_is_no_training_and_finds_the_gpus_by_itself(told):
+    text = told("--nodes", "2", "--gpus-per-node", "4", "doctor", "--report", "it.html")
+    assert " run --ranks-per-node 4 doctor --report it.html &" in text and "#SBATCH --no-requeue\n" in text
+
+
 def test_options_without_a_value(told):
     text = told(site="[submit]\ncontiguous = true\nspread-job = false\nexclusive = false\n")
     assert "#SBATCH --contiguous\n" in text and "spread-job" not in text and "exclusive" not in text

@@ -400,3 +400,15 @@ def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
     finally:
         cluster.close()
     assert summary(tmp_path / "run")["ranks"] == 6
+
+
+def test_the_report_of_the_doctor(cluster, tmp_path):
+    cluster.wait(cluster.idle, 60)
+    words = ("submit", "--nodes", "2", "--ranks-per-node", "2", "doctor", "--report", "it.html")
+    told = cluster(*PROGRAM, *words, PWD=str(tmp_path), OMPI_MCA_mpi_yield_when_idle="1")  # the nodes share cores
+    job, log = re.match(r"job (\d+): its output is (.*)\n", told).groups()
+    cluster.wait(lambda: cluster.state(job), 420, tmp_path / log)
+    assert cluster.state(job) == "COMPLETED", (tmp_path / log).read_text()
+    report = json.loads((tmp_path / "it.json").read_text())
+    assert (report["job"]["nodes"], report["job"]["ranks"]) == (2, 4)
+    assert [part["name"] for part in report["parts"] if not part["records"]] == ["start", "GPUs"]

@@ -78,9 +78,10 @@ def test_where_the_library_wins_is_said():
     verdict, text, remedy = communication.judge_collectives(records)
     assert (verdict, remedy.endswith("mpitrain tune allreduce")) == ("note", True)
     assert text.endswith(
-        "they are 2.00 times as fast. The library wins in 1 of 3 cases, by up to 2.0 times (allreduce of 1 MiB)"
+        "ours are 2.00 times as fast. The library wins in 1 of 3 cases, by up to 2.0 times (allreduce of 1 MiB)"
     )
     assert communication.judge_collectives(records[::2])[0] == "OK"
+    assert communication.judge_collectives([records[0] | {"ratio": 120}])[1].endswith("which is not plausible")
 
 
 def test_a_table_is_advised_only_if_it_gains():

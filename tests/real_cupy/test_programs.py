@@ -100,3 +100,21 @@ def test_doctor_asks_the_real_cupy(python, nccl, found):
 def test_doctor_is_content_with_cupy_on_a_login_node(mpitrain, python):
     code, out, _ = mpitrain("doctor")
     assert code == 0 and "CuPy is installed, but this machine has no GPU" in out, out
+
+
+REPORT = """
+from mpitrain.cli import main
+from mpitrain.doctor import communication, evidence, trainings
+communication.SIZES, trainings.TIMED, trainings.TIMED_STEPS = (64, 1024), trainings.COMPARED["data"], 3
+evidence.GRACE = 900.0  # the mock compiles and interprets every kernel
+main(["doctor", "--report", "it.html"])
+"""
+
+
+def test_the_report_of_the_doctor_compares_the_gpus_with_the_cpu(python, tmp_path):
+    code, out, errors = python(2, "-m", "mock_cuda", "-c", REPORT)
+    assert code == 0, out + errors
+    (part,) = (part for part in json.loads((tmp_path / "it.json").read_text())["parts"] if part["name"] == "GPUs")
+    (record,) = part["records"]
+    assert (part["verdict"], record["gpus"], record["transport"]) == ("OK", 2, "nccl")
+    assert 0 < record["difference"] < 1e-4 and record["step_seconds"] > 0
