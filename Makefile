@@ -25,11 +25,11 @@ ROOT := $(if $(filter 0,$(shell id -u)),OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_
 
 SUITES   := $(addprefix test-,plain $(shell sed -n 's/^ *\([a-z0-9]*\): (suite) .*/\1/p' setup.cfg))
 LAUNCHES := $(addprefix test-mpi-,1 2 3 4 5 7 8)
-ELSEWHERE := test-mpich test-openmpi4 test-intel test-lowest
+ELSEWHERE := test-mpich test-openmpi4 test-intel test-lowest test-newest
 C_SOURCES := $(wildcard kernels/native/*.[ch])
 PYTEST    = $(BIN)/python -m pytest $(if $(ONLY),-m '$(ONLY)')
 
-.PHONY: help train quick durations test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs bench gpu-check clean
+.PHONY: help train quick durations test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs dist bench gpu-check clean
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -51,7 +51,7 @@ durations:  ## measure anew the table by which `make quick` knows slow tests; on
 
 test: test-plain test-mpi-3  ## the main tests, in some minutes: plain ones, and 3 real ranks
 
-test-all:  ## every suite, number of ranks and MPI library, the lowest versions, the sanitizer and a short soak
+test-all:  ## every suite, number of ranks and MPI library, the lowest and newest versions, the sanitizer and a short soak
 	$(MAKE) --keep-going $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak MINUTES=1 FAULTS=10
 
 # test-SUITE: ## the tests with one marker, such as test-jobs or test-torch; setup.cfg lists them
@@ -97,7 +97,7 @@ test-coupling: .venv-conda/installed
 WORKERS = auto
 test-docs test-jobs: WORKERS = $(if $(filter mpich intel,$(MPI)),0,4)
 test-course test-frameworks: WORKERS = 2
-test-busy test-coupling test-install test-mpi4py test-pages test-published test-recipes test-slurm test-trainers: WORKERS = 0
+test-busy test-coupling test-dist test-install test-mpi4py test-pages test-published test-recipes test-slurm test-trainers: WORKERS = 0
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
@@ -125,6 +125,13 @@ test-intel:  ## the same with Intel MPI
 test-lowest:  ## train, resume and run the plain tests with the lowest versions that setup.cfg allows
 	mkdir -p build && sed -nE 's/^    ([A-Za-z0-9_-]+)>=/\1==/p' setup.cfg > build/lowest.txt
 	$(MAKE) VENV=.venv-lowest CONSTRAINTS=build/lowest.txt test-plain test-mpi-2
+
+test-newest: export PIP_UPGRADE = 1
+test-newest: export PIP_UPGRADE_STRATEGY = eager
+test-newest:  ## the main tests and those against PyTorch, with the newest versions that pip gives
+	rm -f .venv-newest*/installed*
+	$(MAKE) VENV=.venv-newest CONSTRAINTS= test
+	$(MAKE) VENV=.venv-newest-torch CONSTRAINTS= test-torch
 
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
 test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSanitizer: reads and writes beside their arrays
@@ -155,6 +162,25 @@ docs: $(VENV)/installed-lint  ## the manual as a site with search and reference:
 	rm -rf build/site
 	$(BIN)/python docs/site/build.py
 
+# A wheel needs the C library against which it was linked, or a later one. conda-forge has that of RHEL 8.
+GLIBC := 2.28
+DIST  := $(CURDIR)/.venv-dist
+MACHINE = $(shell uname -m)
+test-dist: dist
+dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 on, in dist/; it needs micromamba or conda
+	rm -rf dist build/dist
+	PATH=$(DIST)/bin:$$PATH CC=gcc LDSHARED='gcc -shared -s' $(DIST)/bin/python -m build --quiet --outdir build/dist
+	PATH=$(DIST)/bin:$$PATH auditwheel repair --plat manylinux_$(subst .,_,$(GLIBC))_$(MACHINE) --wheel-dir dist build/dist/*.whl
+	cp build/dist/*.tar.gz dist
+	$(DIST)/bin/twine check --strict dist/*
+
+.venv-dist/installed:
+	rm -rf $(@D)
+	$(CONDA) create --quiet --yes --prefix $(DIST) --override-channels -c conda-forge \
+	    python=3.11 pip gcc sysroot_linux-$(MACHINE:x86_64=64)=$(GLIBC)
+	$(DIST)/bin/python -m pip install --quiet build auditwheel patchelf twine
+	@touch $@
+
 bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about an hour on a quiet machine
 	$(INSTALL_PROGRAM)
 	$(if $(ROOT),@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed)
@@ -164,7 +190,7 @@ gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; write
 	$(PYTHON) benchmarks/gpu_check $(ARGS)
 
 clean:  ## remove the environments and what tools left behind
-	rm -rf .venv .venv-* build kernels/*.so *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf .venv .venv-* build dist kernels/*.so *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 # Stamps: what is installed is installed again only when these files say something new.
 PACKAGE := setup.cfg setup.py pyproject.toml $(C_SOURCES)

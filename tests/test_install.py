@@ -88,7 +88,7 @@ def test_plain_install_has_the_licences(installed):
 
 @gate
 def test_plain_install_runs(installed, tmp_path):
-    done = python(tmp_path, "-m", "mpitrain", "--help", PYTHONPATH=str(installed), NO_COLOR="1")
+    done = python(tmp_path, "-m", "mpitrain", "train", "--help", PYTHONPATH=str(installed), NO_COLOR="1")
     assert "--epochs" in done.stdout
 
 
@@ -119,6 +119,9 @@ def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(install
     found = {"PYTHONPATH": f"{target}:{sysconfig.get_path('purelib')}", "COLUMNS": "200", "MPITRAIN_KERNELS": ""}
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
     assert "numpy (the kernels are not compiled: steps take" in done.stdout
+    assert done.stderr.count("the kernels are not compiled, so NumPy computes") == 1
+    assert "install a C compiler and Python's headers, then install mpitrain again" in done.stderr
+    assert not python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found | {"MPITRAIN_KERNELS": "numpy"}).stderr
     (target / "mpitrain/kernels/_native.abi3.so").write_text("built for another machine")
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
     assert "numpy (the kernels do not load here: " in done.stdout

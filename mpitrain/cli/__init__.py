@@ -22,22 +22,50 @@ if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get
     app: App
 
 COMMANDS = {
-    "Train": ("train", "data", "sweep", "compare", "run", "submit", "runs", "report", "models", "mesh"),
-    "Use what a run has learnt": ("eval", "predict", "generate", "checkpoint"),
-    "Run programs written for mpi4py or PyTorch": ("exec",),
-    "Study algorithms, without MPI": (
-        "prove",
-        "draw",
-        "gallery",
-        "price",
-        "export-schedule",
-        "synthesise",
-        "scale",
-        "teach",
-    ),
-    "Measure and check this machine": ("doctor", "autopsy", "bench", "tune", "explain", "calibrate"),
+    "Train": {
+        "train": "Train a model. The default; see mpitrain train --help.",
+        "run": "Start a training, another command or a program on N ranks.",
+        "submit": "The same in a SLURM job, which outlives its time limit.",
+        "data": "Show how a file or folder would be read.",
+        "models": "List the built-in models, and their recipes.",
+        "mesh": "Plan how ranks share a model: memory and time of a step.",
+        "sweep": "Search for hyperparameters, with many trials in one job.",
+        "compare": "Train with several strategies, and compare them.",
+        "runs": "List the runs in a folder.",
+        "report": "Write a page about a run: curves, results, slow ranks.",
+    },
+    "Inference": {
+        "eval": "Evaluate a run on held-out or new data.",
+        "predict": "Predict classes, numbers or fields for new samples.",
+        "generate": "Continue texts with a language model.",
+        "checkpoint": "Verify a checkpoint, or export it: ONNX, transformers.",
+    },
+    "Programs written for mpi4py or PyTorch": {"exec": "Run one unchanged, on real or virtual ranks."},
+    "Study collective algorithms, without MPI": {
+        "draw": "Show what each rank sends, round by round.",
+        "prove": "Prove an algorithm correct, also your own.",
+        "price": "Predict what algorithms cost on an interconnect.",
+        "scale": "Predict how far data parallel training scales.",
+        "synthesise": "Make an algorithm for one interconnect.",
+        "export-schedule": "Write an algorithm as MSCCL's XML, or as GOAL.",
+        "gallery": "Write a site with animations of all algorithms.",
+        "teach": "Take or teach a course of eleven lessons.",
+    },
+    "Check and measure your machine or cluster": {
+        "doctor": "Check a job; --report FILE.html measures it, too.",
+        "bench": "Time our collectives beside the MPI library's.",
+        "tune": "Time all algorithms, so that auto takes the fastest.",
+        "explain": "Say which algorithm auto takes, and why.",
+        "calibrate": "Measure what a message costs, for predictions.",
+        "autopsy": "Find where the ranks of a dead job went different ways.",
+    },
 }
-"""Each is the function of its name in the file of its name, which is loaded when the command is used."""
+"""By group, each command's line in `mpitrain --help`. A command is the function of its name in the file of its name,
+which is loaded when the command is used."""
+
+ABOUT = """Train neural networks on many MPI processes, with explicit collectives.
+
+Try `mpitrain run -n 4`. For options: `mpitrain COMMAND --help`."""
 
 FOR_ONE_RANK = (
     "runs", "report", "models", "mesh", "checkpoint", "prove", "draw", "gallery", "price", "export-schedule",
@@ -88,25 +116,26 @@ def options_from_files(app: "App", commands: tuple[str, ...], arguments: "Argume
 
 
 @cache
-def _app() -> "App":
-    """Return the parser of all commands."""
+def _app(is_overview: bool = False) -> "App":
+    """Return the parser of all commands. The overview only lists them, with their lines of `COMMANDS`."""
     from cyclopts import App, Group, Parameter
 
     app = App(
         name="mpitrain",
-        help="Train neural networks on many MPI processes. Every collective algorithm is written out, rank by rank.",
+        help=ABOUT,
         usage="Usage: mpitrain [COMMAND] [OPTIONS]",
         version=__version__,
         config=options_from_files,
         suppress_keyboard_interrupt=False,
         default_parameter=Parameter(allow_repeating=True),  # the last counts, as scripts with "$@" at the end expect
     )
-    app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
-    for place, (title, names) in enumerate(COMMANDS.items()):
+    others = app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
+    app.register_install_completion_command(group=others, help="Let Tab complete commands and options.")
+    for place, (title, lines) in enumerate(COMMANDS.items()):
         group = Group(title, sort_key=(0, place))
-        for name in names:
-            function = name.replace("-", "_")
-            app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group)
+        for order, (name, line) in enumerate(lines.items()):
+            function, listed = name.replace("-", "_"), line if is_overview else None
+            app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group, sort_key=order, help=listed)
     return app
 
 
@@ -160,15 +189,26 @@ def _shortcut(arguments: list[str]) -> AbstractContextManager[None]:
         from mpitrain.cli.early_start import early_start
 
         return early_start(launched, _command_of(arguments), arguments)
-    if arguments in (["--help"], ["-h"]) and sys.stdout and "numpy" not in sys.modules:  # no program has added models
-        from mpitrain.cli.help_cache import remembered
-
-        return remembered()
     return nullcontext()
 
 
 def _command_of(arguments: list[str]) -> str:
     return arguments[0] if arguments and not arguments[0].startswith("-") else "train"
+
+
+def _load_command(app: "App", arguments: list[str], names: list[str], of_process: bool) -> list[str]:
+    """Load the command that the `arguments` ask for. Return them, with `train` in front if they ask for its help."""
+    command = _command_of(arguments)
+    if of_process and command in names:
+        with collector_paused():  # modules are no garbage: it need not look at them, now or later
+            _ = app[command]
+            gc.freeze()
+    if arguments[:1] == [command] and command in names:
+        return arguments
+    if app.default_command is None:
+        app.default(import_module("mpitrain.cli.train").train)
+    asks_for_help = {"--help", "-h"} & set(arguments) and arguments[0] != "--install-completion"
+    return ["train", *arguments] if asks_for_help and command == "train" else arguments
 
 
 def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
@@ -177,20 +217,12 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
 
         from cyclopts import CycloptsError, UnknownOptionError, UnusedCliTokensError
 
-    app = _app()
+    app, names = _app(), [name for names in COMMANDS.values() for name in names]
     try:
-        names = [name for names in COMMANDS.values() for name in names]
-        if of_process and _command_of(arguments) in names:
-            with collector_paused():  # modules are no garbage: it need not look at them, now or later
-                _ = app[_command_of(arguments)]
-                gc.freeze()
-        if not (arguments and arguments[0] in names) and app.default_command is None:
-            from mpitrain.cli.train import train
-
-            app.default(train)
-            if {"--help", "-h"} & set(arguments):
-                for name in names:
-                    _ = app[name]  # loads it, so that the list says what it does
+        if arguments in (["--help"], ["-h"]):
+            app = _app(is_overview=True)
+        else:
+            arguments = _load_command(app, arguments, names, of_process)
         code = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
         sys.stdout.flush()
     except UnusedCliTokensError as error:

@@ -243,9 +243,12 @@ def _families() -> list[str]:
 
 
 def near(name: str, names: Iterable[str], of: str = "") -> str:
-    """What to expect in the place of `name`: the nearest names, if any, and the command that lists all."""
-    listed = f"that `mpitrain prove{of and f' {of}'}` lists"
-    close = get_close_matches(name.partition("(")[0], list(names))
+    """Return what to expect in the place of `name`: the nearest names, if any, and the command that lists all.
+
+    A word such as "tree" gets all names that have it, in the catalogue's order, which begins with the textbook's.
+    """
+    listed, typed, names = f"that `mpitrain prove{of and f' {of}'}` lists", name.partition("(")[0], list(names)
+    close = [one for one in names if typed.lower() in one.split("_")] or get_close_matches(typed, names)
     return f"{', '.join(close)} or another {listed}" if close else f"one {listed}"
 
 

@@ -8,8 +8,10 @@ under mpirun or srun. Rank, size and addresses are those of the job; no environm
 
 from mpitrain.torch import outside
 from mpitrain.torch.monitored_barrier import allow_monitored_barrier
+from mpitrain.torch.versions import HAS_BACKEND_REGISTRY
 
-allow_monitored_barrier()
+if not HAS_BACKEND_REGISTRY:
+    allow_monitored_barrier()
 _STARTER = outside.starter()
 if _STARTER is None:
     from mpitrain.torch import backend

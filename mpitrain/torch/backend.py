@@ -21,6 +21,7 @@ from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
+from mpitrain.torch.versions import HAS_BACKEND_REGISTRY
 
 _SERVED = {"mpitrain"}
 """The backends for the CPU whose groups are ours."""
@@ -141,8 +142,23 @@ def world_of(ranks: Sequence[int], name: str) -> MPIWorld:
 
 def replace_gloo() -> None:
     """Make our groups for programs that ask for gloo; the groups say that they are gloo's."""
-    make, known, process = distributed_c10d._new_process_group_helper, distributed_c10d._world.pg_map, os.getpid()
     _SERVED.add("gloo")
+    if not HAS_BACKEND_REGISTRY:
+        return _replace_gloo_in_helper()
+    process = os.getpid()
+
+    def create_for_gloo(options: Any, more: Any) -> Any:
+        is_beside_nccl = options.process_group.name() == "nccl" and torch.cuda.is_available()
+        if os.getpid() != process or is_beside_nccl:
+            return dist.ProcessGroupGloo(options.store, options.group_rank, options.group_size, options.timeout)
+        return create(options, more)
+
+    dist.Backend.register_backend("gloo", create_for_gloo, extended_api=True, devices=["cpu", "cuda"])
+
+
+def _replace_gloo_in_helper() -> None:
+    """Do the same where PyTorch makes gloo's groups in a private function."""
+    make, known, process = distributed_c10d._new_process_group_helper, distributed_c10d._world.pg_map, os.getpid()
 
     def make_ours(size: int, rank: int, ranks: list[int], asked: str, *rest: Any, **others: Any) -> Any:
         if "mpitrain" in asked or not is_ours(asked) or os.getpid() != process:

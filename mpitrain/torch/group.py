@@ -23,7 +23,11 @@ Tensors = list[torch.Tensor]
 
 
 class Group(dist.ProcessGroup):
-    """Some ranks of the job, and the World that they share."""
+    """Some ranks of the job, and the World that they share.
+
+    PyTorch 2.14 also lets Python extend the backend inside a group. But `gather_single` does not reach such a backend,
+    and `recv` from any rank does not learn the sender. So this is a whole group.
+    """
 
     _device_types = (torch.device("cpu"),)
 
@@ -68,6 +72,8 @@ class Group(dist.ProcessGroup):
     def _get_backend(self, device: Any) -> "Group":
         """There is none behind it."""
         return self
+
+    get_backend = _get_backend
 
     def getBackendName(self) -> str:
         return "mpitrain"
@@ -240,6 +246,20 @@ class Group(dist.ProcessGroup):
             return [self.world.start_gather(bytes_of(flat(own)), bytes_of(whole), root)]
 
         return self.ask("gather", begin, parts, opts)
+
+    def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Operation:
+        """Gather into the root's one tensor. The `output` of other ranks is not used."""
+        if self.world.rank != root_of(opts):
+            return self.gather([], [own], opts)
+        ((whole, own),) = self._wholes_and_parts("gather", [output], [own])
+
+        def begin(after: After) -> list[Work]:
+            part = bytes_of(joined([own]))  # a copy, since it may be a part of `whole`
+            return [self.world.start_gather(part, bytes_of(writable(whole, after)), self.world.rank)]
+
+        return self.ask("gather", begin, [output], opts)
+
+    gather_into_tensor = gather_single
 
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any = None) -> Operation:
         own, root = only("scatter", outputs), root_of(opts)

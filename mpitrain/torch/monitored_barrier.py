@@ -1,4 +1,4 @@
-"""`monitored_barrier`, which names the ranks that are late. PyTorch has it for gloo alone."""
+"""`monitored_barrier`, which names the ranks that are late. PyTorch before 2.14 has it for gloo alone."""
 
 import time
 from datetime import timedelta

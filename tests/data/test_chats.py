@@ -5,11 +5,13 @@ import gzip
 import json
 import re
 from dataclasses import replace
+from functools import partial
 from itertools import count, groupby
 
 import numpy as np
 import pyarrow as pa
 import pytest
+import tokenizer_json
 import tokenizers
 from chat_templates import CALLS, PROMPT, STYLES, marked, plain, turns
 from editions import as_released
@@ -254,13 +256,11 @@ CALLED = '<call>tide {"port": "Brest"}</call><|im_end|>'
 @pytest.fixture
 def read(tmp_path):
     """Return a function that reads records by a template. It returns the texts, with « and » around what is learnt."""
-    letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({one: at for at, one in enumerate(letters)}, []))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = tokenizers.decoders.ByteLevel()
-    tokenizer.add_special_tokens(["<|endoftext|>", "<|im_start|>", "<|im_end|>"])
-    tokenizer.save(str(tmp_path / "tokenizer.json"))
-    numbers = count()
+    model = {"type": "BPE", "vocab": tokenizer_json.numbered(tokenizer_json.byte_letters()), "merges": []}
+    steps = dict.fromkeys(("pre_tokenizer", "decoder"), tokenizer_json.BYTE_LEVEL)
+    tokenizer_json.write(tmp_path / "tokenizer.json", model, ["<|endoftext|>", "<|im_start|>", "<|im_end|>"], **steps)
+    loaded, numbers = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json")), count()
+    decode = partial((loaded.compile() if hasattr(loaded, "compile") else loaded).decode, skip_special_tokens=False)
 
     def read(template, *records, ending=".jsonl", edition=None, **options):
         write_json(tmp_path / "tokenizer_config.json", {"eos_token": "<|im_end|>", "chat_template": template})
@@ -273,9 +273,7 @@ def read(tmp_path):
         for inputs, targets, mask, counts in zip(*batch, strict=True):
             tokens = zip([*inputs[mask], targets[mask][-1]], [False, *counts[mask]], strict=True)
             parts = [([int(one) for one, _ in some], loss) for loss, some in groupby(tokens, lambda token: token[1])]
-            texts.append(
-                "".join(("«{}»" if loss else "{}").format(tokenizer.decode(ids, False)) for ids, loss in parts)
-            )
+            texts.append("".join(("«{}»" if loss else "{}").format(decode(ids)) for ids, loss in parts))
         return texts[: len(texts) // 2]
 
     return read

@@ -4,6 +4,7 @@ import json
 import wave
 
 import numpy as np
+import tokenizer_json
 
 WORDS = ["the", "a", "film", "book", "is", "was", "good", "bad", "very", "not", "long", "short", "and", "why", "yes"]
 TURNS = "{% for m in messages %}<{{ m.role }}> {{ m.content }} </s> {% endfor %}"
@@ -16,25 +17,21 @@ MARKS = {
 
 def write_text_model(folder, takes="next token", **config):
     """Write a tokenizer of whole words, and the `config` beside it. Return the tokens in the order of their ids."""
-    import tokenizers
-
     tokens = [*MARKS[takes], *WORDS]
-    ids = {token: number for number, token in enumerate(tokens)}
+    ids, steps = tokenizer_json.numbered(tokens), {"pre_tokenizer": {"type": "WhitespaceSplit"}}
     if takes == "next token":
-        tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(ids, "<unk>"))
+        model = {"type": "WordLevel", "vocab": ids, "unk_token": "<unk>"}
         single, pair = "<s> $A", "<s> $A <s>:1 $B:1"
         config = {"bos_token": "<s>", "eos_token": "</s>", "chat_template": TEMPLATE} | config
     else:
-        tokenizer = tokenizers.Tokenizer(tokenizers.models.WordPiece(ids, unk_token="[UNK]"))
-        tokenizer.normalizer = tokenizers.normalizers.BertNormalizer()
+        model = {"type": "WordPiece", "vocab": ids, "unk_token": "[UNK]"}
+        model |= {"continuing_subword_prefix": "##", "max_input_chars_per_word": 100}
+        steps["normalizer"] = tokenizer_json.BERT_NORMALISER
         single, pair = "[CLS] $A [SEP]", "[CLS] $A [SEP] $B:1 [SEP]:1"
         config = {"tokenizer_class": "BertTokenizer"} | config
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    tokenizer.add_special_tokens(MARKS[takes])
-    marks = [(token, ids[token]) for token in MARKS[takes]]
-    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(single=single, pair=pair, special_tokens=marks)
+    steps["post_processor"] = tokenizer_json.template(single, pair, {token: ids[token] for token in MARKS[takes]})
     folder.mkdir(exist_ok=True)
-    tokenizer.save(str(folder / "tokenizer.json"))
+    tokenizer_json.write(folder / "tokenizer.json", model, MARKS[takes], **steps)
     write_json(folder / "tokenizer_config.json", config)
     return tokens
 

@@ -4,6 +4,7 @@ import json
 import wave
 
 import numpy as np
+import tokenizer_json
 from published_decoders import TINY_DECODERS
 from published_encoders import ENCODER_PREPROCESSORS, TINY_ENCODERS
 
@@ -93,26 +94,19 @@ def write_model(folder, name, dtype=None, **changed):
 
 
 def write_tokenizer(folder, family):
-    from tokenizers import Tokenizer, models, pre_tokenizers, processors
-
     tokens = [*SPECIAL.values(), *WORDS]
     tokens += [f"word{number}" for number in range(VOCABULARY - len(tokens))]
-    tokenizer = Tokenizer(models.WordLevel({token: number for number, token in enumerate(tokens)}, "[UNK]"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.add_special_tokens(list(SPECIAL.values()))
-    if "bert" in family:
-        tokenizer.post_processor = processors.BertProcessing(("[SEP]", 2), ("[CLS]", 1))
-    tokenizer.save(str(folder / "tokenizer.json"))
+    model = {"type": "WordLevel", "vocab": tokenizer_json.numbered(tokens), "unk_token": "[UNK]"}
+    frame = {"type": "BertProcessing", "sep": ["[SEP]", 2], "cls": ["[CLS]", 1]} if "bert" in family else None
+    tokenizer_json.write(
+        folder / "tokenizer.json", model, SPECIAL.values(), pre_tokenizer={"type": "Whitespace"}, post_processor=frame
+    )
     (folder / "tokenizer_config.json").write_text(json.dumps(SPECIAL | {"chat_template": TEMPLATE}))
 
 
 def add_tokens(folder, *tokens):
     """Give the tokenizer in a folder more special tokens."""
-    from tokenizers import Tokenizer
-
-    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-    tokenizer.add_special_tokens(list(tokens))
-    tokenizer.save(str(folder / "tokenizer.json"))
+    tokenizer_json.add_special(folder / "tokenizer.json", tokens)
 
 
 def write_data(folder):

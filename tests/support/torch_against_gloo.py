@@ -186,6 +186,17 @@ def gather(case):
     return parts, own
 
 
+def gather_single(case):
+    """Which gloo may lack, and PyTorch before 2.14 does: there `gather` stands for it."""
+    is_root, own = case.rank == case.root, case.make((1, *case.shape), written=False)
+    whole = case.make((case.size, *case.shape)) if is_root else None
+    if case.group is dist.group.WORLD and hasattr(dist, "gather_single"):
+        case.run(dist.gather_single, own, whole, group_dst=case.root)
+    else:
+        case.run(dist.gather, own, list(whole.detach().split(1)) if is_root else None, group_dst=case.root)
+    return whole, own
+
+
 def scatter(case):
     parts = case.parts(written=False) if case.rank == case.root else None
     case.run(dist.scatter, own := case.make(), parts, group_src=case.root)
@@ -307,7 +318,7 @@ CALLS = [
     all_reduce, all_reduce_coalesced, all_reduce_sparse, broadcast, reduce, all_gather, all_gather_coalesced,
     all_gather_into_tensor, all_gather_in_place, gather, scatter, reduce_scatter, reduce_scatter_unequal,
     reduce_scatter_tensor, all_to_all_single, all_to_all_single_unequal, all_to_all, messages, message_from_anybody,
-    objects, coalescing_manager, results_of_works, functional_collectives, gradients,
+    objects, coalescing_manager, results_of_works, functional_collectives, gradients, gather_single,
 ]  # fmt: skip
 
 CONTEXTS = {

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +21,7 @@ from mpitrain.log import logger
 from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
-from mpitrain.native import kernel_path
+from mpitrain.native import LOSS, REMEDY, VARIABLE, extension, kernel_path
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
@@ -119,6 +119,18 @@ class FirstSample(NamedTuple):
     padded_length: int
 
 
+def _warn_without_kernels(world: World) -> None:
+    """Warn if the kernels of some rank did not build or do not load, unless it was asked to do without. Collective."""
+    why = first_text(world, "" if extension() is not None or VARIABLE in kernel_path().why else kernel_path().why)
+    if why and world.rank == 0:
+        _warn_once(f"{why}, so NumPy computes, and {LOSS}; {REMEDY}")
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
+
+
 def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     """Build the parts of a trainer. Raise `UsageError` on all ranks if they do not fit together. Collective."""
     model, device = given.model, given.device or find("cpu")
@@ -135,6 +147,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         logger.warning("%s; the training goes on", warning)
     if options.precision == "tf32" and device.name == "cuda":
         agreed(world, device.allow_tf32)
+    if device.on_host:
+        _warn_without_kernels(world)
     warn_without_integers(world, options.precision)
     if options.reproducible:
         prepare(world, run)
