@@ -169,7 +169,7 @@ MACHINE = $(shell uname -m)
 test-dist: dist
 dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 on, in dist/; it needs micromamba or conda
 	rm -rf dist build/dist
-	PATH=$(DIST)/bin:$$PATH CC=gcc LDSHARED='gcc -shared -s' $(DIST)/bin/python -m build --quiet --outdir build/dist
+	PATH=$(DIST)/bin:$$PATH CC=gcc LDSHARED='gcc -shared -s -specs=$(DIST)/plain.specs' $(DIST)/bin/python -m build --quiet --outdir build/dist
 	PATH=$(DIST)/bin:$$PATH auditwheel repair --plat manylinux_$(subst .,_,$(GLIBC))_$(MACHINE) --wheel-dir dist build/dist/*.whl
 	cp build/dist/*.tar.gz dist
 	$(DIST)/bin/twine check --strict dist/*
@@ -178,6 +178,7 @@ dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 o
 	rm -rf $(@D)
 	$(CONDA) create --quiet --yes --prefix $(DIST) --override-channels -c conda-forge \
 	    python=3.11 pip gcc sysroot_linux-$(MACHINE:x86_64=64)=$(GLIBC)
+	$(DIST)/bin/gcc -dumpspecs > $(DIST)/plain.specs  # conda-forge's own would write this folder into the extension
 	$(DIST)/bin/python -m pip install --quiet build auditwheel patchelf twine
 	@touch $@
 

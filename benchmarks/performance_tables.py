@@ -41,10 +41,11 @@ def medians(jobs: Sequence[Result]) -> list[Record]:
 
 
 def machine(facts: dict[str, Any], date: str, jobs: int) -> str:
+    over = f"and of {jobs} jobs" if jobs > 1 else "from one job"
     return (
         f"Measured on {date}: {facts['cpu']}, {facts['cores']} cores; {facts['mpi_library']}; Python "
         f"{facts['python']}; NumPy\n{facts['numpy']} with {facts['blas']}.\n"
-        f"Every number is the median of {jobs} job{'s' if jobs > 1 else ''}, each of which takes medians itself."
+        f"Every number is a median of rounds in turns, {over}."
     )
 
 

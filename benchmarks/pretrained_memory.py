@@ -7,7 +7,7 @@ A process's memory is sampled every 5 ms. It is its private pages (RssAnon), plu
 has allocated itself (the blocks of its memfd files). So a shared page counts once, for its owner, whoever else maps it.
 Mapped files and the MPI library's own segments do not count. A peak is that of the process with the most.
 
-The bound is the sum of
+A peak is compared with an estimate, which leaves out scratch and buffers. It is the sum of
 - ZeRO's formula for n parameters on p ranks, with AdamW in float32: 16 n bytes, 8 n + 8 n / p for --shard optimiser,
   4 n + 12 n / p for gradients, 16 n / p for parameters;
 - the layers that are gathered at one time, and their gradients: two neighbouring blocks, and the tied table;
@@ -147,7 +147,7 @@ def table(options: argparse.Namespace, training: Sequence[object], folder: Path)
     count, gathered, activations = sizes(options.model, options.batch, options.sequence)
     print(f"{options.model}: {count:,} parameters, {options.batch} x {options.sequence} tokens a rank; MiB\n")
     print(
-        "| ranks | --shard | formula | gathered | activations | interpreter | bound | train | resume | export | ratio |"
+        "| ranks | --shard | formula | gathered | activations | interpreter | estimate | train | resume | export | ratio |"
     )
     print("| --- " * 11 + "|")
     run, exported, kept = folder / "run", folder / "exported", True

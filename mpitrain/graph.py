@@ -22,7 +22,7 @@ FEATURES = ("nodes", "edges", "globals")
 
 
 class Graph:
-    """One graph, as an item of `from_dataset` or of `predict`. The network gets a whole batch as one `Graph`.
+    """One graph, as an item of `from_dataset` or of `predict`. The model gets a whole batch as one `Graph`.
 
     In a batch, the rows of all graphs are joined, and nothing is padded. `len(graph)` is the number of graphs.
 

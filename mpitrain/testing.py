@@ -1,4 +1,4 @@
-"""Checks for networks of your own: are the gradients right, and do many ranks compute what one rank computes?
+"""Checks for models of your own: are the gradients right, and do many ranks compute what one rank computes?
 
 >>> from mpitrain.data import Features
 >>> points = np.random.default_rng(0).standard_normal((40, 3)).astype(np.float32)
@@ -44,7 +44,7 @@ def assert_equals_serial(
     Both runs use float64 and the same batches. Their losses, last gradients and final parameters are compared.
 
     Args:
-        model: The network. Copies of it are trained. A world that it holds becomes the ranks with other samples.
+        model: The model. Copies of it are trained. A world that it holds becomes the ranks with other samples.
         samples: The data set.
         task: The loss and the score. By default, classification.
         mesh: The sizes of the mesh, such as "data=2,tensor=2". Their product is the number of ranks.

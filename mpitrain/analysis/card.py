@@ -50,7 +50,7 @@ def read(algorithm: Algorithm) -> dict[str, str]:
     card = claims(algorithm)
     missing = [name for name in LINES if name not in card]
     if missing:
-        raise ScheduleError(f"{algorithm} has no {', '.join(missing)} on its card")
+        raise ScheduleError(f"{algorithm} has no {', '.join(missing)} in its summary of costs")
     return card
 
 
@@ -87,7 +87,7 @@ def evaluate(formula: str, schedule: Schedule) -> Fraction:
     try:
         return Fraction(eval(formula.removeprefix(AT_MOST), {"__builtins__": {}, **names}))
     except (SyntaxError, NameError, TypeError, ValueError, ArithmeticError) as error:
-        raise ScheduleError(f"{schedule}: the card's formula {formula!r}: {error}") from None
+        raise ScheduleError(f"{schedule}: the summary's formula {formula!r}: {error}") from None
 
 
 def _cost(line: str, parts: Algorithm | Sequence[Algorithm], sizes: int | Sequence[int]) -> Fraction:
@@ -130,7 +130,7 @@ def check(schedule: Schedule, proof: Proof) -> None:
         expected = evaluate(card[name], schedule)
         if found > expected or (found < expected and not card[name].startswith(AT_MOST)):
             raise ScheduleError(
-                f"{schedule}: the card's {name} are wrong: it says {card[name]} = {expected}, found {found}"
+                f"{schedule}: the summary's {name} are wrong: it says {card[name]} = {expected}, found {found}"
             )
 
 

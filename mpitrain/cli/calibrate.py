@@ -27,15 +27,15 @@ def calibrate(*, nbytes: Sizes = MEASURED_SIZES, out: Path = Path("calibration.j
     """Measure what messages, waits and bytes cost on these ranks.
 
     Ten algorithms are measured on each engine. The .json file gets a model of their costs, for `bench --predict FILE`;
-    it can hold several numbers of ranks. Beside it, a .toml file gets the flat network that fits best: alpha, beta and
-    gamma. `price`, `scale` and virtual ranks take it as --network FILE, `report` as --predict FILE.
+    it can hold several numbers of ranks. Beside it, a .toml file gets the flat interconnect that fits best: alpha, beta
+    and gamma. `price`, `scale` and virtual ranks take it as --network FILE, `report` as --predict FILE.
 
     Parameters
     ----------
     nbytes
         Sizes of the whole buffer, such as 64K,1M or 64K 1M.
     out
-        File to write to. If it ends in .toml, only the flat network is measured.
+        File to write to. If it ends in .toml, only the flat interconnect is measured.
     rounds
         Samples of each algorithm.
     """

@@ -76,7 +76,7 @@ def checkpoint(
     if layout == "onnx":
         return _export_onnx(run, output or Path("network.onnx"), best)
     if layout == "torch" and published:
-        raise UsageError("--layout torch: expected transformers for a published model; its file is a state_dict, too")
+        raise UsageError("--layout torch: expected transformers for a pretrained model; its file is a state_dict, too")
     return _export(run, output or Path("weights.safetensors"), layout, best)
 
 
@@ -111,7 +111,7 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
         )
     config, saved = saved_run(run)
     if not config.is_published:
-        raise UsageError(f"--layout {layout}: expected a run of a published model, found {config.model}; use torch")
+        raise UsageError(f"--layout {layout}: expected a run of a pretrained model, found {config.model}; use torch")
     if output is None:
         raise UsageError("--output: expected the folder to export to, such as -o mine/")
     assert saved.origin.samples is not None
@@ -163,7 +163,7 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
 
         if not RunFolder(run).config.exists():
             raise UsageError(
-                f"{run}: no config.toml, expected a run of one of our models; for a network of your own use --layout "
+                f"{run}: no config.toml, expected a run of one of our models; for a model of your own use --layout "
                 f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
             )
         network = saved_network(SoloWorld(), run, best=best)

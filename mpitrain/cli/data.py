@@ -41,7 +41,7 @@ def data(
     data_dir
         Folder or file, if the data are given by a name.
     model
-        The network that the data are for. It settles what a file leaves open; a published one brings its
+        The model that the data are for. It settles what a file leaves open; a pretrained one brings its
         tokenizer or its preprocessing.
     run_dir
         Folder for all runs. The cache is in it.

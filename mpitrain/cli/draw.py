@@ -45,7 +45,7 @@ def draw(
     html
         Write a page for a browser to this file instead: play the rounds one by one, or two algorithms side by side.
     network
-        For the page, on which network: a TOML file, or one that is included, such as cluster. Default: flat.
+        For the page, on which interconnect: a TOML file, or one that is included, such as cluster. Default: flat.
         On a torus the page shows each link's load.
     code
         Show the code on the page. Use --no-code for students who will write it.

@@ -32,7 +32,7 @@ def eval(
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
 
-    It prints loss and score, and what guessing gets. For classes: precision, recall and F1 of each, the confusion
+    It prints loss and score, and the baseline. For classes: precision, recall and F1 of each, the confusion
     matrix, and for two the AUC. For numbers: the mean absolute error, R squared, and predictions against truth. For
     tags also the F1 of entities, and for transcription the word error rate (wer).
 

@@ -56,8 +56,8 @@ def exec(
 ) -> int:
     """Run a program written for mpi4py, unchanged: mpitrain exec --virtual 8 script.py [arguments]
 
-    With --virtual all ranks run in this process, without mpirun, on a modelled network: MPI.Wtime and time.sleep count
-    its seconds. A deadlock ends the run, with what each rank waits for, and where.
+    With --virtual all ranks run in this process, without mpirun, on a modelled interconnect: MPI.Wtime and time.sleep
+    count its seconds. A deadlock ends the run, with what each rank waits for, and where.
 
     Options of mpitrain come before the script; everything after the script's name goes to the script.
 
@@ -75,7 +75,7 @@ def exec(
     torch
         For a script written for PyTorch's torchrun or mp.spawn: its calls of gloo use MPI.
     network
-        As in train: a TOML file, or the name of a network that is included, such as cluster or ethernet.
+        As in train: a TOML file, or the name of an interconnect that is included, such as cluster or ethernet.
     slow
         As in train: 1:4.0 makes rank 1 four times slower.
     timed

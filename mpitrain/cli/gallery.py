@@ -9,7 +9,7 @@ from mpitrain.errors import UsageError
 def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None, code: bool = True) -> None:
     """Write the whole catalogue as a site: each algorithm round by round, with its code, proof and price.
 
-    It needs no server and no network: open index.html in a browser. This takes half a minute.
+    It needs no server, and works offline: open index.html in a browser. This takes half a minute.
 
     Parameters
     ----------
@@ -18,7 +18,7 @@ def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None, co
     ranks
         Number of ranks, up to 64.
     network
-        The network for the prices: a TOML file, or one that is included, such as cluster. Default: flat.
+        The interconnect for the prices: a TOML file, or one that is included, such as cluster. Default: flat.
     code
         Show the code of the algorithms. Use --no-code for students who will write it.
     """

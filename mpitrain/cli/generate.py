@@ -60,7 +60,7 @@ def generate(
     nbytes
         Bytes to add; of a run with a tokenizer, tokens. A pretrained model stops earlier at its end token.
     temperature
-        1: draw each byte with the probability that the network gives it; less than 1: prefer likely bytes; 0: always
+        1: draw each byte with the probability that the model gives it; less than 1: prefer likely bytes; 0: always
         take the most likely one.
     top
         Draw only from this many of the most likely bytes. Default: all.

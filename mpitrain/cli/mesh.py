@@ -60,10 +60,10 @@ PLANNED = (
 """The options of a training that this command takes."""
 
 HELPS = {
-    "model": "Network: one that `mpitrain models` lists, or a published model by its folder or its name on the hub.",
+    "model": "One that `mpitrain models` lists, or a pretrained model by its folder or its name on the hub.",
     "data": "Take the shape of the samples from these data. Default: the model's own, or the usual shape.",
-    "network": "A TOML file, or the name of a network that is included, such as cluster. Times are those of virtual "
-    "ranks on it. Default: real ranks on one node.",
+    "network": "A TOML file, or the name of an interconnect that is included, such as cluster. Times are those of "
+    "virtual ranks on it. Default: real ranks on one node.",
     "memory": "Memory of a rank, such as 16G. Choices that need more are left out.",
     "mesh": "One mesh, such as data=2,tensor=2: show which part of each layer is on which rank. With --network, "
     "--memory or --global-batch, list its choices instead.",
@@ -96,7 +96,7 @@ def mesh(
 ) -> None:
     """List how ranks can share a training, the fastest way first: memory, time of a step, and the options for it.
 
-    Nothing is trained, and of a published model only config.json is read. In training, --mesh auto takes the first.
+    Nothing is trained, and of a pretrained model only config.json is read. In training, --mesh auto takes the first.
 
     Parameters
     ----------

@@ -16,7 +16,7 @@ INNER = ("data", "base_batch", "scaling", "decays")
 
 
 def models() -> None:
-    """List the networks, their data, and their recipes: the options that train each of them well."""
+    """List the models, their data, and their recipes: the options that train each of them well."""
     from mpitrain.models import MODELS
 
     table = Table("model", "data", "judged by", "recipe", title="--model", title_justify="left")

@@ -62,7 +62,7 @@ def predict(
     """Predict classes or numbers for new samples, on all ranks: mpitrain run -n 8 predict RUN FILE -o results.csv
 
     Without --output it prints a line for each sample: the name of its class, or the numbers in their own unit. For a
-    folder of images, sounds or texts, each line begins with the file and a tab. For ratings it is the probability that
+    folder of images, audio or texts, each line begins with the file and a tab. For ratings it is the probability that
     the user likes the item. With a target for each pixel or step, a line has them all, row by row.
 
     After a training on tags it prints each word with its tag; on pairs of texts, each text's vector; on preferences,
@@ -80,7 +80,7 @@ def predict(
     output
         Write to this file instead. A .csv, .tsv, .xlsx, .parquet or .jsonl gets a table, with a row for each sample,
         pixel or step, and the probability of each predicted class; a .nc gets NetCDF, with the coordinates of the
-        inputs; any other name a .npy array of the network's outputs: for classes, one number for each.
+        inputs; any other name a .npy array of the model's outputs: for classes, one number for each.
     best
         Use the weights of the run's best evaluation, not its last ones.
     device

@@ -103,7 +103,7 @@ def check_format(output: Path, schema: Schema) -> None:
         raise UsageError(f"--output {output}: expected a table or .npy for this run, since NetCDF is for fields")
     if ending == ".onnx":
         raise UsageError(
-            f"--output {output}: expected a table, .nc or .npy; for the network itself use mpitrain checkpoint export"
+            f"--output {output}: expected a table, .nc or .npy; for the model itself use mpitrain checkpoint export"
         )
 
 

@@ -59,7 +59,7 @@ def price(
     csv: Path | None = None,
     json: Path | None = None,
 ) -> None:
-    """Compute what each algorithm costs on a network, for up to 262,144 ranks.
+    """Compute what each algorithm costs on an interconnect, for up to 262,144 ranks.
 
     A price is exact, or a range where messages share links (docs/prices.md).
 
@@ -77,7 +77,8 @@ def price(
     nbytes
         Sizes of the data, such as 4096 64K 1M. Default: 1K 64K 1M 16M; for a barrier 1, the byte that it sends.
     network
-        A TOML file, or a network that is included: cluster, ethernet, fat_tree, flat, horovod or torus. Default: flat.
+        A TOML file, or an interconnect that is included: cluster, ethernet, fat_tree, flat, horovod or torus. Default:
+        flat.
     alpha
         Seconds for each message (default: 1.5e-6).
     beta
@@ -85,8 +86,8 @@ def price(
     gamma
         Seconds for each byte summed (default: 5e-11).
     simulate
-        Where a price is a range, or comes from only some ranks of a network with shared links, run the algorithm on
-        virtual ranks and print that time.
+        Where a price is a range, or comes from only some ranks of an interconnect with shared links, run the algorithm
+        on virtual ranks and print that time.
     csv
         Also write a row for each algorithm and size to this file, in seconds and bytes.
     json
@@ -198,7 +199,7 @@ def _simulated(schedule: Schedule, nbytes: int, network: Network) -> float:
     try:
         return float(dry_run.simulate(schedule, nbytes, network))
     except (Deadlock, RankFailed) as error:
-        raise ScheduleError(f"{schedule} does not end on this network: {str(error).splitlines()[0]}") from None
+        raise ScheduleError(f"{schedule} does not end on this interconnect: {str(error).splitlines()[0]}") from None
 
 
 def _in_parallel(price_one: Callable[[str], PriceRow | str], names: list[str], slow: bool) -> list[PriceRow | str]:

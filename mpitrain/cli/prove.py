@@ -68,7 +68,7 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
                 claims = {name: card.spelled(name, cost) for name, cost in card.costs(proofs[0]).items()} | claims
             elif not claims.keys() >= set(card.LINES):
                 missing = ", ".join(line for line in card.LINES if line not in claims)
-                lacks = f"its card lacks {missing}" if claims else "it has no card yet"
+                lacks = f"its summary of costs lacks {missing}" if claims else "it has no summary of costs yet"
                 chosen = "".join(f", with {name}={spell(value)}" for name, value in found.parameters)
                 print(f"    {lacks}: a guess for the docstring, which fits these sizes{chosen}; -n tries more\n")
                 claims = measured(proofs) | claims

@@ -34,7 +34,7 @@ def report(
     out
         The page.
     predict
-        Compare what collectives took with their price on this network: the .toml file of `mpitrain calibrate`.
+        Compare what collectives took with their price on this interconnect: the .toml file of `mpitrain calibrate`.
     """
     from mpitrain.interconnect import read
     from mpitrain.pages.report import report_page

@@ -99,7 +99,7 @@ def _look(run: RunFolder) -> Found:
     except UsageError:
         return Found("", None, "", None, "stored by a newer mpitrain")
     try:
-        options = {"model": "own network"}  # by `fit`
+        options = {"model": "own model"}  # by `fit`
         if run.config.exists():
             options = read_options(run.config, str(run.path))
         model = str(options.get("model"))
@@ -237,7 +237,7 @@ def print_sweep(sweep: SweepFolder) -> None:
     with suppress(ValueError, TypeError, KeyError):  # damaged details spoil no table; `report` names them
         check_details(details)
         worth = beside_guessing(details)
-        for name in (name for name in ("guessing gets", "warning") if name in worth):
+        for name in (name for name in ("baseline", "warning") if name in worth):
             print(one_line(f"{name}: {worth[name]}"))
 
 

@@ -37,17 +37,17 @@ class Options:
     Parameters
     ----------
     model
-        Networks.
+        Models.
     network
-        A TOML file, or the name of a network that is included. horovod: the machine of Horovod's benchmarks, with their
-        published results beside ours.
+        A TOML file, or the name of an interconnect that is included. horovod: the machine of Horovod's benchmarks, with
+        their published results beside ours.
     ranks
         Numbers of ranks: a list such as 8 64 512, or a range such as 1..4096, which stands for 1, 2, 4, ... 4096.
     batch
         Samples for each rank in each step. Default: 64 images, 8 sequences.
     speed
         Floating-point operations per second of one rank in training, such as 5e12. Default: for horovod, from published
-        images per second, if there are any; else the speed in the network file.
+        images per second, if there are any; else the speed in the interconnect file.
     samples
         Samples per second of one rank alone, instead of --speed.
     bucket_bytes

@@ -18,7 +18,7 @@ def synthesise(
     ranks: Ranks | None = None,
     nbytes: str = "1G",
 ) -> None:
-    """Make an algorithm for one network, prove it, and write it to a file that --algorithm takes.
+    """Make an algorithm for one interconnect, prove it, and write it to a file that --algorithm takes.
 
     If an algorithm of the catalogue is as fast on virtual ranks, that one is written (docs/synthesis.md).
 
@@ -27,11 +27,11 @@ def synthesise(
     collective
         allreduce, reduce_scatter or allgather.
     network
-        A TOML file, or a network that is included: cluster, ethernet, fat_tree, flat, horovod or torus.
+        A TOML file, or an interconnect that is included: cluster, ethernet, fat_tree, flat, horovod or torus.
     output
         The file to write, as MSCCL's XML. Default: COLLECTIVE.xml, if there is no such file yet.
     ranks
-        Number of ranks, up to 256. Default: all of the network, or 8 if it takes any number.
+        Number of ranks, up to 256. Default: all of the interconnect, or 8 if it takes any number.
     nbytes
         The size of all the data that the algorithm should be fastest for, such as 64K.
     """

@@ -41,7 +41,7 @@ def train(
     preflight: Annotated[bool, Parameter(negative="", group=FILES)] = False,
     options: Annotated[Config, Parameter(name="*")] = DEFAULTS,
 ) -> int:
-    """Train a network on all ranks: mpitrain run -n 8 [options]
+    """Train a model on all ranks: mpitrain run -n 8 [options]
 
     Or on virtual ranks, in one process: python -m mpitrain train --virtual 64 --network cluster
 

@@ -143,7 +143,7 @@ def load(
         edition: Of the rules for reading: 2 reads as 0.3.0 did, and 1 as 0.2.0 did, also where that was wrong.
         old_rules: The same as `edition=1`.
         **options: The command line's options for data, such as `target`, `lead`, `image_size` or `tokenizer`.
-            With `preprocessing`, from `preprocessing_of`, the data are read as a published model expects them.
+            With `preprocessing`, from `preprocessing_of`, the data are read as a pretrained model expects them.
 
     What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
     again while their files do not change, so that all ranks of one process share them.

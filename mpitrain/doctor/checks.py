@@ -110,7 +110,7 @@ def room(report: Report) -> Judgement:
     if least["free"] < ROOM_NEEDED:
         return FAIL, text, mend
     if least["free"] < ROOM_WISHED:
-        return NOTE, f"{text}: enough to train, but asynchronous strategies keep each rank's network there", mend
+        return NOTE, f"{text}: enough to train, but asynchronous strategies keep each rank's model there", mend
     return OK, text
 
 

@@ -1,5 +1,5 @@
-"""What a network is, as data: what a message costs, which links it shares with others, how fast ranks compute, and what
-goes wrong when. Pure Python; prices and the virtual world read it.
+"""What an interconnect is, as data: what a message costs, which links it shares with others, how fast ranks compute,
+and what goes wrong when. Pure Python; prices and the virtual world read it.
 """
 
 from mpitrain.interconnect.faults import Fault, Straggler

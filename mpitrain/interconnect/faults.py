@@ -82,7 +82,7 @@ class Fault:
 
     @property
     def names_link(self) -> bool:
-        """Return True if the fault strikes a link of the network."""
+        """Return True if the fault strikes a link of the interconnect."""
         return isinstance(self.where, tuple) and isinstance(self.where[0], str)
 
     def holds_at(self, now: Number) -> bool:

@@ -37,7 +37,7 @@ class Cable(NamedTuple):
     Args:
         source: the rank or switch at one end.
         target: the rank or switch at the other end.
-        alpha: its latency in seconds. None: that of the link which it changes, or else the network's.
+        alpha: its latency in seconds. None: that of the link which it changes, or else the interconnect's.
         beta: seconds for each byte. None: likewise.
         one_way: it leads only from `source` to `target`. Otherwise it has its full rate in each direction.
         broken: it is taken out of a torus or a dragonfly.
@@ -260,7 +260,7 @@ def _with_cables(
             if not cable.broken:
                 edges[ends] = _edge(cable, ends, edges.get(ends), usual)
             elif edges.pop(ends, None) is None:
-                raise ValueError(f"{cable} is broken, but the network has no such link: expected two neighbours")
+                raise ValueError(f"{cable} is broken, but the interconnect has no such link: expected two neighbours")
     return edges
 
 

@@ -84,7 +84,7 @@ class Network:
 
     @classmethod
     def flat(cls, alpha: Number, beta: Number, gamma: Number, **others: Any) -> "Network":
-        """Return a network in which every pair of ranks has the same connection.
+        """Return an interconnect in which every pair of ranks has the same connection.
 
         Args:
             alpha: seconds for each message.
@@ -105,7 +105,7 @@ class Network:
         rails: int = 1,
         **others: Any,
     ) -> "Network":
-        """Return a network of nodes, each with several ranks that share its port.
+        """Return an interconnect of nodes, each with several ranks that share its port.
 
         Args:
             ranks_per_node: the number of ranks on a node.
@@ -141,7 +141,7 @@ class Network:
         links: Sequence[Cable] = (),
         **others: Any,
     ) -> "Network":
-        """Return a network whose ranks form a grid that wraps around.
+        """Return an interconnect whose ranks form a grid that wraps around.
 
         Args:
             shape: the number of ranks along each axis.
@@ -168,7 +168,7 @@ class Network:
         hop: Number = 0,
         **others: Any,
     ) -> "Network":
-        """Return a network of switches that form a tree.
+        """Return an interconnect of switches that form a tree.
 
         Args:
             radix: the number of ranks of a switch, then the number of switches of each higher one.
@@ -197,7 +197,7 @@ class Network:
         links: Sequence[Cable] = (),
         **others: Any,
     ) -> "Network":
-        """Return a network of groups of routers. A link joins each two routers of a group, and each two groups.
+        """Return an interconnect of groups of routers. A link joins each two routers of a group, and each two groups.
 
         Args:
             shape: the number of groups, of routers in a group, and of ranks on a router. Without the third number,
@@ -228,7 +228,7 @@ class Network:
         ranks_per_node: int = 1,
         **others: Any,
     ) -> "Network":
-        """Return a network of any ranks, switches and links. A message takes a path with the fewest links.
+        """Return an interconnect of any ranks, switches and links. A message takes a path with the fewest links.
 
         Args:
             ranks: the number of ranks.
@@ -246,12 +246,12 @@ class Network:
 
     @property
     def alpha(self) -> Number:
-        """Return the seconds for a message. Only a flat network has one such number."""
+        """Return the seconds for a message. Only a flat interconnect has one such number."""
         return self._flat_wire().alpha
 
     @property
     def beta(self) -> Number:
-        """Return the seconds for a byte. Only a flat network has one such number."""
+        """Return the seconds for a byte. Only a flat interconnect has one such number."""
         return self._flat_wire().beta
 
     def _flat_wire(self) -> Wire:
@@ -296,7 +296,7 @@ class Network:
         return self.topology.node(rank)
 
     def check_ranks(self, ranks: int) -> None:
-        """Check that the network suits a number of ranks.
+        """Check that the interconnect suits a number of ranks.
 
         Args:
             ranks: the number of ranks.
@@ -305,17 +305,21 @@ class Network:
             ValueError: it is too small, or it names ranks or links that do not exist.
         """
         if self.topology.ranks is not None and ranks > self.topology.ranks:
-            raise ValueError(f"{ranks} ranks on a network for {self.topology.ranks}: {self.topology}")
+            raise ValueError(f"{ranks} ranks on an interconnect for {self.topology.ranks}: {self.topology}")
         of_links = [fault.where for fault in self.faults if isinstance(fault.where, tuple) and fault.names_link]
         links = dict.fromkeys(self.topology.links(ranks)) if of_links else {}
         for where in of_links:
             if where not in links:
-                such = f"such as {list(next(iter(links)))}" if links else "two ranks: this network has no shared links"
+                such = (
+                    f"such as {list(next(iter(links)))}"
+                    if links
+                    else "two ranks: this interconnect has no shared links"
+                )
                 raise ValueError(f"a fault names the link {list(where)}: expected an existing one, {such}")
         named = [*self.speeds, *(rank for slow in self.stragglers for rank in slow.ranks or ())]
         for rank in named:
             if not 0 <= rank < ranks:
-                raise ValueError(f"the network names rank {rank}: expected ranks below {ranks}")
+                raise ValueError(f"the interconnect names rank {rank}: expected ranks below {ranks}")
         for fault in self.faults:
             fault.settled(Random(0), ranks)
 

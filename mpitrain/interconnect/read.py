@@ -44,7 +44,7 @@ def read(given: str | Path, option: str = "--network") -> Network:
         option: the option that error messages name.
 
     Raises:
-        UsageError: the file cannot be read, or describes no network.
+        UsageError: the file cannot be read, or describes no interconnect.
     """
     path = Path(os.path.expanduser(given))
     preset = files("mpitrain.interconnect") / "presets" / f"{given}.toml"
@@ -59,10 +59,12 @@ def read(given: str | Path, option: str = "--network") -> Network:
             raise UsageError(f"{option} {given}: {error.strerror}; expected a TOML file") from None
     content = content.removeprefix(codecs.BOM_UTF8)
     if content.lstrip().startswith(b"{") or path.suffix == ".json":
-        with parsing(f"{option} {given}: no calibration", "expected one, or a network in TOML", LookupError, TypeError):
+        with parsing(
+            f"{option} {given}: no calibration", "expected one, or an interconnect in TOML", LookupError, TypeError
+        ):
             table = dict(read_json(content)["places"][-1]["flat"])  # that of the last `mpitrain calibrate`
     else:
-        table = toml(content, f"{option} {given}: not TOML", "expected a network in TOML")
+        table = toml(content, f"{option} {given}: not TOML", "expected an interconnect in TOML")
     try:
         network = _network(table)
     except (UsageError, ValueError) as error:

@@ -188,7 +188,7 @@ class Flat(Topology):
             yield from _own_edges(rank, "switch", self.wire)
 
     def beta_of(self, link: Link) -> Number:
-        raise LookupError(f"a flat network has no shared links: found {link}")
+        raise LookupError(f"a flat interconnect has no shared links: found {link}")
 
     def block(self, ranks: int) -> int:
         return 1

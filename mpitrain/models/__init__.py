@@ -1,4 +1,4 @@
-"""Networks, each with the recipe that trains it well. A new one is a file here and an entry in catalogue.py."""
+"""Models, each with the recipe that trains it well. A new one is a file here and an entry in catalogue.py."""
 
 from mpitrain.compat.names import add_old_names
 from mpitrain.data.samples.letters import transcribed

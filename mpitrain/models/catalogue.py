@@ -21,10 +21,10 @@ from mpitrain.nn.layer import Layer
 
 
 class Model(NamedTuple):
-    """An entry of `MODELS`: how to build a network, and how to train it.
+    """An entry of `MODELS`: how to build a model, and how to train it.
 
     Args:
-        build: `build(form, recipe)` returns the network for data of that `Form`.
+        build: `build(form, recipe)` returns the model for data of that `Form`.
         kinds: the kinds of samples that it takes.
         task: its loss, and how its results are measured.
         recipe: the options that train it well.

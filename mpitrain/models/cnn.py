@@ -13,7 +13,7 @@ from mpitrain.nn.layers.shape import Flatten
 def cnn(
     shape: tuple[int, ...], classes: int, channels: tuple[int, ...] = (32, 64), hidden: tuple[int, ...] = (128,)
 ) -> Sequential:
-    """Build a small convolutional network that classifies images.
+    """Build a small convolutional model that classifies images.
 
     Each block is a 3 x 3 convolution that keeps the sides, a 2 x 2 max pool and a ReLU. The ReLU comes after the pool
     because it then has a quarter of the work; the two orders give the same numbers, since ReLU never falls.
@@ -25,7 +25,7 @@ def cnn(
         hidden: the width of each hidden, fully connected layer.
 
     Returns:
-        A network from (batch, height, width, colours) images to (batch, classes) logits.
+        A model from (batch, height, width, colours) images to (batch, classes) logits.
 
     Raises:
         UsageError: the images are too small to be halved by every block.

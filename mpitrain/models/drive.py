@@ -17,7 +17,7 @@ from mpitrain.nn.layers.shape import Flatten
 def drive(
     shape: tuple[int, ...], numbers: int = 1, channels: tuple[int, ...] = (24, 36, 48), hidden: tuple[int, ...] = (64,)
 ) -> Sequential:
-    """Build a convolutional network that predicts numbers from images, such as a steering angle.
+    """Build a convolutional model that predicts numbers from images, such as a steering angle.
 
     Each convolution is 3 x 3 and halves the sides.
 
@@ -28,7 +28,7 @@ def drive(
         hidden: the width of each hidden, fully connected layer.
 
     Returns:
-        A network from (batch, height, width, colours) images to (batch, numbers).
+        A model from (batch, height, width, colours) images to (batch, numbers).
 
     Raises:
         UsageError: the images are too small to be halved by every convolution.

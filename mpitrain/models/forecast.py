@@ -101,7 +101,7 @@ def _check_output(output: Any, expected: tuple[int, ...]) -> None:
     if not is_one or tuple(output.shape[1:]) != expected:
         found = f"an output of shape {tuple(output.shape[1:])}" if is_one else "several outputs"
         raise UsageError(
-            f"rollout: the network has {found} for a sample, expected one of shape {expected}: the targets of one step"
+            f"rollout: the model has {found} for a sample, expected one of shape {expected}: the targets of one step"
         )
 
 

@@ -44,7 +44,7 @@ class FunctionLoss:
         xp, samples = namespace(local_part(given[0])), len(given[0]) if given[0].ndim else 0
         if any(one.shape[:1] != (samples,) for one in (*given, *flattened(targets)[0]) if one is not None):
             shapes = ", ".join(str(one.shape) for one in given)
-            raise UsageError(f"the network's outputs have shape {shapes}, expected one row for each sample in each")
+            raise UsageError(f"the model's outputs have shape {shapes}, expected one row for each sample in each")
         floats = [at for at, one in enumerate(given) if is_inexact(one.dtype)]
         if not samples or (counted is not None and not counted.any()):
             zeros = (mapped(xp.zeros_like, one) if at in floats else None for at, one in enumerate(given))

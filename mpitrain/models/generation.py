@@ -157,7 +157,7 @@ def generate(
     frequencies serve. When these are used up, it forgets the oldest quarter of them.
 
     Args:
-        model: A gpt or a published decoder with its weights, in this process, on the host or on a device.
+        model: A gpt or a pretrained decoder with its weights, in this process, on the host or on a device.
         ids: The tokens of the prompt, at least one.
         temperature: 1 draws each token with the probability that the model gives it, less than 1 prefers likely ones,
             and 0 always takes the most likely one.

@@ -40,7 +40,7 @@ def gpt(
         experts_per_token: how many of them each token goes to. None: 2.
 
     Returns:
-        A network from (batch, length) ids, length at most `size.sequence`, to (batch, length, classes) logits of the
+        A model from (batch, length) ids, length at most `size.sequence`, to (batch, length, classes) logits of the
         next id.
     """
     width = size.width

@@ -11,7 +11,7 @@ from mpitrain.nn.layers.shape import Flatten
 
 
 def mlp(inputs: int | tuple[int, ...], classes: int, hidden: tuple[int, ...] = (128,)) -> Sequential:
-    """Build a fully connected network with ReLUs between its layers.
+    """Build a fully connected model with ReLUs between its layers.
 
     Args:
         inputs: the number of values in a sample, or its shape.
@@ -19,7 +19,7 @@ def mlp(inputs: int | tuple[int, ...], classes: int, hidden: tuple[int, ...] = (
         hidden: the width of each hidden, fully connected layer.
 
     Returns:
-        A network from (batch, ...) inputs to (batch, classes) logits.
+        A model from (batch, ...) inputs to (batch, classes) logits.
     """
     features = math.prod(inputs) if isinstance(inputs, tuple) else inputs
     return Sequential(flatten=Flatten(), **fully_connected(features, classes, hidden))

@@ -52,7 +52,7 @@ def embedding(texts: int = 2, scale: float = 20.0) -> Task:
 
     Args:
         texts: The number of samples that follow each other in a row: an anchor, its positive, and any hard negatives.
-        scale: The factor of the similarities. The network gives vectors of length 1.
+        scale: The factor of the similarities. The model gives vectors of length 1.
     """
     loss = _InfoNce(texts, scale)
     task = Task.from_function(loss, loss.recall)
@@ -95,7 +95,7 @@ class _InfoNce:
 def preference(beta: float = 0.1) -> Task:
     """Return the task of direct preference optimisation (Rafailov et al. 2023, equation 7).
 
-    The network gives log(policy / reference) of the chosen and of the rejected answer. The score, "preferred", is the
+    The model gives log(policy / reference) of the chosen and of the rejected answer. The score, "preferred", is the
     share of pairs in which the first is the larger. A tie, as before the first step, counts half.
 
     Args:
@@ -144,7 +144,7 @@ def _ctc(scores: Array, letters: Array, frames: Array, blank: int) -> tuple[Arra
     xp, letters = namespace(scores), to_host(letters)
     if letters.max() >= scores.shape[2]:
         raise UsageError(
-            f"the texts have more than the network's {scores.shape[2]} letters; give it classes=samples.schema.classes"
+            f"the texts have more than the model's {scores.shape[2]} letters; give it classes=samples.schema.classes"
         )
     losses, gradient = ctc(to_host(scores), letters, to_host(frames), blank)
     shares = xp.asarray(1 / np.maximum(1, (letters != IGNORED).sum(axis=1)), scores.dtype)

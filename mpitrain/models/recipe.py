@@ -43,7 +43,7 @@ class Recipe:
         channels: the number of output channels of each convolution.
         size: the name of a transformer's size.
         sequence: the number of positions in a sequence. None: that of the size.
-        dropout: the probability that dropout sets a value to 0. None: as a published model has it.
+        dropout: the probability that dropout sets a value to 0. None: as a pretrained model has it.
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
         experts: the number of experts in each block of gpt. None: a plain mlp.
         experts_per_token: how many of them each token goes to. None: 2.

@@ -53,7 +53,7 @@ class Subsample(Windowed):
 
 
 def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "sync") -> Sequential:
-    """Build a residual network that classifies images.
+    """Build a residual model that classifies images.
 
     Args:
         depth: the number of layers, 6 n + 2, such as 20, 32, 44 or 56.
@@ -62,7 +62,7 @@ def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
 
     Returns:
-        A network from (batch, height, width, colours) images to (batch, classes) logits.
+        A model from (batch, height, width, colours) images to (batch, classes) logits.
 
     Raises:
         ValueError: the depth is not 6 n + 2.

@@ -66,7 +66,7 @@ class Metric(_MetricFields):
 
     Attributes:
         name: What files and callbacks call it.
-        sums: Called with the network's outputs and the targets of one batch, as NumPy arrays in the unit of the data.
+        sums: Called with the model's outputs and the targets of one batch, as NumPy arrays in the unit of the data.
             It returns a number or an array, always of one shape. Ignored targets are left out, and each pixel of a
             field or position of a sequence is one row.
         value: Computes the metric from the total of all those sums.
@@ -162,7 +162,7 @@ def _takes(function: Callable[..., Any], count: int) -> bool:
 
 
 class Task(NamedTuple):
-    """What a network is trained for. `CLASSES` and `NUMBERS` are the usual ones.
+    """What a model is trained for. `CLASSES` and `NUMBERS` are the usual ones.
 
     `Task.from_function(loss)` is one of your own. `Task(loss)` is one whose gradient you write, too.
 

@@ -13,7 +13,7 @@ from mpitrain.nn.layers.embedding import Embedding
 def textcnn(
     ids: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync", width: int = 32
 ) -> Sequential:
-    """Build a convolutional network that classifies texts.
+    """Build a convolutional model that classifies texts.
 
     Args:
         ids: the number of different ids.
@@ -23,6 +23,6 @@ def textcnn(
         width: the number of values in the embedding of an id.
 
     Returns:
-        A network from (batch, length) ids, each less than `ids`, to (batch, classes) logits.
+        A model from (batch, length) ids, each less than `ids`, to (batch, classes) logits.
     """
     return Sequential(embed=Embedding(ids, width, normal(0.1)), **wav(width, classes, channels, batch_norm).layers)

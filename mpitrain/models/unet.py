@@ -33,13 +33,13 @@ def unet(
 
     Args:
         shape: (height, width, colours) of an image, (length, channels) of a series, or (depth, height, width, channels)
-            of a volume. The network takes any sides.
-        outputs: the number of classes, or of numbers to predict for one position.
+            of a volume. The model takes any sides.
+        outputs: the number of classes, or of regression targets for one position.
         channels: the number of channels on each grid. Each grid has half the sides of the one before.
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
 
     Returns:
-        A network from (batch, *sides, channels) to (batch, *sides, outputs).
+        A model from (batch, *sides, channels) to (batch, *sides, outputs).
 
     Raises:
         UsageError: the shape is not that of an image, a series or a volume, or there are no channels.

@@ -17,7 +17,7 @@ KERNELS = (7, 5, 3)  # odd ones, so that the length stays
 
 
 def wav(inputs: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync") -> Sequential:
-    """Build a convolutional network that classifies sounds and other series.
+    """Build a convolutional model that classifies sounds and other series.
 
     Args:
         inputs: the number of channels of a series.
@@ -26,7 +26,7 @@ def wav(inputs: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), ba
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
 
     Returns:
-        A network from (batch, length, inputs) to (batch, classes) logits.
+        A model from (batch, length, inputs) to (batch, classes) logits.
     """
     layers: dict[str, Layer] = {}
     for number, (outputs, kernel) in enumerate(zip(channels, KERNELS, strict=False), start=1):

@@ -36,7 +36,7 @@ ROUNDING = 1e-9
 
 
 def check_gradients(layer: Layer, x: Any, *, mask: Array | None = None, seed: int = 0, tolerance: float = 1e-4) -> None:
-    """Check the backward pass of a layer, or of a network and of each layer in it.
+    """Check the backward pass of a layer, or of a model and of each layer in it.
 
     The gradients of all parameters and of the input must agree with central differences in float64. The layer must
     also follow the rules that microbatches, tied weights, pipelines and ranks rely on:
@@ -204,7 +204,7 @@ class _Bound:
         for array in _floats(found):
             if array.dtype != self.vector.dtype:
                 self.fail(
-                    f"{what} is {array.dtype} in a network of {self.vector.dtype}, expected the same dtype: convert it "
+                    f"{what} is {array.dtype} in a model of {self.vector.dtype}, expected the same dtype: convert it "
                     f"with astype"
                 )
 

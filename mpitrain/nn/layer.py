@@ -496,9 +496,9 @@ class Layer:
         """
 
     def predict(self, inputs: Any, mask: Array | None = None, batch: int | None = None) -> Array:
-        """Compute the network's outputs in this process, with the weights that it has now.
+        """Compute the model's outputs in this process, with the weights that it has now.
 
-        A network that a `Trainer` or `mpitrain.load` has set up scales inputs and outputs as its training data were.
+        A model that a `Trainer` or `mpitrain.load` has set up scales inputs and outputs as its training data were.
 
         Args:
             inputs: An array with one sample in each row, or a tuple of such arrays.

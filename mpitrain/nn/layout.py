@@ -165,7 +165,7 @@ class Layout:
 
     @cached_property
     def blocks(self) -> dict[str, slice]:
-        """The ranges of which the network needs only one at a time, besides what is `tied`, by their last unit."""
+        """The ranges of which the model needs only one at a time, besides what is `tied`, by their last unit."""
         blocks: dict[str, slice] = {}
         for unit, span in self.units.items():
             last = next(reversed(blocks), None)
@@ -176,7 +176,7 @@ class Layout:
         return blocks
 
     def block_of(self, path: str) -> str:
-        """Return the path of the block in which the layer at this `path` lies; "" if the network is one block."""
+        """Return the path of the block in which the layer at this `path` lies; "" if the model is one block."""
         names = path.split(".")
         outer = (".".join(names[:depth]) for depth in range(1, len(names) + 1))
         return next((one for one in outer if one in self.inner_blocks), names[0] if self.in_turn else "")
@@ -241,13 +241,13 @@ class Layout:
             if name not in shapes:
                 near = get_close_matches(name, missing, 1)
                 remedy = f"did you mean {near[0]}?" if near else "remove it (a tied weight has only its first name)"
-                raise UsageError(f"{where}: found {name}, expected only parameters of this network; {remedy}")
+                raise UsageError(f"{where}: found {name}, expected only parameters of this model; {remedy}")
         for name, shape in shapes.items():
             if name in missing:
-                raise UsageError(f"{where}: found none for {name}, expected shape {shape}: all weights of this network")
+                raise UsageError(f"{where}: found none for {name}, expected shape {shape}: all weights of this model")
             if (found := tuple(arrays[name].shape)) != shape:
                 raise UsageError(
-                    f"{where}: found {found} for {name}, expected shape {shape}: the weights of this network, in our "
+                    f"{where}: found {found} for {name}, expected shape {shape}: the weights of this model, in our "
                     f"own layout, where a Linear has (inputs, outputs) (`mpitrain checkpoint export --layout mpitrain`)"
                 )
 
@@ -371,7 +371,7 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     """Bind a model to a float32 copy of these weights, on the host.
 
     Args:
-        model: The network.
+        model: The model.
         weights: All its parameters and buffers by name, such as `dict(trainer.weights())`.
 
     Raises:
@@ -390,7 +390,7 @@ def init_weights(model: Layer, seed: int = 0, dtype: Any = np.float32) -> None:
     """Bind a model to its initial weights, on the host, to call it or to take gradients without a trainer.
 
     Args:
-        model: The network.
+        model: The model.
         seed: The weights are those with which a trainer of this seed starts.
         dtype: The type in which it is to compute.
     """

@@ -50,7 +50,7 @@ def softmax_cross_entropy(
     """Compute the cross-entropy loss of a classification, -log softmax(logits)[label], and its gradient.
 
     Args:
-        logits: The network's output, (..., classes).
+        logits: The model's output, (..., classes).
         labels: The right classes as integers, (...).
         scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
         smoothing: Label smoothing: the share of the target that is spread evenly over all classes (Szegedy et al. 2016,
@@ -85,7 +85,7 @@ def mean_squared_error(output: Array, targets: Array, scale: float) -> Scored:
     """Compute the squared error (output - target)^2 of a regression, and its gradient.
 
     Args:
-        output: The network's output.
+        output: The model's output.
         targets: The right values, in the same shape.
         scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
 
@@ -127,7 +127,7 @@ def huber(output: Array, targets: Array, scale: float, delta: float = 1.0) -> Sc
     An error e costs e^2 / 2 up to `delta`, and delta (|e| - delta / 2) beyond it.
 
     Args:
-        output: The network's output.
+        output: The model's output.
         targets: The right values, in the same shape.
         scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
         delta: The size of error at which the loss turns from quadratic to linear.
@@ -150,7 +150,7 @@ def binary_cross_entropy(logits: Array, targets: Array, scale: float) -> Scored:
     """Compute the loss -t log p - (1 - t) log(1 - p) with p = sigmoid(logit), and its gradient.
 
     Args:
-        logits: The network's output, before any sigmoid.
+        logits: The model's output, before any sigmoid.
         targets: The probabilities t from 0 to 1, in the same shape.
         scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
 

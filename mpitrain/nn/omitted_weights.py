@@ -41,7 +41,7 @@ def completed(model: Layer, weights: Mapping[str, Any], where: str) -> Mapping[s
     own = {one.name: stored[one.name] for one in model.parameters() if one.name in stored and one.name not in weights}
     if not np.array_equal(checksum_of(own.values()), weights[CHECKSUM]):
         raise UsageError(
-            f"{where}: has no frozen weights, and the network has {'other' if own else 'no'} published ones: expected "
+            f"{where}: has no frozen weights, and the model has {'other' if own else 'no'} pretrained ones: expected "
             f"the model that was trained; or get all weights with `mpitrain checkpoint export RUN --layout mpitrain`"
         )
     return own | {name: weights[name] for name in weights if name != CHECKSUM}

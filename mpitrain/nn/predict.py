@@ -83,7 +83,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) ->
             with products:
                 outputs.append(widened_copy(try_forward(model, x, call)))
         except InputMismatch as error:
-            raise UsageError(f"predict: the network does not take these inputs: {error}") from error
+            raise UsageError(f"predict: the model does not take these inputs: {error}") from error
     raise_bad_index()
     joined = concatenated(outputs)
     return joined if scaling is None else scaling.outputs(joined)
@@ -122,7 +122,7 @@ def concatenated(outputs: list[Any]) -> Any:
     """Join the outputs of some batches: arrays, or tuples and dicts of arrays."""
     flat, nested = [flattened(output)[0] for output in outputs], flattened(outputs[0])[1]
     if any(not array.ndim for array in flat[0]):
-        raise UsageError("predict: an output of the network is a single number, expected one row for each sample")
+        raise UsageError("predict: an output of the model is a single number, expected one row for each sample")
     return nested(map(np.concatenate, zip(*flat, strict=True)))
 
 
@@ -148,7 +148,7 @@ def some_parameter(model: Layer) -> Array:
             dtype = notes_on(layer).dtype  # of a layer with frozen weights, which are not to be converted for this
             return layer.values[name] if dtype is None else namespace(as_stored(layer, name)).empty(0, dtype)
     if model.parameters():
-        raise UsageError("predict: the network has no weights yet: train it, or call mpitrain.load(folder, model)")
+        raise UsageError("predict: the model has no weights yet: train it, or call mpitrain.load(folder, model)")
     return np.empty(0, np.float32)
 
 

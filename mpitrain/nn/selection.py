@@ -31,7 +31,7 @@ def select(model: Layer, patterns: str | Sequence[str], option: str, start: Coll
         if not found:
             tops = list(dict.fromkeys(name.partition(".")[0] for name in names))
             near = get_close_matches(pattern.rstrip(".*"), [*tops, *names], 1)
-            remedy = f"did you mean {near[0]}?" if near else f"the network has {', '.join(tops) or 'none'}"
+            remedy = f"did you mean {near[0]}?" if near else f"the model has {', '.join(tops) or 'none'}"
             raise UsageError(
                 f"{option} {given}: matches no parameter, expected a name or a pattern; {remedy}", agreed=True
             )

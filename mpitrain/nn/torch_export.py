@@ -61,12 +61,12 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
 
 
 def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) -> Iterator[tuple[str, np.ndarray]]:
-    """Convert a network's weights to the names and layouts of PyTorch, for `load_state_dict`.
+    """Convert a model's weights to the names and layouts of PyTorch, for `load_state_dict`.
 
     Args:
-        model: The network. Its layers keep their names.
+        model: The model. Its layers keep their names.
         arrays: Its parameters and buffers by name, such as `dict(trainer.weights())`.
-        channels: The channels of the network's input. PyTorch flattens images in another order, so a `Linear` layer
+        channels: The channels of the model's input. PyTorch flattens images in another order, so a `Linear` layer
             after `Flatten` is reordered.
 
     Yields:

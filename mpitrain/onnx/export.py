@@ -51,7 +51,7 @@ class WrongFile(UsageError):
     def __init__(self, why: str):
         super().__init__(
             f"no ONNX file is written: {' '.join(why.split())}, expected the same results to {TOLERANCE:g}; does the "
-            f"network keep a state between calls, or compute with the size of its batch?"
+            f"model keep a state between calls, or compute with the size of its batch?"
         )
 
 
@@ -88,7 +88,7 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     `predict`, for other samples than were recorded.
 
     Args:
-        model: A network with its weights in float32 on the CPU, as from `mpitrain.load` or a `Trainer`.
+        model: A model with its weights in float32 on the CPU, as from `mpitrain.load` or a `Trainer`.
         inputs: Two or more real samples, as for `predict`: an array or a tuple. They fix all sides but the first.
         path: The file, such as "network.onnx".
 
@@ -96,7 +96,7 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         The names and shapes of the file's inputs and outputs, its size, and the result of the check.
 
     Raises:
-        UsageError: The network has a step that ONNX lacks, or branches on its data; or the check fails.
+        UsageError: The model has a step that ONNX lacks, or branches on its data; or the check fails.
     """
     runtime, scaling = library("onnxruntime", "ONNX"), notes_on(model).scaling or Scaling()
     check_writable("path", Path(path))
@@ -168,7 +168,7 @@ def _examples(model: Layer, inputs: Any, scaling: Scaling) -> Any:
     if count < 2:
         raise UsageError("export_onnx: expected 2 or more samples as inputs: one to record with, and others to check")
     if not isinstance(like := some_parameter(model), np.ndarray) or like.dtype != np.float32:
-        raise UsageError("export_onnx: expected weights in float32 on the CPU; take the network from mpitrain.load")
+        raise UsageError("export_onnx: expected weights in float32 on the CPU; take the model from mpitrain.load")
     inputs = _rows(inputs, slice(EXAMPLES))
     if all((one == one[0]).all() for one in flattened(inputs)[0]):
         raise UsageError("export_onnx: the first samples are all equal, expected real ones, with which it is checked")

@@ -81,7 +81,7 @@ def model_of(
             break
         if one is None or other is None or _outline(one) != _outline(other):
             raise UsageError(
-                f"{(other or large.nodes[-1]).line}: the network does other steps for a batch of another size, "
+                f"{(other or large.nodes[-1]).line}: the model does other steps for a batch of another size, "
                 f"expected the same for ONNX; work on whole arrays, not on one sample after the other"
             )
         given = [_for_any_size(joined, one, *pair) for pair in zip(one.inputs, other.inputs, strict=True)]

@@ -102,7 +102,7 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
 def check_room(network: Network, size: int) -> None:
     """Raise UsageError if the network has fewer than `size` ranks."""
     if (most := network.topology.ranks) is not None and size > most:
-        raise UsageError(f"{size} ranks on {network.topology}: expected at most {most}, or a larger network")
+        raise UsageError(f"{size} ranks on {network.topology}: expected at most {most}, or a larger interconnect")
 
 
 def _fault(
@@ -370,7 +370,8 @@ def play(
         ranks: The number of ranks.
         root: The root, for collectives that have one.
         microbatches: The microbatches of a pipeline.
-        network: The network on which they are priced, or its name. On a torus they are drawn with each link's load.
+        network: The interconnect on which they are priced, or its name. On a torus they are drawn with each link's
+            load.
         code: Whether to show how the algorithms are written. False is for people who are to write them.
 
     Returns:

@@ -102,7 +102,7 @@ def _index(network: Network, code: bool, best: Mapping[str, Mapping[int, list[Re
         f"<p>Each algorithm has a page: watch it round by round{', and read its code' * code}. The page of a "
         "collective can show two of its algorithms on one clock.</p>",
         "<p>Which algorithm is the fastest depends on the number of ranks and on the size of the data. The bars say "
-        f"which, as computed for this network: {escape(str(network))}.</p>",
+        f"which, as computed for this interconnect: {escape(str(network))}.</p>",
         f"<p>In the tables, {NAMES}.</p>",
     ]  # fmt: skip
     if any(name == UNDECIDED for rows in best.values() for found in rows.values() for _, name in found):

@@ -304,7 +304,7 @@ POINTS = 400
 FROM_ZERO = ("learning rate", "samples a second", "distance from consensus")
 """Charts whose axis begins there."""
 
-HELD_OUT, GUESSING, PERSISTENCE = "held out", "guessing", "persistence"
+HELD_OUT, GUESSING, PERSISTENCE = "held out", "baseline", "persistence"
 LOOKS = {
     "training": (6, 0),
     HELD_OUT: (1, 1),

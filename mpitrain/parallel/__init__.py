@@ -1,4 +1,4 @@
-"""Where networks meet ranks: who has which parameters, and who exchanges what, when."""
+"""Where models meet ranks: who has which parameters, and who exchanges what, when."""
 
 from mpitrain.compat.names import add_old_names
 from mpitrain.parallel.collectives import allgather, allreduce, alltoall, bcast, gossip, reduce, reduce_scatter, shift

@@ -94,7 +94,7 @@ def expert(model: Layer, world: World) -> Layer:
     """Return the network with its experts dealt to the ranks of `world`. Raise `UsageError` if it has none."""
     if not experts_in(model):
         raise UsageError(
-            "expert: this network has no mixture of experts, expected gpt with --experts, or a model such as Mixtral",
+            "expert: this model has no mixture of experts, expected gpt with --experts, or a model such as Mixtral",
             agreed=True,
         )
     return _dealt(model, world)

@@ -324,7 +324,7 @@ class LayerValues(Mapping[str, Array]):
         if name not in self._paths:
             return self._values[name]
         if self._paths[name] not in self._frozen:
-            raise UsageError(f"the frozen weights of this network are divided between nodes: {GATHER_THEM}")
+            raise UsageError(f"the frozen weights of this model are divided between nodes: {GATHER_THEM}")
         return self._frozen[self._paths[name]]
 
     def __contains__(self, name: object) -> bool:

@@ -40,7 +40,9 @@ def sides_of(text: str) -> dict[str, int]:
         written = re.fullmatch(r" *(\w+)=([1-9]\d{0,8}) *", part)
         side = "" if written is None else SHORT.get(written[1], written[1])
         if written is None or side not in SIDES or side in found:
-            raise UsageError(f"--mesh {text}: expected sizes such as data=2,tensor=2, of the sides {', '.join(SIDES)}")
+            raise UsageError(
+                f"--mesh {text}: expected sizes such as data=2,tensor=2, of the dimensions {', '.join(SIDES)}"
+            )
         found[side] = int(written[2])
     return found
 
@@ -103,14 +105,14 @@ def misfit(sides: Mapping[str, int], ranks: int) -> str:
 
 
 class Mesh:
-    """The ranks of a world as a grid, with one side for each kind of parallelism.
+    """The ranks of a world as a grid, with one dimension for each kind of parallelism.
 
-    `mesh["tensor"]` is the world of the ranks that differ from this one only along that side. All ranks must make the
-    mesh together, and ask for a side for the first time together (collective).
+    `mesh["tensor"]` is the world of the ranks that differ from this one only along that dimension. All ranks must make
+    the mesh together, and ask for a dimension for the first time together (collective).
 
     Args:
         world: All ranks.
-        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence`, `tensor` and `space`. An omitted side has
+        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence`, `tensor` and `space`. An omitted dimension has
             size 1, except `data`, which gets the ranks that are left.
 
     Raises:
@@ -129,7 +131,7 @@ class Mesh:
 
     @cached_property
     def at(self) -> Mapping[str, int]:
-        """This rank's coordinate along each side, by the side's name."""
+        """This rank's coordinate along each dimension, by the dimension's name."""
         return dict(zip(SIDES, map(int, np.unravel_index(self.world.rank, tuple(self.sides.values()))), strict=True))
 
     def size(self, sides: tuple[str, ...]) -> int:

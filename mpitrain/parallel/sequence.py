@@ -202,7 +202,7 @@ def check_divisible(model: Layer) -> None:
     """Raise `UsageError` unless the network has attention, and no other layer that mixes positions."""
     layers = dict(descendants(model))
     if not any(isinstance(layer, Attention) for layer in layers.values()):
-        raise UsageError("sequence: this network has no attention, expected a transformer such as gpt", agreed=True)
+        raise UsageError("sequence: this model has no attention, expected a transformer such as gpt", agreed=True)
     for path, layer in layers.items():
         if not is_divisible(layer):
             raise UsageError(

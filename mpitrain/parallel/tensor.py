@@ -373,7 +373,7 @@ def check_shared(model: Layer) -> None:
         modules = [named(layer) for _, layer in descendants(model) if isinstance(layer, Inlined)]
         remedy = f"; the code of {modules[0]} cannot be shared, so put such pairs into a Sequential" if modules else ""
         raise UsageError(
-            "tensor: this network has no layer to share: expected attention, an embedding, or two linear layers with "
+            "tensor: this model has no layer to share: expected attention, an embedding, or two linear layers with "
             f"only an activation between them{remedy}",
             agreed=True,
         )

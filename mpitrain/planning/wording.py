@@ -44,7 +44,7 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
         remedy = "omit options that limit the mesh, such as --mesh, --shard, --pipeline or --reproducible" + (
             f", or use -n {fewer}" if fewer else ""
         )
-        return f"no mesh of {counted} suits this network with these options; {remedy}"
+        return f"no mesh of {counted} suits this model with these options; {remedy}"
     arrangement, needed = smallest
     more = (ranks << doubled for doubled in range(1, (_most_ranks(planner) // ranks).bit_length()))
     enough = next((count for count in more if planner.any_fits(count, limit)), None)

@@ -60,7 +60,7 @@ MODEL = (
 )
 """On any network."""
 
-NOT_MODELLED = Assumption("speeds, stragglers and faults in the network's file are ignored", "not modelled")
+NOT_MODELLED = Assumption("speeds, stragglers and faults in the interconnect's file are ignored", "not modelled")
 
 BOUND = Assumption("≤: an upper bound, as if all ranks that can share a link always did", "analysis/price")
 

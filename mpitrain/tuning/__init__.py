@@ -2,7 +2,7 @@
 
 measured   a table of `mpitrain tune`, where it was made on a place like this one and has sizes around this one
 defaults   else, on one node, the tables that stand in `defaults.py`
-prices     else, on several nodes, the lowest price on a network (`analysis/price/quick.py`)
+prices     else, on several nodes, the lowest predicted time on an interconnect (`analysis/price/quick.py`)
 """
 
 from mpitrain.compat.names import add_old_names

@@ -24,9 +24,9 @@ CARD = """
 @pytest.mark.parametrize(
     ("line", "claim", "text"),
     [
-        ("steps", "p", "the card's steps are wrong: it says p = 2, found 1"),
-        ("bytes", "n / p", "the card's bytes are wrong: it says n / p = 1/2, found 1"),
-        ("roundings", "guests", "the card's roundings are wrong: it says guests = 0, found 1"),
+        ("steps", "p", "the summary's steps are wrong: it says p = 2, found 1"),
+        ("bytes", "n / p", "the summary's bytes are wrong: it says n / p = 1/2, found 1"),
+        ("roundings", "guests", "the summary's roundings are wrong: it says guests = 0, found 1"),
     ],
 )
 def test_a_card_that_does_not_hold(line, claim, text):
@@ -51,7 +51,7 @@ def test_cards_explain_the_names_in_their_formulas():
 def test_a_card_has_all_its_lines():
     with pytest.raises(ScheduleError) as error:
         card.read(written("allreduce", [], card="    steps      0\n    paper      none\n").algorithm)
-    assert str(error.value) == "written.allreduce has no bytes, roundings on its card"
+    assert str(error.value) == "written.allreduce has no bytes, roundings on its summary of costs"
     assert card.read(ring.allreduce) == {
         "steps": "2 * (p - 1)",
         "bytes": "2 * n * (p - 1) / p",

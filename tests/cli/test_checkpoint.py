@@ -65,7 +65,7 @@ def test_the_weights_come_out_and_go_in_again(run, told, tmp_path):
         np.testing.assert_allclose(started["fc1.weight"], weights["fc1.weight"], atol=1e-6)
         shutil.rmtree(tmp_path / "more")
     wrong = told("--hidden", 17, "--init-weights", file, "--run-dir", tmp_path / "more", code=2)
-    assert f"{file}: found (16, 10) for fc2.weight, expected shape (17, 10): the weights of this network" in wrong
+    assert f"{file}: found (16, 10) for fc2.weight, expected shape (17, 10): the weights of this model" in wrong
     assert wrong.endswith(
         "(`mpitrain checkpoint export --layout mpitrain`); to draw a layer anew, such as a head, name it in "
         "reinitialise\n"
@@ -85,7 +85,7 @@ def test_eval_and_predict_say_what_the_run_said(run, told, tmp_path):
     np.save(tmp_path / "inputs.npy", samples.test_inputs[:, 1:])
     assert told("predict", run, tmp_path / "inputs.npy", code=2) == (
         f"mpitrain: {tmp_path}/inputs.npy: inputs of shape (1000, 27, 28, 1), expected (n, 28, 28, 1) like those that "
-        f"the network was trained on\n"
+        f"the model was trained on\n"
     )
 
 

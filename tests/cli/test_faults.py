@@ -80,7 +80,8 @@ FAULTS = {
     ),
     "price --nbytes 1X": "--nbytes 1X: expected a number of bytes such as 4096, 64K or 100M",
     "price -n 262145": "--ranks 262145: expected 1 to 262144",
-    "price -n 65 --network torus": "--ranks 65: 65 ranks on a network for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
+    "price -n 65 --network torus": "--ranks 65: 65 ranks on an interconnect for 64: torus 4 x 4 x 4, 1 us and "
+    "10 GB/s a link",
     "price --alpha -1": "--alpha -1.0: expected seconds, 0 or more",
     "price --beta 1 --network flat": "--beta and --network: expected one or the other",
     "price allgatherv": f"no collective 'allgatherv': expected one of {', '.join(CATALOGUE)}",

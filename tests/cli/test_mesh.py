@@ -174,12 +174,12 @@ def test_what_nothing_fits_says_would_fit_does(here):
         ("--model textcnn", "--model textcnn: expected --data with it, since this model has no data of its own"),
         (
             "--reproducible -n 13",
-            "no mesh of 13 ranks suits this network with these options; omit options that limit the mesh, such as "
+            "no mesh of 13 ranks suits this model with these options; omit options that limit the mesh, such as "
             "--mesh, --shard, --pipeline or --reproducible, or use -n 12",
         ),
         (
             "-n 65 --network torus",
-            "--network torus: 65 ranks on a network for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
+            "--network torus: 65 ranks on an interconnect for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
         ),
     ],
 )

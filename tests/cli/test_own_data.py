@@ -123,7 +123,7 @@ def test_photos_and_arrays_of_another_range(told, here, tmp_path):
         "the range of the pixels is 0.117647 to 0.471, the run's is 0 to 255: converted, times 255\n",
     )
     assert here("eval", "run", "--data", "plants.csv")[2] == (
-        "mpitrain: plants.csv: rows of features, expected images like those that the network was trained on\n"
+        "mpitrain: plants.csv: rows of features, expected images like those that the model was trained on\n"
     )
 
 

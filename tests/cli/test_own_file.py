@@ -53,7 +53,9 @@ def test_a_printed_card_may_be_pasted(command):
     assert "paste" not in out
     code, out, err = command(carded.replace("roundings  p - 1", "roundings  p"), "prove", "--algorithm", "my_ring.py")
     assert (code, out) == (2, "")
-    assert err == ("mpitrain: my_allreduce.allreduce(size=1): the card's roundings are wrong: it says p = 1, found 0\n")
+    assert err == (
+        "mpitrain: my_allreduce.allreduce(size=1): the summary's roundings are wrong: it says p = 1, found 0\n"
+    )
 
 
 def test_draw_and_price_and_virtual_ranks(command):

@@ -165,7 +165,7 @@ def test_a_stored_run_keeps_its_network_whatever_the_models_files_say_today(comm
 def test_a_new_head_is_named_and_predicts_by_name(command, tmp_path):
     write_model(tmp_path / "tiny", "bert, masked words")
     out = command("--model tiny --data reviews.csv --target stars --inputs text --lr 0.01 --epochs 8 --folder run")
-    assert "new layers, with random weights: pool, head\n" in out and "the published head is not used: cls\n" in out
+    assert "new layers, with random weights: pool, head\n" in out and "the pretrained head is not used: cls\n" in out
     stars = [line.split(",")[1] for line in Path("reviews.csv").read_text().splitlines()[1:]]
     assert command("predict run reviews.csv").split() == stars
     command("checkpoint export run -o mine")
@@ -215,10 +215,10 @@ def test_load_takes_the_preprocessing_of_a_model(command, tmp_path):
         ("--model ./tyni --data letters.txt", "./tyni: no such folder, expected a folder with config.json"),
         ("--model tiny", "expected --data with it"),
         ("--model tiny --data sounds", "sounds"),
-        ("--model gpt --lora 8", "--lora 8: expected a published --model with it"),
+        ("--model gpt --lora 8", "--lora 8: expected a pretrained --model with it"),
         ("--model tiny --data letters.txt --lora 99", "--lora 99: expected a rank from 1 to 24"),
         ("--model tiny --data letters.txt --lora 2 --from-scratch", "--lora 2: expected none with --from-scratch"),
-        ("--model tiny --data letters.txt --size small", "--size small: expected none for a published model"),
+        ("--model tiny --data letters.txt --size small", "--size small: expected none for a pretrained model"),
         ("--model tiny --data letters.txt --sequence 17", "--sequence 17"),
     ],
 )

@@ -30,9 +30,9 @@ def test_an_imbalanced_table_is_told_from_guessing(here, table, tmp_path):
     out = here(*OPTIONS, "--target", "kind", "--inputs", "x")[1]
     assert re.search(r"^epoch 2/2 .* held-out loss 0\.\d+ +accuracy 9\d\.\d\d% .* samples/s$", out, re.MULTILINE)
     rows = rows_of(out)
-    assert list(rows)[:3] == ["held-out accuracy", "guessing gets", "warning"] and "comm" not in out
+    assert list(rows)[:3] == ["held-out accuracy", "baseline", "warning"] and "comm" not in out
     assert re.fullmatch(r"9\d\.\d\d% on 1\d\d samples", rows["held-out accuracy"])
-    assert rows["warning"] == "this does not clearly beat guessing; for rare classes, try class weights"
+    assert rows["warning"] == "this does not clearly beat the baseline; for rare classes, try class weights"
     assert here("report", "run")[0] == 0
     page = (tmp_path / "report.html").read_text()
     assert (
@@ -51,7 +51,7 @@ def test_class_weights_find_the_rare_class_and_eval_shows_it(here, table, tmp_pa
     precision, recall, f1, count = (one[0] for one in metrics.precision_recall_fscore_support(truth, predicted))
     lines = [line.split() for line in here("eval", "run", "--data", "table.csv")[1].splitlines()]
     assert recall > 0.6 and [RARE, f"{precision:.1%}", f"{recall:.1%}", f"{f1:.1%}", str(count)] in lines
-    assert lines[1] == f"guessing gets: {1 - count / 1500:.2%} (always class usual)".split()
+    assert lines[1] == f"baseline: {1 - count / 1500:.2%} (always class usual)".split()
     assert [line[1:] for line in lines[-2:]] == [
         [f"{n:,}" for n in row] for row in metrics.confusion_matrix(truth, predicted)
     ]
@@ -68,7 +68,7 @@ def test_numbers_are_judged_in_their_own_unit(here, table, tmp_path):
     out = here("eval", "run", "--data", "table.csv")[1]
     found = {name: float(value) for name, value in re.findall(r"^([\w .]+): ([\d.]+)", out, re.MULTILINE)}
     mae, r2 = metrics.mean_absolute_error(truth, predicted), metrics.r2_score(truth, predicted)
-    assert found == pytest.approx({"guessing gets": truth.std(), "mean abs. error": mae, "R squared": r2}, rel=1e-3)
+    assert found == pytest.approx({"baseline": truth.std(), "mean abs. error": mae, "R squared": r2}, rel=1e-3)
     assert out.splitlines()[-2].split()[2:] == [f"{one:,.0f}" for one in np.sort(truth).reshape(5, -1).mean(axis=1)]
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     for key, wrong in (("points", [[0, "x", 1]]), ("points", [[0, None, 1]]), ("targets", [1]), ("predictions", "x")):

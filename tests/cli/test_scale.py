@@ -68,7 +68,7 @@ def test_a_range_doubles_and_ends_with_its_end(scale):
 def test_what_the_file_says_of_trouble_is_told_not_to_count(scale, tmp_path):
     (tmp_path / "net.toml").write_text("alpha = 0\nbeta = 0\ngamma = 0\nspeeds = { 1 = 0.5 }\n")
     out = scale("--model", "vgg16", "--network", "net.toml", "--ranks", 2)[1]
-    assert "- speeds, stragglers and faults in the network's file are ignored (not modelled)" in out
+    assert "- speeds, stragglers and faults in the interconnect's file are ignored (not modelled)" in out
 
 
 def test_all_numbers_are_written(scale, tmp_path):

@@ -173,11 +173,11 @@ def test_the_best_comes_first_in_all_three_tables(here, data, key, sign):
     assert here("report", "F")[0] == 0
     assert re.findall(r"<td>F/([^<\s]+)", Path("report.html").read_text()) == list(rows(out))
     best = summaries()[next(iter(rows(out)))]["shown_score"]
-    assert f"guessing gets: {summaries()['lr=0.3']['details']['shown_guess']} (" in out
+    assert f"baseline: {summaries()['lr=0.3']['details']['shown_guess']} (" in out
     for shown in (
         "<td>model<td>mlp",
         f"<td>held-out score<td>{best}",
-        "<td>guessing gets",
+        "<td>baseline",
         "held-out loss (logarithmic)",
     ):
         assert shown in Path("report.html").read_text()

@@ -67,7 +67,10 @@ def test_real_ranks_train_with_it(here, mpitrain):
     [
         ("bcast --network flat", "cannot synthesise 'bcast': expected one of allgather, reduce_scatter, allreduce"),
         ("--network flat -n 0", "--ranks 0: expected 1 to 256"),
-        ("--network torus -n 65", "--ranks 65: 65 ranks on a network for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link"),
+        (
+            "--network torus -n 65",
+            "--ranks 65: 65 ranks on an interconnect for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
+        ),
         ("--network large.toml", "--network large.toml has 1,024 ranks: expected at most 256; choose with -n"),
         ("--network flat --nbytes much", "--nbytes much: expected a number of bytes such as 4096, 64K or 100M"),
         ("--network flat --output a.py", "--output a.py: expected a name that ends in .xml"),

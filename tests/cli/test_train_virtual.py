@@ -40,7 +40,7 @@ def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
         ),
         (
             ["--virtual", "65", "--network", "torus"],
-            "--virtual 65: 65 ranks on a network for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
+            "--virtual 65: 65 ranks on an interconnect for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
         ),
         (["--virtual", "2", "--trace", "no/t"], "--trace no/t: expected a file in a folder where you can write"),
     ],

@@ -90,7 +90,7 @@ def test_a_chunk_is_no_fraction():
 def test_a_broken_formula_is_named(formula):
     with pytest.raises(ScheduleError) as failure:
         card.evaluate(formula, ring.allreduce.schedule(4))
-    assert str(failure.value).startswith(f"ring.allreduce(size=4): the card's formula {formula!r}: ")
+    assert str(failure.value).startswith(f"ring.allreduce(size=4): the summary's formula {formula!r}: ")
 
 
 def test_a_script_s_algorithm_is_called_after_its_function():

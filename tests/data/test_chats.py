@@ -194,7 +194,7 @@ def test_a_template_that_fails_is_one_line(template, why, model, tmp_path):
         ),
         ([{"role": "Anna", "content": "a"}], 'message 1 of messages has the role "Anna", expected system, user, assi'),
         ([{"role": "user", "says": "a"}], 'message 1 of messages is {"role": "user", "says": "a"}, expected one with'),
-        (chat([{"type": "image"}], "a"), 'message 1 of messages holds [{"type": "image"}], expected one text; mend or'),
+        (chat([{"type": "image"}], "a"), 'message 1 of messages holds [{"type": "image"}], expected one text; fix or'),
     ],
 )
 def test_a_wrong_message_is_named_with_its_line(messages, why, model, tmp_path):
@@ -524,7 +524,7 @@ def test_what_has_no_effect_is_named(template, record, note, read):
     ],
 )
 def test_a_fault_in_a_message_does_not_reach_the_template(record, why, read):
-    assert refused(read, plain(STYLES["tools"]), record).endswith(f"line 1: {why}; mend or remove it")
+    assert refused(read, plain(STYLES["tools"]), record).endswith(f"line 1: {why}; fix or remove it")
 
 
 def test_a_run_of_release_0_3_keeps_its_tokens_and_losses(read):

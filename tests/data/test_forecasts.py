@@ -337,7 +337,7 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
         ),
         (
             {"inputs": "h,u", "target": "h"},
-            "--target h: it is among the --inputs, too, expected another array, since the network would only copy it;"
+            "--target h: it is among the --inputs, too, expected another array, since the model would only copy it;"
             " to predict it at a later step, add --lead 1",
         ),
     ],

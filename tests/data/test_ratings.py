@@ -77,7 +77,7 @@ GOOD = HEAD + "".join(f"{i % 7},{i % 5},{i % 5 + 1}\n" for i in range(60))
         ("user,item\n1,2\n", "the columns user, item, expected user, item, rating and perhaps more"),
         (GOOD[:-3], "line 61 has 2 cells ('3,4'), expected 3; complete the row, or give --separator or --header"),
         (GOOD + "1,2,good\n",
-         "line 62, column rating: 'good', expected a number such as 1.5 or an empty cell; mend it, or remove the row"),
+         "line 62, column rating: 'good', expected a number such as 1.5 or an empty cell; fix it, or remove the row"),
         (HEAD, "no rows below the header, expected one for each sample"),
         (HEAD + "1,2,3\n", "1 rating, none of them held out, expected at least some dozens"),
         (HEAD + "1,2,1\n1,3,0\n" * 30,

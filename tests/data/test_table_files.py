@@ -81,7 +81,7 @@ def test_json_with_as_many_rows_as_columns(tmp_path):
 
 def test_json_with_too_few_names_is_refused(tmp_path):
     path = written(tmp_path / "a.json", json.dumps({"columns": HEADER[1:], "rows": ROWS}))
-    assert refused(load, path).endswith("expected a list of 4 cells; mend or remove it")
+    assert refused(load, path).endswith("expected a list of 4 cells; fix or remove it")
 
 
 def test_json_without_names_has_numbers_for_them(tmp_path):

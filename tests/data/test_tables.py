@@ -184,10 +184,10 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
     ("wrong", "line"),
     [
         ("7,<0.5,1,clay,alder",
-         "line 202, column height: '<0.5', expected a number such as 1.5 or an empty cell; mend it, or train with "
+         "line 202, column height: '<0.5', expected a number such as 1.5 or an empty cell; fix it, or train with "
          "--ignore height or --categories height"),
         ("7,inf,1,clay,alder",
-         "line 202, column height: inf, expected a finite number below 3e38 or an empty cell; mend it"),
+         "line 202, column height: inf, expected a finite number below 3e38 or an empty cell; fix it"),
         ("7,1,1,clay, wet,alder",
          "line 202 has 6 cells ('7,1,1,clay,wet,alder'), expected 5; put a cell that holds ',' in quotes, or give "
          "--separator or --header"),

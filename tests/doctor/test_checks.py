@@ -156,7 +156,7 @@ FAULTS = [
     ("/dev/shm", alone(shared_room={"free": 2 << 20, "total": 64 << 20}), FAIL, "2 MiB free of 64 MiB", ENLARGE),
     (
         "/dev/shm", alone(shared_room={"free": 64 << 20, "total": 64 << 20}), NOTE,
-        "64 MiB free of 64 MiB: enough to train, but asynchronous strategies keep each rank's network there", ENLARGE,
+        "64 MiB free of 64 MiB: enough to train, but asynchronous strategies keep each rank's model there", ENLARGE,
     ),
     (
         "cores", job(*(rank(number, 3, quotas=[{"key": "n1", "what": "a quota", "cpus": 2}]) for number in range(3))),

@@ -71,9 +71,9 @@ def test_what_cannot_be_is_refused(make, text):
 
 
 def test_a_network_has_room_for_its_ranks_only():
-    with pytest.raises(ValueError, match="10 ranks on a network for 9: torus 3 x 3"):
+    with pytest.raises(ValueError, match="10 ranks on an interconnect for 9: torus 3 x 3"):
         Network.torus((3, 3), 1, 1, 0).check_ranks(10)
-    with pytest.raises(ValueError, match="the network names rank 8: expected ranks below 8"):
+    with pytest.raises(ValueError, match="the interconnect names rank 8: expected ranks below 8"):
         Network.flat(1, 1, 1, speeds={8: 0.5}).check_ranks(8)
 
 
@@ -100,5 +100,5 @@ def test_a_fault_on_a_link_that_is_not_there_is_refused():
     assert str(failure.value) == (
         "a fault names the link ['out of node', 3]: expected an existing one, such as ['out of node', 0]"
     )
-    with pytest.raises(ValueError, match="expected an existing one, two ranks: this network has no shared links"):
+    with pytest.raises(ValueError, match="expected an existing one, two ranks: this model has no shared links"):
         Network.flat(0, 1, 0, faults=(fault,)).check_ranks(12)

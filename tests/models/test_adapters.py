@@ -275,7 +275,7 @@ def test_the_weights_of_a_run_work_wherever_the_published_model_is(tmp_path):
     np.testing.assert_allclose(model.predict(BATCH.inputs), first.predict(BATCH.inputs), atol=1e-5)
     other = write_model(tmp_path / "other", "llama")  # not rounded
     for model, found in (pretrained(other, lora=2), "other"), (pretrained(base, from_scratch=True), "no"):
-        with pytest.raises(UsageError, match=f"has no frozen weights, and the network has {found} published ones: exp"):
+        with pytest.raises(UsageError, match=f"has no frozen weights, and the model has {found} pretrained ones: exp"):
             trainer(model, initial=copy)
     (file,) = (tmp_path / "run/frozen").iterdir()
     file.write_bytes(file.read_bytes()[:-1] + b"x")

@@ -197,7 +197,7 @@ def test_a_network_that_does_not_fit_is_refused():
     with pytest.raises(UsageError) as refusal:
         trainer_of(SoloWorld(), convolution(3, 2))
     assert str(refusal.value).endswith(
-        "rollout: the network has an output of shape (6, 5, 2) for a sample, expected one of shape (6, 5, 3): the "
+        "rollout: the model has an output of shape (6, 5, 2) for a sample, expected one of shape (6, 5, 3): the "
         "targets of one step"
     )
 

@@ -67,8 +67,8 @@ def test_another_family_is_refused_as_such_whatever_its_settings(tmp_path):
 def test_only_the_layers_that_are_not_used_are_called_so(tmp_path):
     file = write_model(tmp_path / "tiny", "bert, masked words") / "model.safetensors"
     save_file(load_file(file) | {"cls.seq_relationship.bias": np.ones(2, np.float32)}, file)
-    assert pretrained(file.parent).notes[-1] == "published layers for another task are not used: cls.seq_relationship"
-    assert pretrained(file.parent, classes=2).notes[-1] == "the published head is not used: cls"
+    assert pretrained(file.parent).notes[-1] == "pretrained layers for another task are not used: cls.seq_relationship"
+    assert pretrained(file.parent, classes=2).notes[-1] == "the pretrained head is not used: cls"
 
 
 def test_metadata_may_be_null(tmp_path):
@@ -89,7 +89,7 @@ Q = "base_model.model.model.layers.0.self_attn.q_proj"
         ({"new_in_peft": 1}, {}, "new_in_peft = 1 is not supported, expected plain LoRA"),
         ({}, {f"{Q}.lora_A.weight": (2, 24)}, "for model.layers.0.self_attn.q_proj fit no weight of the model"),
         ({}, {f"{Q}.lora_A.weight": (2, 24), f"{Q}.lora_B.weight": (25, 2)}, "fit no weight of the model"),
-        ({}, {f"{Q}.lora_magnitude_vector": (24,)}, "lora_magnitude_vector has no place in the network"),
+        ({}, {f"{Q}.lora_magnitude_vector": (24,)}, "lora_magnitude_vector has no place in the model"),
         ({"alpha_pattern": {"(": 2}}, {f"{Q}.lora_A.weight": (2, 24), f"{Q}.lora_B.weight": (24, 2)}, "alpha_pattern"),
     ],
 )
@@ -114,7 +114,7 @@ def test_what_is_left_out_or_unknown_is_named(tmp_path):
     ("changed", "told"),
     [
         ({"n_layer": 3}, "no tensor transformer.h.2.ln_1.weight, expected one of shape (24,)"),
-        ({"n_layer": 1}, "has no place in the network of its config.json"),
+        ({"n_layer": 1}, "has no place in the model of its config.json"),
         ({"n_positions": 20}, "transformer.wpe.weight has shape (16, 24), expected (20, 24)"),
     ],
 )

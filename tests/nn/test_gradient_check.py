@@ -287,10 +287,10 @@ FAULTS = {
     "the gradient of gain is not zero for a batch of no samples: a rank may get such a batch, so store the sum over "
     "the samples then too": faulty(backward_weights=skip_empty),
     "mean is NaN after a batch of no samples: leave buffers as they are then": faulty(Mean),
-    "the result is float64 in a network of float32, expected the same dtype: convert it with astype": faulty(
+    "the result is float64 in a model of float32, expected the same dtype: convert it with astype": faulty(
         forward=lambda self, x, call: (Scale.forward(self, x, call)[0] + np.zeros(4), x)
     ),
-    "the gradient of the input is float32 in a network of float64, expected the same dtype: convert it with astype": (
+    "the gradient of the input is float32 in a model of float64, expected the same dtype: convert it with astype": (
         faulty(backward_input=lambda self, x, dy: Scale.backward_input(self, x, dy).astype(np.float32))
     ),
     f"the gradient of inner.weight is wrong, 0.5 {WRONG}: its layers are right on their own, so correct how it "

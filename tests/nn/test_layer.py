@@ -122,7 +122,7 @@ ROWS = "expected one row for each sample in all of them"
         ((X, X[:3]), {}, f"found arrays of shape (7, 2) and (3, 2), {ROWS}"),
         (X, {"mask": X[:3]}, f"found arrays of shape (7, 2) and (3, 2), {ROWS}"),
         (3.0, {}, f"found arrays of shape (), {ROWS}"),
-        (X.T, {}, "the network does not take these inputs: fc: expected 2 numbers on the last axis, found (2, 7)"),
+        (X.T, {}, "the model does not take these inputs: fc: expected 2 numbers on the last axis, found (2, 7)"),
     ],
 )
 def test_predict_refuses(inputs, options, message):
@@ -134,6 +134,4 @@ def test_predict_refuses(inputs, options, message):
 def test_predict_needs_weights():
     with pytest.raises(UsageError) as caught:
         nn.Sequential(nn.Linear(2, 3)).predict(X)
-    assert (
-        str(caught.value) == "predict: the network has no weights yet: train it, or call mpitrain.load(folder, model)"
-    )
+    assert str(caught.value) == "predict: the model has no weights yet: train it, or call mpitrain.load(folder, model)"

@@ -42,8 +42,8 @@ def test_patterns_choose(patterns, chosen):
     [
         (MODEL, "embd", "did you mean embed?"),
         (MODEL, "!haed.*", "did you mean head?"),
-        (MODEL, "fc", "the network has embed, block1, block10, head"),
-        (nn.ReLU(), "*", "the network has none"),
+        (MODEL, "fc", "the model has embed, block1, block10, head"),
+        (nn.ReLU(), "*", "the model has none"),
     ],
 )
 def test_a_pattern_that_matches_nothing_is_refused(model, pattern, remedy):

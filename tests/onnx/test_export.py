@@ -198,7 +198,7 @@ CALLS = count()
         (lambda x: x[x > 0], r"x\[mask\] has a shape that depends on the data"),
         (lambda x: np.linalg.inv(x.reshape(-1, 2, 2)), "np.linalg.inv has no operator in ONNX"),
         (lambda x: np.unique(x), "np.unique has no operator in ONNX"),
-        (lambda x: np.stack([row * 2 for row in x]), "the network does other steps for a batch of another size"),
+        (lambda x: np.stack([row * 2 for row in x]), "the model does other steps for a batch of another size"),
         (lambda x: x + np.arange(len(x))[:, None] ** 2, r"an array of shape \(3, 1\) depends on the size of the batch"),
         (lambda x: mpitrain.grad(lambda y: (y * y).sum())(x), "mpitrain.grad in a forward has no operator"),
         (lambda x: OwnBackward(lambda y: y.flags.c_contiguous * y)(x), "OwnBackward has no operator in ONNX"),

@@ -161,7 +161,7 @@ def test_a_message_goes_round_a_broken_link():
 
 
 def test_more_ranks_than_the_network_has_are_refused():
-    with pytest.raises(UsageError, match=r"^5 ranks on torus 2 x 2, .*: expected at most 4, or a larger network$"):
+    with pytest.raises(UsageError, match=r"^5 ranks on torus 2 x 2, .*: expected at most 4, or a larger interconnect$"):
         film(find("allreduce", "ring"), 5, torus((2, 2)))
 
 

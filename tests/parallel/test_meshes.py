@@ -221,11 +221,11 @@ def test_what_cannot_be_shared_is_refused_with_what_can():
     nearest = "; the nearest mesh that fits is "
     for mesh, model, data, expected in (
         (
-            "tensor=2", single, samples(), "tensor: this network has no layer to share: expected attention, an "
+            "tensor=2", single, samples(), "tensor: this model has no layer to share: expected attention, an "
             f"embedding, or two linear layers with only an activation between them{nearest}data=2",
         ),
         (
-            "tensor=4", mlp(6, 2, (3,)), samples(), "tensor: this network has no layer to share: expected attention, "
+            "tensor=4", mlp(6, 2, (3,)), samples(), "tensor: this model has no layer to share: expected attention, "
             f"an embedding, or two linear layers with only an activation between them{nearest}data=2,tensor=2",
         ),
         (
@@ -252,7 +252,7 @@ def test_what_cannot_be_shared_is_refused_with_what_can():
 def test_dropout_between_two_layers_keeps_them_apart():
     """Its mask depends on which numbers of a sample these are."""
     model = Sequential(fc1=Linear(6, 8), drop=Dropout(0.5), fc2=Linear(8, 2))
-    with pytest.raises(UsageError, match=r"^tensor: this network has no layer to share"):
+    with pytest.raises(UsageError, match=r"^tensor: this model has no layer to share"):
         assert_equals_serial(model, samples(), mesh="tensor=2")
 
 

@@ -391,7 +391,7 @@ def test_experts_that_a_rank_skips_from_the_start_are_named():
         model.is_armed = True
         return model
 
-    assert "rank 0 at the end of the network, rank 1 at some.0;" in error_of("expert=2", build)
+    assert "rank 0 at the end of the model, rank 1 at some.0;" in error_of("expert=2", build)
 
 
 # Several arrays between stages

@@ -84,7 +84,7 @@ def test_nodes_that_divide_the_frozen_weights_need_less(monkeypatch):
 
 def test_without_a_remedy_on_these_nodes(monkeypatch):
     assert fault(monkeypatch, 2, 1).endswith(
-        "; split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory, or fewer ranks on a "
+        "; split the model over more nodes (--mesh pipeline=N or tensor=N), or use more memory, or fewer ranks on a "
         "node"
     )
 

@@ -233,8 +233,8 @@ INNER = "layer middle.inner"
         (
             {},
             {"model": partial(network, name="relu")},
-            "layers=('fc1', 'middle', 'fc2') in the network",
-            "layers=('fc1', 'relu', 'fc2') in the network",
+            "layers=('fc1', 'middle', 'fc2') in the model",
+            "layers=('fc1', 'relu', 'fc2') in the model",
         ),
         (around(nn.Tanh), around(nn.Sigmoid), f"Tanh as {INNER}", f"Sigmoid as {INNER}"),
         (around(nn.Dropout, 0.5), around(nn.Dropout, 0.1), f"p=0.5 in {INNER}", f"p=0.1 in {INNER}"),

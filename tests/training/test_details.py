@@ -195,13 +195,13 @@ def test_each_target_counts_alike_whatever_its_unit_and_the_warning_names_the_we
     assert column(found["targets"], "r2") == pytest.approx(each, abs=1e-5) and list(each[2:]) == [1, 0]
     assert found["r2"] == pytest.approx(metrics.r2_score(truth, predicted), abs=1e-5) and found["beats_guess"]
     found = of_outputs(predicted[:, :2], truth[:, :2], NUMBERS)
-    assert beside_guessing(found)["warning"] == "this does not clearly beat guessing for target 2"
+    assert beside_guessing(found)["warning"] == "this does not clearly beat the baseline for target 2"
     for target in found["targets"]:  # as in the summary of an older version
         del target["beats_guess"]
     check_details(found)
     assert "warning" not in beside_guessing(found)
     found = of_outputs(predicted[:, :2] * [1, 20], truth[:, :2], NUMBERS)
-    warning = "this does not clearly beat guessing in the mean over the targets, nor for target 2"
+    warning = "this does not clearly beat the baseline in the mean over the targets, nor for target 2"
     assert not found["beats_guess"] and beside_guessing(found)["warning"] == warning
     assert not of_outputs(predicted[:, 2:], truth[:, 2:], NUMBERS)["beats_guess"]  # guessing has no error either
 

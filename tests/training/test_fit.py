@@ -114,7 +114,7 @@ def test_an_optimiser_whose_arguments_follow_the_mesh_is_the_same(tmp_path):
 def test_what_does_not_fit_is_said_once():
     """Not by each rank with a traceback."""
     wide = Sequential(fc1=Linear(2, 32), fc2=Linear(16, 2))
-    with pytest.raises(UsageError, match=r"^the network does not take disc: fc2: expected 16 numbers on the last axis"):
+    with pytest.raises(UsageError, match=r"^the model does not take disc: fc2: expected 16 numbers on the last axis"):
         Trainer(SoloWorld(), wide, CLASSES, disc(), lr=0.1, global_batch=50)
     with pytest.raises(UsageError, match=r"^the last layer does not fit the data: labels must be 0 to 0, found"):
         Trainer(SoloWorld(), Sequential(Linear(2, 1)), CLASSES, disc(), lr=0.1, global_batch=50).step()

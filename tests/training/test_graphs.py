@@ -308,5 +308,5 @@ def test_a_loss_of_several_targets_must_return_a_number_for_each_row(loss, messa
 
 def test_a_network_that_is_no_module_is_refused():
     model, samples = nn.Sequential(Network("graphs"), nn.Dropout()), from_dataset(items_of("graphs"))
-    with pytest.raises(UsageError, match=r"the network is a Sequential, expected an nn\.Module for graphs"):
+    with pytest.raises(UsageError, match=r"the model is a Sequential, expected an nn\.Module for graphs"):
         Trainer(SoloWorld(), model, NUMBERS, samples, lr=0.1, global_batch=2)

@@ -66,7 +66,7 @@ def test_what_may_be_a_mistake_is_said(run, capsys):
     assert random == "the training starts from random weights: to keep those of load_weights, pass them as initial="
     assert unnormalised.startswith("the starting weights were trained on inputs with the mean [")
     assert other == (
-        f"{folder}: the weights fit, but the network's layers or their settings differ from the run's: it was saved "
+        f"{folder}: the weights fit, but the model's layers or their settings differ from the run's: it was saved "
         f"with activation='tanh' in layer encoder.a, found activation='relu' in layer encoder.a"
     )
 

@@ -187,7 +187,7 @@ def test_several_outputs_and_targets(named):
 
 
 def test_what_a_task_cannot_take_is_refused():
-    with pytest.raises(UsageError, match="the network has several outputs, expected one for this task"):
+    with pytest.raises(UsageError, match="the model has several outputs, expected one for this task"):
         trained(1, Heads, CLASSES, DATA["plain"])
     with pytest.raises(UsageError, match="a batch has no single array of targets"):
         trained(1, perceptron, CLASSES, Rows(POINTS, None))

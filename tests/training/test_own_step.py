@@ -450,7 +450,7 @@ def test_a_loss_that_is_not_finite_names_its_learner(tmp_path):
         (lambda a, b, x: a.follow(b, 0.5), "a.follow: a has an optimiser"),
         (lambda a, b, x: b.follow(a, 0.5), "for weight, b has shape (3, 2) and a has shape (3, 1)"),
         (lambda a, b, x: b.follow(a, 2), "decay=2): expected 0 to 1"),
-        (lambda a, b, x: a.learn(lambda: nn.Linear(3, 1)(x)), "this Linear belongs to no network of the run"),
+        (lambda a, b, x: a.learn(lambda: nn.Linear(3, 1)(x)), "this Linear belongs to no model of the run"),
         (lambda a, b, x: Learner(nn.Linear(3, 1), SGD, lr=1).learn(a, x), "is not the trainer's, expected one of a, b"),
         (lambda a, b, x: 1.0, "the step returns float, expected a dict of results by name"),
         (lambda a, b, x: {"y": b(x)}, "the result y is float32 of shape (29, 2), expected a number for each"),

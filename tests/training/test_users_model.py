@@ -79,7 +79,7 @@ def test_two_trainers_take_turns_with_one_network():
 
 def test_virtual_ranks_do_not_share_a_network():
     model = Sequential(a=Linear(3, 4), n=SyncBatchNorm(4), b=Linear(4, 2))
-    with pytest.raises(UsageError, match="two trainers use one network at the same time"):
+    with pytest.raises(UsageError, match="two trainers use one model at the same time"):
         virtual.run(lambda world: trainer(model, world).step(), 2)
 
 
@@ -90,7 +90,7 @@ def test_virtual_ranks_do_not_share_a_network():
         ({"a.weight": np.ones(12)}, r"found \(12,\) for a.weight"),
         ({"n.mean": np.ones(1)}, r"found \(1,\) for n.mean"),
         ({"a.weight": None, "a.wieght": np.ones((3, 4))}, r"found a.wieght, .*; did you mean a.weight\?"),
-        ({"e.weight": np.ones((3, 4))}, "found e.weight, expected only parameters of this network; remove it"),
+        ({"e.weight": np.ones((3, 4))}, "found e.weight, expected only parameters of this model; remove it"),
         ({"d.bias": None}, "found none for d.bias"),
     ],
 )
@@ -135,7 +135,7 @@ def signs_trainer(model, world=None, **options):
 
 LOOKS = {
     "a layout of a part": lambda trainer, part, layer: Layout.of(part),
-    "another network": lambda trainer, part, layer: load_weights(
+    "another model": lambda trainer, part, layer: load_weights(
         Sequential(a=layer, b=layer), {"a.weight": np.eye(4), "a.bias": np.ones(4)}
     ),
     "a part alone": lambda trainer, part, layer: load_weights(part, {"a.weight": np.eye(4), "a.bias": np.ones(4)}),

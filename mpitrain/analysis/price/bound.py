@@ -104,12 +104,12 @@ INWARDS = ("gather", "reduce")
 
 
 def bound(collective: str, ranks: int, network: Network, root: int = 0) -> Bound | None:
-    """Compute a lower bound on the time of a collective, from the degree, the diameter and the cuts of a network.
+    """Compute a lower bound on the time of a collective, from the degree, the diameter and the cuts of an interconnect.
 
     Args:
         collective: the name of the collective, such as "allreduce".
         ranks: the number of ranks.
-        network: the model of the network.
+        network: the interconnect.
         root: the root, if the collective has one. For another than 0, the bound is one that holds for every root.
 
     Returns:

@@ -82,8 +82,8 @@ def curve(name: str, algorithm: Algorithm, ranks: int, network: Network, nodes: 
         name: the name that the curve gets.
         algorithm: the algorithm.
         ranks: the number of ranks.
-        network: the model of the network.
-        nodes: its parameter `ranks_per_node`, if it has one. If omitted, that of the network.
+        network: the interconnect.
+        nodes: its parameter `ranks_per_node`, if it has one. If omitted, that of the interconnect.
 
     Raises:
         ScheduleError: the algorithm does not apply to so many ranks.
@@ -132,12 +132,12 @@ def _asking_from(schedule: Schedule, network: Network) -> list[int]:
 
 
 def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
-    """Return the `Curve` of each algorithm of the catalogue that applies, with parameters fitted to the network.
+    """Return the `Curve` of each algorithm of the catalogue that applies, with parameters fitted to the interconnect.
 
     Args:
         collective: the name of the collective, such as "allreduce".
         ranks: the number of ranks.
-        network: the model of the network.
+        network: the interconnect.
     """
     found = []
     for name, algorithm in CATALOGUE[collective].items():
@@ -147,10 +147,10 @@ def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
 
 
 def nodes_of(network: Network, ranks: int) -> int | tuple[int, ...]:
-    """Return the parameter `ranks_per_node` that fits a network; () if every rank is a node of its own.
+    """Return the parameter `ranks_per_node` that fits an interconnect; () if every rank is a node of its own.
 
     Args:
-        network: the model of the network.
+        network: the interconnect.
         ranks: the number of ranks.
     """
     each = network.node_sizes(ranks)

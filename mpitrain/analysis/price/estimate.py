@@ -122,14 +122,14 @@ class Estimate(NamedTuple):
 def estimate(
     schedule: Schedule, network: Network, quick: int | None = None, most: int = MOST, begun: Begun | None = None
 ) -> Estimate:
-    """Return an `Estimate` of the time that a schedule takes on a network, at all sizes of the data.
+    """Return an `Estimate` of the time that a schedule takes on an interconnect, at all sizes of the data.
 
     Args:
         schedule: an algorithm at one size, such as `ring.allreduce.schedule(4)`.
-        network: the model of the network.
-        quick: up to so many messages, following all of them is tried first. None: a limit that suits the network.
+        network: the interconnect.
+        quick: up to so many messages, following all of them is tried first. None: a limit that suits the interconnect.
         most: beyond so many messages, they are never all followed.
-        begun: a dictionary that keeps work between estimates of one algorithm on one network.
+        begun: a dictionary that keeps work between estimates of one algorithm on one interconnect.
     """
     return estimate_between(schedule, network, (0, inf), quick, most, begun)
 
@@ -235,7 +235,7 @@ def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -
     This is Hockney's model with one port each way at every rank, full duplex: a message of b bytes takes alpha + beta b
     at the sender's port and at the receiver's, and a step's messages follow each other at a port. Once all of a step's
     messages have arrived, combining takes gamma for each byte reduced. Local copies are free. Where ranks share links,
-    the result may only be an upper bound: `virtual.simulate` gives the time. With a network of Fractions, the
+    the result may only be an upper bound: `virtual.simulate` gives the time. With an interconnect of Fractions, the
     textbooks' closed forms come out exactly.
 
         Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994

@@ -123,8 +123,8 @@ def _for_model(request: Request, found: Found) -> Found:
     check_kind(request, schema.kind)
     if schema.per_position:
         raise UsageError(
-            f"{request.path}: a target for each {schema.labelled}, expected one for each sample for a published model; "
-            f"use --model unet"
+            f"{request.path}: a target for each {schema.labelled}, expected one for each sample for a pretrained "
+            f"model; use --model unet"
         )
     if preprocessing.assumed and request.schema is None:
         usual = "ImageNet's usual scaling" if schema.kind == "images" else "wav2vec's usual rate and normalisation"

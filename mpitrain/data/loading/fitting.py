@@ -32,7 +32,7 @@ def check_kind(request: Request, kind: str) -> None:
     """Raise `UsageError` if the request has the schema of another kind of samples, or a model for another."""
     if request.schema is not None and request.schema.kind != kind:
         found, expected = (IN_WORDS.get(one, one) for one in (kind, request.schema.kind))
-        raise UsageError(f"{request.path}: {found}, expected {expected} like those that the network was trained on")
+        raise UsageError(f"{request.path}: {found}, expected {expected} like those that the model was trained on")
     if request.takes is not None and kind not in KINDS_TAKEN[request.takes]:
         expected = request.takes if request.takes in ("images", "sound") else "text"
         raise UsageError(f"{request.path}: {IN_WORDS.get(kind, kind)}, expected {expected}, which this model takes")
@@ -42,7 +42,7 @@ def check_task(request: Request, found: Schema) -> None:
     """Raise `UsageError` if the network is built for a task that needs other data than those that were `found`."""
     wanted = DATA_TASKS.get(request.options.preprocessing.task if request.options.preprocessing else "")
     if wanted is not None and found._task is not wanted:
-        raise UsageError(f"{request.path}: expected {wanted.needs}, since the network has the task {wanted.name}")
+        raise UsageError(f"{request.path}: expected {wanted.needs}, since the model has the task {wanted.name}")
 
 
 IN_WORDS = {"table": "ratings", "texts": "texts with labels", "features": "rows of features"}
@@ -79,7 +79,7 @@ def _in_shape(request: Request, schema: Schema, inputs: Rows) -> Rows:
     sides = [*["any"] * (len(schema.shape) - 1), schema.shape[-1]] if schema.per_position else schema.shape
     raise UsageError(
         f"{request.path}: inputs of shape {tuple(inputs.shape)}, expected (n, {', '.join(map(str, sides))}) "
-        f"like those that the network was trained on"
+        f"like those that the model was trained on"
     )
 
 

@@ -211,7 +211,7 @@ def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list
     named = [name for text in options.inputs for name in ([text] if find_name(text, bases) else text.split(","))]
     if both := [name for name in named if find_name(name, bases) in target]:
         raise UsageError(
-            f"--target {both[0]}: it is among the --inputs, too, expected another array, since the network would only "
+            f"--target {both[0]}: it is among the --inputs, too, expected another array, since the model would only "
             f"copy it; to predict it at a later step, add --lead 1"
         )
     inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, objects, True)

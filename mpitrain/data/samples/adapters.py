@@ -34,7 +34,7 @@ def from_dataset(
         length: Pad the first axis of each input with zeros to this length, and make the mask. Targets with a label or
             a row for each position are padded, too, and do not count there.
         collate: For other kinds of items: a function from a list of items to a `Batch`, or to `(inputs, targets)`.
-        prefetch: Read the next batch in a thread, while the network computes.
+        prefetch: Read the next batch in a thread, while the model computes.
         name: What messages call the data.
 
     Returns:

@@ -25,7 +25,7 @@ from mpitrain.errors import UsageError
 class Labelled:
     """Rows of inputs, whose last axis is that of the channels, in a part to train on and a part held out.
 
-    Targets are whole numbers (n,), less than `classes`; where `classes` is None, numbers to predict (n, values).
+    Targets are whole numbers (n,), less than `classes`; where `classes` is None, regression targets (n, values).
     Targets for each pixel or step have those axes after the first. Rows may lie in files: batches read only their own.
     Batches are normalised. Data that `load` has read have a `schema`, which gives the statistics and scales the numbers
     to predict, and a `report` of how they were read.
@@ -188,7 +188,7 @@ class Labelled:
         return Statistics.of(self.train_inputs)
 
     def normalised_by(self, statistics: Statistics) -> Self:
-        """Return the same data, normalised for a network that was trained on others.
+        """Return the same data, normalised for a model that was trained on others.
 
         Args:
             statistics: the `statistics` of those other samples.
@@ -229,11 +229,11 @@ class Images(Labelled):
         name: the name of the data, for messages.
         classes: the number of classes; None to predict numbers.
         train_inputs: the images to train on (n, height, width, colours), uint8 or floats. They may be stored in files.
-        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        train_targets: their labels (n,), whole numbers below `classes`; or the regression targets (n, values).
             For each pixel: labels (n, height, width), which may be `IGNORED`; or numbers (n, height, width, values).
         test_inputs: the inputs that are held out, in the same form.
         test_targets: their targets.
-        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        schema: gives the statistics, and scales the regression targets. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
@@ -304,11 +304,11 @@ class Series(Labelled):
         name: the name of the data, for messages.
         classes: the number of classes; None to predict numbers.
         train_inputs: the series to train on (n, length, channels). They may be stored in files.
-        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        train_targets: their labels (n,), whole numbers below `classes`; or the regression targets (n, values).
             For each step: labels (n, length), which may be `IGNORED`; or numbers (n, length, values).
         test_inputs: the inputs that are held out, in the same form.
         test_targets: their targets.
-        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        schema: gives the statistics, and scales the regression targets. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
@@ -337,10 +337,10 @@ class Features(Series):
         name: the name of the data, for messages.
         classes: the number of classes; None to predict numbers.
         train_inputs: the rows to train on (n, features); NaN is a missing value. They may be stored in files.
-        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        train_targets: their labels (n,), whole numbers below `classes`; or the regression targets (n, values).
         test_inputs: the inputs that are held out, in the same form.
         test_targets: their targets.
-        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        schema: gives the statistics, and scales the regression targets. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.

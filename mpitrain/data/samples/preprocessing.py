@@ -43,7 +43,7 @@ BLANK, UNKNOWN, SPACE = "<pad>", "<unk>", "|"
 
 @dataclass(frozen=True, kw_only=True)
 class Preprocessing:
-    """What a published model expects of its inputs. `preprocessing_of` makes one, and `load` takes it.
+    """What a pretrained model expects of its inputs. `preprocessing_of` makes one, and `load` takes it.
 
     Args:
         takes: what the model reads.
@@ -71,7 +71,7 @@ class Preprocessing:
         masked: the model is told where that padding is.
         frame: the samples of sound that one frame is made of, and those between two frames.
         labels: the tags or the letters of the model's head, with which those of the data begin. Empty in a schema.
-        task: what the network learns; empty if the data are to tell. Empty in a schema.
+        task: what the model learns; empty if the data are to tell. Empty in a schema.
         assumed: the model has no file that says all this, so the usual values are taken.
         doubts: notes on settings that transformers may follow in another way. Empty in a schema.
         released: `tokenizer` and `special_tokens` as release 0.3.0 read them. Empty in a schema.
@@ -132,7 +132,7 @@ def _as_tuples(value: Any) -> Any:
 def preprocessing_of(
     folder: Path, takes: Takes, *, longest: int = 0, vocabulary: int = 0, base: Path | None = None
 ) -> Preprocessing:
-    """Read what a published model expects of its inputs.
+    """Read what a pretrained model expects of its inputs.
 
     Args:
         folder: the folder with the model's files.

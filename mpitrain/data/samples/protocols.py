@@ -48,7 +48,7 @@ class Samples(Protocol):
 
 
 class DescribedSamples(Samples, Protocol):
-    """Samples that say what they are, so that a network can be built for them. `load` returns such.
+    """Samples that say what they are, so that a model can be built for them. `load` returns such.
 
     | kind     | one input                                            | one target                                     |
     | images   | float32 (height, width, colours)                     | int64 class, or float32 (values,) (regression) |
@@ -62,7 +62,7 @@ class DescribedSamples(Samples, Protocol):
 
     Batches are host arrays with one more dimension in front: `batch` takes positions below `count`, `test_batch`
     below `test_count`. Normalisation is by numbers from the training part alone, the same on every rank.
-    They are `(inputs, targets)`; for a published model they may be a `Batch` with masks.
+    They are `(inputs, targets)`; for a pretrained model they may be a `Batch` with masks.
     """
 
     @property
@@ -110,7 +110,7 @@ class Table(DescribedSamples, Protocol):
 
 
 class Form(NamedTuple):
-    """What a network must know of its samples. With it, the network can be built and used without the data.
+    """What a model must know of its samples. With it, the model can be built and used without the data.
 
     Attributes:
         kind: Images, text, texts, series, features or table.
@@ -143,7 +143,7 @@ class Form(NamedTuple):
 
     @property
     def outputs(self) -> int:
-        """Numbers that a network gives for a prediction."""
+        """Numbers that a model gives for a prediction."""
         return self.classes or self.values
 
 

@@ -32,7 +32,7 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Schema:
-    """A description of data as a network has learnt them.
+    """A description of data as a model has learnt them.
 
     `load(path, schema=samples.schema)` reads other data in the same way.
 
@@ -50,12 +50,12 @@ class Schema:
         targets: the names of the columns or of the array to predict.
         target_spelling: how a table spells the first of them, such as its decimal mark.
         classes: the names of the classes, by number; none if numbers are predicted.
-        target_mean: the mean of each number to predict. The network learns (number - mean) / deviation.
+        target_mean: the mean of each number to predict. The model learns (number - mean) / deviation.
         target_deviation: the standard deviation of each.
         rate: the sample rate of sounds, in Hz.
         vocabulary: the number of token ids of a text; 0 for bytes.
         tokenizer: the content of its tokenizer.json.
-        preprocessing: what a published model expects of its inputs; None for other networks.
+        preprocessing: what a pretrained model expects of its inputs; None for other models.
         dialogue: "chats" or "pairs" if the text was of prompts and answers.
         edition: of the rules by which the data were read. A run keeps them when later releases read otherwise.
         per_position: there is a target for each pixel or step. The inputs may then have any size.

@@ -53,7 +53,7 @@ class Settings:
             numbers = value if isinstance(value, list) else [value]
             return len(numbers) in (1, 3) and all(is_number(one) and one > above for one in numbers)
 
-        value = self.get(name, list(default), valid, "a number for each of three colours")
+        value = self.get(name, list(default), valid, "a number for each of three channels")
         return tuple(value * (3 // len(value)) if isinstance(value, list) else [value] * 3)
 
 

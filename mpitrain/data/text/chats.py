@@ -248,7 +248,7 @@ def _tokenize(
                             added = min(added, len(ids) - sum(len(one["content"]) for one in chat.messages))
                 except (BadChat, RecursionError) as fault:
                     why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
-                    raise UsageError(f"{source.path}: {place()}: {why}; mend or remove it") from None
+                    raise UsageError(f"{source.path}: {place()}: {why}; fix or remove it") from None
                 if before < FORESEEN_BY <= found["samples"] and added > 4 * LONGEST:
                     rows = sum(source.most_rows(task) for source, task, _ in tasks)
                     check_room(request.path, 4 * int(added) * rows, on_disk=True, what="the text of the chats")

@@ -113,7 +113,7 @@ def read_preferences(table: "Table", is_wanted: bool) -> Preferences | None:
                 found += list(encoder.samples(chat._replace(answers=chat.answers[-1:]), remark))[-1:]
         except (BadChat, RecursionError) as fault:
             why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
-            raise BadRow(f"{why}; mend or remove it") from None
+            raise BadRow(f"{why}; fix or remove it") from None
         if len(found) < 2 or not all(learnt[1:].any() for _, learnt in found):
             remark("without a prompt and two answers left out")
             return

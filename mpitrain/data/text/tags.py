@@ -138,7 +138,7 @@ def _words_and_tags(cells: list[Any], labelled: bool, ideographs: bool = False) 
         words, tags = words if isinstance(words, list) else _words_of(str(cells[0]), ideographs), []
     for what, found in (("words", words), ("tags", tags)):
         if not isinstance(found, list) or not all(isinstance(one, str | int | float) for one in found):
-            raise BadRow(f"{shortened(repr(found))} as {what}, expected a list of them; mend or remove it")
+            raise BadRow(f"{shortened(repr(found))} as {what}, expected a list of them; fix or remove it")
     if labelled and len(words) != len(tags):
         raise BadRow(f"{counted(len(words), 'word')} and {counted(len(tags), 'tag')}, expected a tag for each word")
     if "" in (tags := [str(tag).strip() for tag in tags]):

@@ -157,7 +157,7 @@ def _conclude(places: Mapping[tuple[str, int], list[int]], results: Mapping[int,
 
 SETTING = "OMPI_MCA_btl_tcp_if_include" if "Open MPI" in MPI.Get_library_version() else "UCX_NET_DEVICES"
 REMEDY = (
-    f"; MPI may use a network that does not join all nodes: name the right one by {SETTING} "
+    f"; MPI may use an interconnect that does not join all nodes: name the right one by {SETTING} "
     f"(this node has {', '.join(sorted(os.listdir('/sys/class/net')))})"
 )
 

@@ -65,7 +65,7 @@ class MPIWindow(Window):
                 raise
             raise UsageError(
                 "windows between nodes, which asynchronous strategies need: this MPI library has none for this "
-                "network with its settings: use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm"
+                "interconnect with its settings: use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm"
             ) from None
         self.local = np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype)
         self.local[...] = 0

@@ -79,7 +79,7 @@ def run(
 
     Raises:
         Deadlock: no rank can go on. The text says what every rank waits for, and where.
-        ValueError: the network is too small for the ranks.
+        ValueError: the interconnect is too small for the ranks.
     """
     if ranks < 1:
         raise ValueError(f"{ranks} ranks: expected 1 or more")

@@ -101,7 +101,7 @@ class VirtualWorld(ScheduledWorld):
     def reach(self, buffer: Array) -> list[Array]:
         if self.node_size != self.size:
             raise UsageError(
-                f"shared memory: expected {self.size} ranks on one node, found several; use a network of larger nodes",
+                f"shared memory: expected {self.size} ranks on one node, found several; use larger nodes",
                 agreed=True,
             )
         name, memories = (self._context, next(self._parts)), self._job.windows

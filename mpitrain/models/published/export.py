@@ -94,7 +94,7 @@ def save_pretrained(
     Call it in one process. A ResNet of timm is written in timm's layout.
 
     Args:
-        model: A network from `pretrained`.
+        model: A model from `pretrained`.
         folder: Where to write. It must not hold a model, unless that is an earlier export.
         weights: All parameters and buffers by name. Default: those that the model has now, as after
             `mpitrain.load`. Without a run's folder, pass `dict(trainer.weights())`.
@@ -112,7 +112,7 @@ def save_pretrained(
         UsageError: The folder holds another model, or cannot be written.
     """
     if not isinstance(model, Pretrained):
-        raise TypeError(f"save_pretrained: found a {type(model).__name__}, expected a network from pretrained()")
+        raise TypeError(f"save_pretrained: found a {type(model).__name__}, expected a model from pretrained()")
     if dtype not in (None, *DTYPES):
         raise UsageError(f"dtype {dtype}: expected one of {', '.join(DTYPES)}")
     if layout not in LAYOUTS:
@@ -158,7 +158,7 @@ def _present(model: Pretrained) -> dict[str, Any]:
         for name, array in {**layer.values, **layer.running}.items()
     }
     if any(array.dtype.itemsize < 4 for array in arrays.values()):
-        raise UsageError("save_pretrained: the network has rounded copies of its weights; pass dict(trainer.weights())")
+        raise UsageError("save_pretrained: the model has rounded copies of its weights; pass dict(trainer.weights())")
     return arrays
 
 
@@ -294,7 +294,7 @@ class _Tensors:
         for name, shape in model.shapes().items():
             if name not in weights or tuple(weights[name].shape) != shape:
                 found = tuple(weights[name].shape) if name in weights else "none"
-                raise UsageError(f"weights: found {found} for {name}, expected shape {shape}: those of this network")
+                raise UsageError(f"weights: found {found} for {name}, expected shape {shape}: those of this model")
         means = [stored.names[0] for name, _, stored in self._entries if name.endswith(".mean")]
         self._counters = [name.replace("running_mean", "num_batches_tracked") for name in means]
         if size := _new_image_size(model, schema):

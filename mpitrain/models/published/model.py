@@ -42,7 +42,7 @@ Classes = int | Sequence[str] | None
 
 
 class Pretrained(Sequential):
-    """The network of a published model. `pretrained` makes it; it is a `Sequential` like any other.
+    """A pretrained model. `pretrained` makes it; it is a `Sequential` like any other.
 
     Args:
         published: The model's files.
@@ -168,7 +168,7 @@ class Pretrained(Sequential):
 
     @property
     def has_published_classes(self) -> bool:
-        """Whether the outputs are those of the published classifier, in any order."""
+        """Whether the outputs are those of the pretrained classifier, in any order."""
         return bool(self._classes and self._head_order)
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -176,15 +176,15 @@ class Pretrained(Sequential):
         return {one.name: one.shape for one in self.parameters()} | {one.name: one.shape for one in self.buffers()}
 
     def in_files(self) -> Iterator[tuple[str, tuple[int, ...], Stored]]:
-        """Yield the name and the shape of each parameter and buffer that a published file has, and how it has it."""
+        """Yield the name and the shape of each parameter and buffer that a pretrained file has, and how it has it."""
         for name, shape in self.shapes().items():
             if not (is_adapter(name) or is_reference(name)):
                 yield name, shape, look_up(self.published.names, name)
 
     def take_weights(self, schema: Schema | None = None) -> None:
-        """Let the network start from the published weights. Raise `UsageError` if they do not fit its settings.
+        """Let the model start from the pretrained weights. Raise `UsageError` if they do not fit its settings.
 
-        If the data of the `schema` have scaled numbers to predict, a head that is kept is scaled alike.
+        If the data of the `schema` have scaled regression targets, a head that is kept is scaled alike.
         """
         start_from(self, self._published_arrays(schema))
 
@@ -224,7 +224,7 @@ class Pretrained(Sequential):
             mean = known.mean(axis=-1, keepdims=True, dtype=np.float32).astype(known.dtype)
             arrays[name] = np.concatenate([known, mean], axis=-1)[..., self._head_order]
         if new := self._classes[len(published.labels) :] if f"{last}.weight" in arrays else ():
-            self.notes.append(f"the published head is kept, and gets {len(new):,} more outputs: {listed(new)}")
+            self.notes.append(f"the pretrained head is kept, and gets {len(new):,} more outputs: {listed(new)}")
         if schema is not None and schema.target_deviation and "head.weight" in arrays:
             arrays["head.weight"] = np.asarray(arrays["head.weight"], np.float64) / schema.target_deviation
             bias = np.asarray(arrays["head.bias"], np.float64)
@@ -255,7 +255,7 @@ class Pretrained(Sequential):
             and kind in ("multi_label_classification", "regression")
         ):
             self.notes.append(
-                f"the published head has the problem_type {kind}; now it learns one class for each sample"
+                f"the pretrained head has the problem_type {kind}; now it learns one class for each sample"
             )
 
     def _note_unused(self, used: set[str], new_head: bool) -> None:
@@ -266,18 +266,18 @@ class Pretrained(Sequential):
         for name in unused:
             if name.startswith(family.prefix) and not name.startswith(heads):
                 raise UsageError(
-                    f"{published.name}: the tensor {name} has no place in the network of its {CONFIG}, expected the "
+                    f"{published.name}: the tensor {name} has no place in the model of its {CONFIG}, expected the "
                     f"weights of a plain {family.title} of that size"
                 )
         in_use = {module for name in used for module in _modules_of(name)}
         modules = dict.fromkeys(next((one for one in _modules_of(name) if one not in in_use), name) for name in unused)
         if modules:
-            what = "the published head is" if new_head else "published layers for another task are"
+            what = "the pretrained head is" if new_head else "pretrained layers for another task are"
             self.notes.append(f"{what} not used: {one_line(', '.join(modules))}")
 
     @property
     def published_types(self) -> Mapping[str, str]:
-        """The type of each published tensor that is not float32; none if the network did not start from them."""
+        """The type of each published tensor that is not float32; none if the model did not start from them."""
         return {} if self._from_scratch and not (self.published.folder / TYPES).exists() else self.published.types
 
 
@@ -380,7 +380,7 @@ def pretrained(
     batch_norm: str = "sync",
     tokenizer: str | os.PathLike[str] | None = None,
 ) -> Pretrained:
-    """Build a published model with its weights. docs/pretrained.md has the families, and examples.
+    """Build a pretrained model with its weights. docs/pretrained.md has the families, and examples.
 
     A `Trainer` starts from these weights, and each rank reads only its share. `predict` reads them when it needs them.
     If several ranks call this for a name that is not in the cache, the cache's lock lets one of them download it.
@@ -389,10 +389,10 @@ def pretrained(
         name: A folder with config.json and safetensors, or a name on the Hugging Face hub, perhaps with `@revision`.
             An adapter of PEFT finds its base model. It goes on learning if `lora` is its rank; without, it is merged.
         task: What it is to learn: "classes", "next token", "masked words", "tags", "embeddings", "preferences" or
-            "transcription". Default: "classes" if any are given, or if it is a published classifier; for an adapter and
-            for wav2vec 2.0, what they were published for; else to predict tokens.
-        classes: The names or the number of the classes, tags or letters. The head is new unless the published one has
-            the same. Default: those of the published head.
+            "transcription". Default: "classes" if any are given, or if it is a pretrained classifier; for an adapter
+            and for wav2vec 2.0, what they were published for; else to predict tokens.
+        classes: The names or the number of the classes, tags or letters. The head is new unless the pretrained one has
+            the same. Default: those of the pretrained head.
         dropout: The probability of every dropout; 0 switches all off. Default: the model's own.
         lora: Add LoRA adapters of this rank. Then a `Trainer` trains only those, and a classifier.
         lora_alpha: As in PEFT: the adapters are scaled by alpha / rank. Default: twice the rank.
@@ -405,15 +405,15 @@ def pretrained(
             if a sample has such a token.
 
     Returns:
-        The network. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
+        The model. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
 
     Raises:
         UsageError: The model cannot be fetched, a file is damaged, or a setting is not supported.
     """
     if lora is not None and from_scratch:
-        raise UsageError(f"lora={lora}: expected published weights to adapt, found from_scratch")
+        raise UsageError(f"lora={lora}: expected pretrained weights to adapt, found from_scratch")
     if task in TASKS and TASKS[task].has_reference and from_scratch:
-        raise UsageError(f"task={task!r}: expected published weights as the reference, found from_scratch")
+        raise UsageError(f"task={task!r}: expected pretrained weights as the reference, found from_scratch")
     if lora is None and (lora_alpha, lora_modules) != (None, None):
         raise UsageError(f"lora_{'modules' if lora_alpha is None else 'alpha'}: expected lora=, a rank, with it")
     name = name if isinstance(name, str) else os.path.abspath(name)

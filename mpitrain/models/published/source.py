@@ -331,4 +331,4 @@ def _edition(folder: Path) -> int:
         return EDITION
     if not (file := folder / EDITION_FILE).exists():
         return 1
-    return Settings(json_table(file, "the edition of a run's network"), str(file)).size("edition", 1, EDITION)
+    return Settings(json_table(file, "the edition of a run's model"), str(file)).size("edition", 1, EDITION)

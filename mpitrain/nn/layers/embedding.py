@@ -67,7 +67,7 @@ class Embedding(Layer):
     """A lookup table: each integer id gives its row of `weight` (count, width).
 
     It takes ids of any shape, such as (batch, length), to (batch, length, width), and keeps them for the backward. Ids
-    have no gradient: the backward returns None, so this layer comes first in a network.
+    have no gradient: the backward returns None, so this layer comes first in a model.
 
     Args:
         count: The number of rows. An id outside 0 to count - 1 raises ValueError: on the host at once, and on a device

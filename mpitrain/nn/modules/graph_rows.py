@@ -53,7 +53,7 @@ def check_takes_graphs(model: Layer) -> None:
     """Raise `UsageError` unless the network is a module: no other layer can read a `Graph`."""
     if not isinstance(model, Inlined):
         raise UsageError(
-            f"the network is a {type(model).__name__}, expected an nn.Module for graphs; call its layers in one",
+            f"the model is a {type(model).__name__}, expected an nn.Module for graphs; call its layers in one",
             agreed=True,
         )
 

@@ -95,7 +95,7 @@ class Weight(Layer, Operand):
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The type in which the network computes."""
+        """The type in which the model computes."""
         return np.dtype(plain(self).dtype)
 
     @property

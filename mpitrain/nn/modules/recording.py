@@ -210,7 +210,7 @@ class Recording:
                 and name not in getattr(vars(holder).get("values"), "notes", NO_NOTES).frozen
             ):
                 raise refusal(
-                    f"the loss uses {named(holder)}, which gets no gradient there: expected its use in the network's "
+                    f"the loss uses {named(holder)}, which gets no gradient there: expected its use in the model's "
                     f"__call__; return what the loss needs as one more output, or add the term by self.add_loss"
                 )
         return member
@@ -444,7 +444,7 @@ def like_parameter(holder: Holder) -> Array:
     arrays = layer.gradients or vars(layer).get("values", UNBOUND)  # weights in files have no gradients yet
     if name not in arrays:
         raise refusal(
-            f"{named(layer)} has no weights, expected a network of a Trainer, of mpitrain.load or of nn.init_weights"
+            f"{named(layer)} has no weights, expected a model of a Trainer, of mpitrain.load or of nn.init_weights"
         )
     return arrays[name]
 

@@ -25,13 +25,13 @@ class DataParallel(BucketedStrategy):
     This is the default strategy. `Trainer` makes it on all ranks together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         seed: Seeds the initial parameters.
         algorithm: The algorithm of the collectives, or "auto".
         bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
-        dtype: The type in which the network computes.
+        dtype: The type in which the model computes.
     """
 
     collectives = ("allreduce",)

@@ -34,11 +34,11 @@ class OwnModels(Strategy):
     saved for use is the mean of all models. `Trainer` makes it on all ranks together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         seed: Seeds the initial parameters.
-        dtype: The type in which the network computes.
+        dtype: The type in which the model computes.
         masters: Memory for the master weights. If omitted, it comes from the world.
     """
 
@@ -90,7 +90,7 @@ class OwnModels(Strategy):
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Time a `with` block as communication. It may change `masters`; afterwards the network reads the new ones."""
+        """Time a `with` block as communication. It may change `masters`; afterwards the model reads the new ones."""
         began, before = self.world.now(), self.seconds
         yield
         self.publish()

@@ -56,13 +56,13 @@ class ShardedOptimiser(BucketedStrategy):
     ranks together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         seed: Seeds the initial parameters.
         algorithm: The algorithm of the collectives, or "auto".
         bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
-        dtype: The type in which the network computes.
+        dtype: The type in which the model computes.
         gather_algorithm: The algorithm of the allgather, if it is another one.
     """
 
@@ -265,13 +265,13 @@ class ShardedGradients(ShardedOptimiser):
     The gradients are exchanged after each microbatch. `Trainer` makes it on all ranks together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         seed: Seeds the initial parameters.
         algorithm: The algorithm of the collectives, or "auto".
         bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
-        dtype: The type in which the network computes.
+        dtype: The type in which the model computes.
         gather_algorithm: The algorithm of the allgather, if it is another one.
     """
 
@@ -333,7 +333,7 @@ class ShardedParameters(ShardedGradients):
     makes it on all ranks together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         **options: `seed`, `algorithm`, `bucket_bytes` and `dtype`, as for `ShardedOptimiser`.
@@ -482,7 +482,7 @@ def _guard(layer: Layer) -> list[int]:
     """Return a list that must have an entry whenever the parameters of this layer are read."""
     present: list[int] = []
     for leaf in _working_layers(layer):
-        leaf.values = Guarded(leaf.values, present, "the parameters of this network are sharded")
+        leaf.values = Guarded(leaf.values, present, "the parameters of this model are sharded")
     return present
 
 

@@ -38,11 +38,11 @@ class SharedWeights(Strategy):
     together (collective).
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
         updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
         seed: Seeds the initial parameters.
-        dtype: The type in which the network computes.
+        dtype: The type in which the model computes.
 
     Raises:
         UsageError: Unless all ranks are on one node.

@@ -68,15 +68,15 @@ class Strategy:
     defines `step`, and sets `values`, `gradients`, `masters` and `update`; `hold` sets all but `gradients`.
 
     Args:
-        world: The ranks that hold the same part of the network, one of each replica.
+        world: The ranks that hold the same part of the model, one of each replica.
         layout: The places of the parameters in the flat vectors.
 
     Attributes:
-        values: The flat vector of parameters that the network reads.
+        values: The flat vector of parameters that the model reads.
         gradients: The flat vector that its backward writes.
         masters: The master weights: the parameters that this rank updates, in float32 or wider.
         update: Applies gradients to the masters, with the optimiser.
-        copy: The masters in the network's type if that is a half type, else None.
+        copy: The masters in the model's type if that is a half type, else None.
         part: The shard of the vector that the masters are, or None if they are all of it.
     """
 
@@ -122,7 +122,7 @@ class Strategy:
             updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and
                 more.
             seed: Seeds the initial parameters.
-            dtype: The type in which the network computes.
+            dtype: The type in which the model computes.
             masters: Memory for the masters. If omitted, it comes from the world.
             **options: Further arguments of `updating`.
         """
@@ -206,7 +206,7 @@ class Strategy:
         return own[span]
 
     def publish(self) -> None:
-        """Make the network read the masters, after something other than the update has changed them. Collective."""
+        """Make the model read the masters, after something other than the update has changed them. Collective."""
         if self.copy is not None:
             cast(self.masters, self.copy)
 
@@ -263,7 +263,7 @@ class Strategy:
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Continue from `state`, which has the entries of both `state()` and `own_state()`. Collective."""
-        load_arrays({"values": self.masters}, {"values": state["values"]}, "network", "a network")
+        load_arrays({"values": self.masters}, {"values": state["values"]}, "network", "a model")
         self.update.load_state({name: array for name, array in state.items() if name != "values"})
         if self.feedback is not None:
             self.feedback.load_state(state)

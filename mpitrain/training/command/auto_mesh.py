@@ -83,7 +83,7 @@ def planner_for(
     try:
         return Planner(job, machine, freedom_of(config))
     except InputMismatch as error:
-        raise UsageError(f"the network does not take such samples: {error}") from None
+        raise UsageError(f"the model does not take such samples: {error}") from None
 
 
 def _published_type(network: Layer) -> np.dtype | None:

@@ -25,8 +25,8 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
             raise Unreadable(f"{what}: cannot read {path}: {error.strerror}") from None
         if RunFolder(path.parent).saved_steps:
             raise UsageError(
-                f"{path.parent}: a run of a network of your own, which `fit` has trained: start its program again to "
-                f"continue it; mpitrain.load(folder, model) gives you the network"
+                f"{path.parent}: a run of a model of your own, which `fit` has trained: start its program again to "
+                f"continue it; mpitrain.load(folder, model) gives you the model"
             ) from None
         if RunFolder(run := path.parent.parent.parent).saved_steps and path.parent.name.isdigit():
             raise UsageError(f"{what}, found one of its checkpoints: give {run}, which takes the newest") from None

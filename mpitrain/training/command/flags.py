@@ -38,7 +38,7 @@ PrecisionName = Annotated[str, Parameter(choices=OPTIONS["precision"].interchang
 MeshSides = Annotated[
     str | None,
     Parameter(
-        help="How the ranks share the network, as in training: tensor=2. Default: they share only the samples, unless "
+        help="How the ranks share the model, as in training: tensor=2. Default: they share only the samples, unless "
         "the weights need more memory than that leaves, or the run has split its fields."
     ),
 ]

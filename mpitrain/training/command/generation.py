@@ -58,7 +58,7 @@ def generate(
         path: The folder of a run of gpt or of a pretrained decoder.
         prompts: Each is a text, a chat as a list of messages such as `{"role": "user", "content": "Hi"}`, or a dict as
             in a line of `--prompts`. After a training on chats or pairs a text is the user's turn.
-        model: The network, built as it was for the training. Omit it for a run of the command line.
+        model: The model, built as it was for the training. Omit it for a run of the command line.
         max_new_tokens: The most tokens of an answer, or bytes if the run has no tokenizer.
         temperature: 1 draws each token with the model's probability, less prefers likely ones, 0 takes the likeliest.
         top: Draw only from this many of the most likely tokens. Default: all.

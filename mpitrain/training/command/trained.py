@@ -62,27 +62,27 @@ def load(  # type: ignore[misc]
     world: World | None = None,
     mesh: str | None = None,
 ) -> Layer | Predictor:
-    """Load the weights of a run into a network, for `predict`. It needs no MPI, whatever the mesh was.
+    """Load the weights of a run into a model, for `predict`. It needs no MPI, whatever the mesh was.
 
     Args:
         path: The folder of a run, finished or not.
-        model: The network, built as it was for the training. Omit it for a run of the command line.
+        model: The model, built as it was for the training. Omit it for a run of the command line.
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
-        name: Which network to load, if a `StepTrainer` has trained several.
+        name: Which model to load, if a `StepTrainer` has trained several.
         precision: With "int16", `predict` computes large products on 16-bit integers, however the run was trained.
-        world: Ranks that load the network together, and share the samples of each `predict`.
-        mesh: How those also share the network, such as "tensor=2" or "space=4".
+        world: Ranks that load the model together, and share the samples of each `predict`.
+        mesh: How those also share the model, such as "tensor=2" or "space=4".
 
     Returns:
-        The network. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
-        network with some of its layers, starts from these weights. With a `world`, a `Predictor`.
+        The model. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
+        model with some of its layers, starts from these weights. With a `world`, a `Predictor`.
 
     Raises:
-        UsageError: The folder has no such weights, or they belong to another network.
+        UsageError: The folder has no such weights, or they belong to another model.
     """
     check_precision(precision, on_host=True)
     if world is None and mesh is not None:
-        raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the network")
+        raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the model")
     ranks = world or SoloWorld()
     warn_without_integers(ranks, precision)
     saved = saved_network(ranks, Path(path), model, best, name)
@@ -134,7 +134,7 @@ def saved_network(
             raise UsageError(f"{run}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
         is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)
         if is_of_program and model is None:
-            raise UsageError(f"{run}: a run of a network of your own, expected that network: load(folder, model)")
+            raise UsageError(f"{run}: a run of a model of your own, expected that model: load(folder, model)")
         return None if is_of_program else with_model_of(configuration(options_of(run), RunFolder(run).config), run)
 
     config, checkpoint = agreed(world, options), newest_in(run, world)
@@ -158,7 +158,7 @@ def _with_weights(
         and resize(model, {key: np.shape(weights[key]) for key in weights}, schema)
     ):
         logger.warning(
-            "%s: the network gets the run's numbers of inputs and classes in the place of its own; an earlier "
+            "%s: the model gets the run's numbers of inputs and classes in the place of its own; an earlier "
             "release may have read the table otherwise, and load(..., edition=%d) reads it by the run's rules",
             run,
             schema.edition,
@@ -176,7 +176,7 @@ def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
     if name is None and len(names) < 2:
         return "".join(names)
     if name not in names:
-        expected = f"name= with one of {', '.join(names)}" if names else "no name: the run has one network"
+        expected = f"name= with one of {', '.join(names)}" if names else "no name: the run has one model"
         raise UsageError(f"{run}: name={name!r}, expected {expected}")
     return str(name)
 
@@ -191,7 +191,7 @@ def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: 
         how = next((f": it was saved with {was}, found {now}" for was, now, _ in found), None)
     if how is not None:
         logger.warning(
-            "%s: the weights fit, but the network's layers or their settings differ from the run's%s", run, how
+            "%s: the weights fit, but the model's layers or their settings differ from the run's%s", run, how
         )
 
 

@@ -99,7 +99,7 @@ def changes(old: StoredRun, run: Description) -> Iterator[Change]:
 
 def _networks(run: StoredRun) -> str:
     names = sorted(learners_of(run))
-    return f"the learner{'s' * (len(names) > 1)} {', '.join(names)}" if any(names) else "a Trainer of one network"
+    return f"the learner{'s' * (len(names) > 1)} {', '.join(names)}" if any(names) else "a Trainer of one model"
 
 
 def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterator[Change]:
@@ -139,7 +139,7 @@ def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
 def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     """Yield what differs between two stored networks. A missing layer shows in the `layers` of its container."""
     for path in filter(new.__contains__, old):
-        yield from _component_changes(f"layer {path}" if path else "the network", old[path], new[path])
+        yield from _component_changes(f"layer {path}" if path else "the model", old[path], new[path])
 
 
 def _component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:

@@ -55,7 +55,7 @@ Engine = Literal["auto", "mpi", "shared", "solo"]
 HEADINGS = (
     FIRST := "Model and data",
     FROM_FILES := "Options from files",
-    NETWORK := "Network",
+    NETWORK := "Architecture",
     DATA := "Batches",
     OPTIMISATION := "Optimisation",
     COMPUTATION := "Computation",
@@ -82,7 +82,7 @@ def _is_mesh(text: str) -> bool:
 
 FACTOR = r"\d{1,9}:0*[1-9]\d*(\.\d+)?"
 
-MESH = Range(f"sizes such as data=2,tensor=2, of the sides {', '.join(SIDES)}", _is_mesh)
+MESH = Range(f"sizes such as data=2,tensor=2, of the dimensions {', '.join(SIDES)}", _is_mesh)
 SLOW = Range("a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch)
 PERIOD = Range("steps such as 500, or a time such as 30s, 10m or 2h", re.compile(r"0*[1-9]\d{0,8}[smh]?").fullmatch)
 SEED = Range("0 or more", lambda seed: min(seed if isinstance(seed, tuple | list) else [seed]) >= 0)  # as in NumPy
@@ -101,7 +101,7 @@ class FileOptions:
         FIRST,
         None,
         "Column of a table, or array, that is to be predicted. Several columns of numbers: a,b. For a folder with a "
-        "folder of text files for each class: folder. For a published model that continues text: the answers, or "
+        "folder of text files for each class: folder. For a pretrained model that continues text: the answers, or "
         "chosen,rejected to train preferences.",
         UTF8,
     )
@@ -181,14 +181,14 @@ class DataOptions(FileOptions):
         COLUMNS,
         None,
         "Side, or height and width, to which image files are scaled. Default: their own, up to 64, or that of a "
-        "published model.",
+        "pretrained model.",
         IMAGE_SIZE,
     )
     tokenizer: str | None = option(
         COLUMNS,
         None,
         "Turn text into tokens: a tokenizer.json, or a model's name on the Hugging Face hub. Default: bytes, or the "
-        "tokenizer of a published model.",
+        "tokenizer of a pretrained model.",
         UTF8,
     )
     sequence: int | None = option(
@@ -206,8 +206,8 @@ class Subject:
     model: str = option(
         FIRST,
         "auto",
-        "Network to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive, unet; auto: one that "
-        "suits the data; or a published model, by its folder or its name on the Hugging Face hub, such as "
+        "Model to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive, unet; auto: one that "
+        "suits the data; or a pretrained model, by its folder or its name on the Hugging Face hub, such as "
         "distilbert/distilgpt2. Each has a recipe: defaults for the options that show none here. `mpitrain models` "
         "lists them.",
         UTF8,
@@ -215,7 +215,7 @@ class Subject:
     data: str | None = option(
         FIRST,
         None,
-        "A file or folder: a table, images, arrays, text, sounds, series or ratings; `mpitrain data PATH` shows how "
+        "A file or folder: a table, images, arrays, text, audio, series or ratings; `mpitrain data PATH` shows how "
         "it is read. Or a pattern of NetCDF, HDF5 or Zarr files, in quotes: 'runs/*.nc'. Or a name. Included: "
         "fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx, cifar10, cifar100, arrays, "
         "safetensors, drive, wav, text, series and ratings. Default: the model's own.",
@@ -228,12 +228,12 @@ class Options(DataOptions, Subject):
     """All options of a run."""
 
     from_scratch: bool | None = option(
-        NETWORK, None, "Take only the architecture of a published model, and start from random weights."
+        NETWORK, None, "Take only the architecture of a pretrained model, and start from random weights."
     )
     lora: int | None = option(
         NETWORK,
         None,
-        "Train only low-rank adapters (LoRA) of this rank, such as 8, beside the frozen weights of a published model. "
+        "Train only low-rank adapters (LoRA) of this rank, such as 8, beside the frozen weights of a pretrained model. "
         "If --model is an adapter of PEFT, its rank goes on training it; without --lora it is merged.",
         POSITIVE,
     )
@@ -274,7 +274,7 @@ class Options(DataOptions, Subject):
     dropout: float | None = option(
         NETWORK,
         None,
-        "Share of numbers that are set to 0 at the end of each branch (gpt). For a published model it replaces every "
+        "Share of numbers that are set to 0 at the end of each branch (gpt). For a pretrained model it replaces every "
         "dropout; 0 switches them off.",
         SHARE,
     )
@@ -293,9 +293,9 @@ class Options(DataOptions, Subject):
     microbatches: int | None = option(
         DATA,
         None,
-        "Cut each rank's samples into this many parts, which go through the network one after the other; their "
+        "Cut each rank's samples into this many parts, which go through the model one after the other; their "
         "gradients are added (gradient accumulation). This needs less memory. Batch normalisation sees one part at a "
-        "time. Default: 1, and 4 for each stage of a pipeline if there are enough samples; for a published model, "
+        "time. Default: 1, and 4 for each stage of a pipeline if there are enough samples; for a pretrained model, "
         "enough to have at most 2,048 tokens in each.",
         POSITIVE,
         WHOLE,
@@ -348,7 +348,7 @@ class Options(DataOptions, Subject):
         OPTIMISATION,
         None,
         "Learning rate for the batch size that the recipe names. It is scaled to the actual batch size, except for a "
-        "published model.",
+        "pretrained model.",
         NOT_NEGATIVE,
         FINITE,
         resume=NOTED,
@@ -378,7 +378,7 @@ class Options(DataOptions, Subject):
     loss: str | None = option(
         OPTIMISATION,
         None,
-        "The loss for numbers to predict, on normalised targets. Default: huber, which is squared up to an error of 1, "
+        "The loss for regression targets, on normalised targets. Default: huber, which is squared up to an error of 1, "
         "and absolute beyond.",
         choices=REGRESSION_LOSSES,
     )
@@ -405,7 +405,7 @@ class Options(DataOptions, Subject):
     reinitialise: tuple[str, ...] | None = option(
         NETWORK,
         None,
-        "Layers that start from random weights despite --init-weights or a published model, such as a last layer for "
+        "Layers that start from random weights despite --init-weights or a pretrained model, such as a last layer for "
         "other classes. Patterns as for --freeze.",
         UTF8,
     )
@@ -428,7 +428,7 @@ class Options(DataOptions, Subject):
     precision: str = option(
         COMPUTATION,
         "fp32",
-        "Type of the numbers in the network: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
+        "Type of the numbers in the model: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
         "(products on tensor cores, with cuda), bf16 or fp16. Parameters are kept in float32.",
         choices=PRECISIONS,
         interchangeable=INTERCHANGEABLE,
@@ -445,7 +445,7 @@ class Options(DataOptions, Subject):
     mesh: str | None = option(
         PARALLELISM,
         None,
-        "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the network, "
+        "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the model, "
         "stage by stage. tensor: the large layers. sequence: the positions of each sequence (context parallel, by "
         "ring attention). expert: the experts. space: slabs of each field (domain decomposition). `mpitrain mesh` "
         "lists what is possible. auto: the fastest that fits into memory, with its --shard, --microbatches, "
@@ -582,15 +582,15 @@ class Options(DataOptions, Subject):
     virtual: int | None = option(
         VIRTUAL,
         None,
-        "Train on this many virtual ranks in one process, without MPI, on a modelled network.",
+        "Train on this many virtual ranks in one process, without MPI, on a modelled interconnect.",
         POSITIVE,
         resume=FREE,
     )
     network: str | None = option(
         VIRTUAL,
         None,
-        "Network of the virtual ranks: a TOML file, or the name of one that is included, such as cluster or ethernet. "
-        "Default: flat. For real ranks, the network that --mesh auto plans for.",
+        "Interconnect of the virtual ranks: a TOML file, or the name of one that is included, such as cluster or "
+        "ethernet. Default: flat. For real ranks, the interconnect that --mesh auto plans for.",
         resume=DROPPED,
     )
     trace: Path | None = option(

@@ -182,7 +182,7 @@ def _slow_ranks_left(run: Description) -> str | None:
     return ",".join(f"{rank}:{factor}" for rank, factor in run.options.slowdowns.items() if rank < size) or None
 
 
-PUBLISHED = Trait("a published model", "model", lambda run: run.options.is_published)
+PUBLISHED = Trait("a pretrained model", "model", lambda run: run.options.is_published)
 BUILT_IN = Trait("a built-in model", "model", lambda run: not run.options.is_published)
 NO_GPT = Trait("another model than gpt", "model", lambda run: run.options.model != "gpt")
 CNN = among("model", "`--model cnn`", "cnn")
@@ -207,7 +207,7 @@ EXPERTS = Trait(
     "experts",
     "experts",
     lambda run: run.options.experts or any(learner.network.experts for learner in run.learners),
-    _of_the_network("experts", "the network's experts"),
+    _of_the_network("experts", "the model's experts"),
 )
 SUMMED_STATISTICS = Trait(
     "`--batch-norm sync` on several ranks",
@@ -235,7 +235,7 @@ WHOLE_BATCH = Trait(
 FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.task.is_taped, lambda run: "Task.from_function")
 REFERENCE = Trait("preferences", None, lambda run: run.task.has_reference)
 BUILT_FOR = Trait(
-    "a pretrained network", None, lambda run: run.task.built_for, lambda run: f"a network for {run.task.built_for}"
+    "a pretrained model", None, lambda run: run.task.built_for, lambda run: f"a model for {run.task.built_for}"
 )
 OTHER_TASK = Trait("the samples of another task", None, lambda run: run.task.built_for, lambda run: run.task.name)
 ROWS = Trait("embeddings", None, lambda run: run.task.samples_in_row)
@@ -302,7 +302,7 @@ INNER_SIDES = with_sides("tensor, sequence, space or expert ranks", "tensor", "s
 LAYER_SIDES = with_sides("pipeline, tensor, sequence or space ranks", "pipeline", "tensor", "sequence", "space")
 PARAMETER_SIDES = with_sides("pipeline, tensor or expert ranks", *OWN_PARAMETERS)
 EXPERT_SIDE = with_sides("expert ranks", "expert")
-MODEL_SIDES = with_sides("a mesh with other sides than `data`", *SIDES[1:])
+MODEL_SIDES = with_sides("a mesh with other dimensions than `data`", *SIDES[1:])
 CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
@@ -335,7 +335,7 @@ UNPLANNED_REAL = REAL._replace(
 ENGINE, TRACE, NETWORK, SLOW = given("engine", usual="auto"), given("trace"), given("network"), given("slow")
 SEVERAL_NODES = Trait("several nodes", None, lambda run: run.ranks and run.ranks.several_nodes)
 OTHER_RANKS = Trait(
-    "a number of ranks that its sides do not give",
+    "a number of ranks that its dimensions do not give",
     None,
     lambda run: run.ranks and misfit(run.options.sides, run.ranks.size),
 )
@@ -361,7 +361,7 @@ OF_SIDES = (
 """The traits by which the planner leaves out a mesh."""
 
 A_PUBLISHED_MODEL = f"a published {{--model}} with it, such as {TESTED[0]}"
-ITS_OWN_SIZES = "none for a published model: its config.json has its sizes"
+ITS_OWN_SIZES = "none for a pretrained model: its config.json has its sizes"
 VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
 THE_REFERENCE = "none for {it}, whose reference is the {--model}; to go on from a run, export it, and give that folder"
 ONLY_DATA_RANKS = "data parallel ranks alone for {it}; sharding and LoRA save memory"
@@ -383,9 +383,9 @@ RULES = (
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
     needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
-    needs(LOSS, NO_NUMBERS, "numbers to predict with it, found {it}; omit it"),
+    needs(LOSS, NO_NUMBERS, "regression targets with it, found {it}; omit it"),
     excludes(
-        ROLLOUT, CUT_NETWORK, "ranks that each have the whole network with {it}; sharding and recomputation save memory"
+        ROLLOUT, CUT_NETWORK, "ranks that each have the whole model with {it}; sharding and recomputation save memory"
     ),
     needs(
         BUILT_FOR,
@@ -405,11 +405,9 @@ RULES = (
     excludes(REFERENCE, LAYER_SIDES, ONLY_DATA_RANKS),
     excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS, tolerated=True),
     excludes(REFERENCE, PLANNED, ONLY_DATA_RANKS),
-    excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole networks"),
-    excludes(
-        OWN_STEP, SHARDED_PARAMETERS, "ShardedGradients at most with {it}, which may call any network at any time"
-    ),
-    excludes(OWN_STEP, OWN_MODELS, "sync with {it}, whose networks must be the same on all ranks"),
+    excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole models"),
+    excludes(OWN_STEP, SHARDED_PARAMETERS, "ShardedGradients at most with {it}, which may call any model at any time"),
+    excludes(OWN_STEP, OWN_MODELS, "sync with {it}, whose models must be the same on all ranks"),
     excludes(OWN_STEP, MICROBATCHES, "1 with {it}, which gets a rank's whole share of the batch"),
     excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
     excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),

@@ -98,7 +98,7 @@ class FrozenNetwork:
         try:
             self._replica = replica = _frozen_replica(model, weights, example, mesh, sharded, device)
         except InputMismatch as error:
-            raise UsageError(f"the network does not take these inputs: {error}", agreed=True) from error
+            raise UsageError(f"the model does not take these inputs: {error}", agreed=True) from error
         self.is_coupled = mesh.sides["data"] < mesh.world.size or replica.frozen.is_divided
         own = [replica.buffers, *(piece.array for _, piece in replica.frozen.pieces())]
         agreed(mesh.world, lambda: [check_finite(array) for array in own])

@@ -130,7 +130,7 @@ def npy_parts(samples: int, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
 
 
 class Predictor:
-    """A trained network on all ranks of a world.
+    """A trained model on all ranks of a world.
 
     `mpitrain.load(folder, world=world)` makes it, from a run's model, weights and scaling, and its own arguments `mesh`
     and `precision`.
@@ -151,7 +151,7 @@ class Predictor:
         self._shapes: list[Any] = []
 
     def predict(self, inputs: Any, mask: Array | None = None, *, output: str | Path | None = None) -> Any:
-        """Compute the network's outputs, scaled as by `Layer.predict`. The ranks share the samples. Collective.
+        """Compute the model's outputs, scaled as by `Layer.predict`. The ranks share the samples. Collective.
 
         Args:
             inputs: An array with one sample in each row, a tuple of such, or a list of graphs; the same on all ranks.
@@ -164,7 +164,7 @@ class Predictor:
             newest input is missing. None if there is an `output`.
 
         Raises:
-            UsageError: The ranks have different inputs, the network does not take them, or the file cannot be written.
+            UsageError: The ranks have different inputs, the model does not take them, or the file cannot be written.
         """
         world = self._world
         mapped(releasable, given := (inputs, mask))
@@ -180,7 +180,7 @@ class Predictor:
 
         def finish(outputs: Any, part: slice) -> Any:
             if output is not None and (not isinstance(outputs, np.ndarray) or len(outputs) != part.stop - part.start):
-                raise UsageError(f"output={output}: expected a network with one output, and a row for each sample")
+                raise UsageError(f"output={output}: expected a model with one output, and a row for each sample")
             return self._scaling.masked(rows_of(inputs, part), self._scaling.outputs(outputs))
 
         def consume(blocks: Iterator[list[Any]]) -> None:

@@ -38,10 +38,10 @@ def beside_guessing(details: Details | None) -> dict[str, str]:
         return {}
     if "forecast" in details:
         return _beside_persistence(details)
-    lines = {"guessing gets": f"{details['shown_guess']} ({details['guessed_by']})", "warning": _warning(details)}
+    lines = {"baseline": f"{details['shown_guess']} ({details['guessed_by']})", "warning": _warning(details)}
     if "classes" in details and _is_imbalanced(details):
         even = 1 / details["classes_present"]
-        lines["balanced accuracy"] = f"{details['balanced_accuracy']:.2%} (mean recall; guessing gets {even:.2%})"
+        lines["balanced accuracy"] = f"{details['balanced_accuracy']:.2%} (mean recall; baseline {even:.2%})"
     for name, key in (("AUC", "auc"), ("mean abs. error", "mae"), ("R squared", "r2")):
         lines[name] = "" if details.get(key) is None else _number(details[key])
     return {name: text for name, text in lines.items() if text}
@@ -53,7 +53,7 @@ def _beside_persistence(details: Details) -> dict[str, str]:
     if "guess" in details and forecast["persistence"] is not None:
         lines["persistence gets"] = f"{RMSE.shown(forecast['persistence'])} (always the newest input)"
     if "guess" in details:
-        lines["guessing gets"] = f"{details['shown_guess']} ({details['guessed_by']})"
+        lines["baseline"] = f"{details['shown_guess']} ({details['guessed_by']})"
     own, persistence = (forecast[f"normalised_{key}"] for key in ("rmse", "persistence"))
     lines["normalised rmse"] = _number(own) + (
         "" if persistence is None else f" (persistence gets {_number(persistence)})"
@@ -104,7 +104,7 @@ def pictured_field(details: Details) -> tuple[np.ndarray, np.ndarray] | None:
 def _warning(details: Details) -> str:
     targets = [dict(one) for one in details.get("targets", ())]
     weak = [str(one["name"]) for one in targets if not one.get("beats_guess", True)]  # older summaries lack the key
-    warning = "this does not clearly beat guessing"
+    warning = "this does not clearly beat the baseline"
     if details["beats_guess"]:
         return f"{warning} for {listed(weak, len(weak))}" if weak else ""
     if 0 < len(weak) < len(targets):

@@ -33,7 +33,7 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
     """Yield the lines that tell the user what the network expects, and what the metadata hold."""
     scaled = any(schema.target_mean) or any(one != 1 for one in schema.target_deviation)
     if schema.mean:
-        yield "the network expects normalised inputs: (x - mean) / deviation"
+        yield "the model expects normalised inputs: (x - mean) / deviation"
     if scaled:
         yield "its outputs are normalised: the prediction is y * target_deviation + target_mean"
     held = {

@@ -31,13 +31,13 @@ UPDATE_FLOPS = 6
 
 
 class Trainer(BaseTrainer):
-    """Trains a network on all ranks of a world. Give it to `fit`, or call `step` in a loop of your own.
+    """Trains a model on all ranks of a world. Give it to `fit`, or call `step` in a loop of your own.
 
     Every rank makes one with the same arguments. Making it and all its methods are collective.
 
     Args:
         world: The ranks that train, such as `mpitrain.init()` or a part of it from `world.split`.
-        model: The network. The trainer binds it to its weights.
+        model: The model. The trainer binds it to its weights.
         task: The loss, the score and further metrics, such as `mpitrain.models.CLASSES`.
         samples: The data: `Samples`, or a `Stream`.
         optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
@@ -59,7 +59,7 @@ class Trainer(BaseTrainer):
     Attributes:
         done: The number of steps that are done.
         world: The ranks that train.
-        model: The network.
+        model: The model.
 
     Raises:
         UsageError: The arguments do not fit together, or the ranks have different data.
@@ -185,7 +185,7 @@ class Trainer(BaseTrainer):
         return evaluate(self)
 
     def predict(self, inputs: Any, mask: Array | None = None) -> Any:
-        """Compute the network's outputs on any mesh, with the weights that `evaluate` uses. The ranks share the work.
+        """Compute the model's outputs on any mesh, with the weights that `evaluate` uses. The ranks share the work.
 
         Args:
             inputs: An array with one sample in each row, or a tuple of such arrays; the same on all ranks. If the
@@ -194,7 +194,7 @@ class Trainer(BaseTrainer):
 
         Returns:
             On every rank, one row for each sample: for classes their logits, for numbers the predictions. If the
-            network has several outputs, a tuple or a dict of such arrays.
+            model has several outputs, a tuple or a dict of such arrays.
         """
         self._check_open("predict")
         with self._main.statistics_kept():

@@ -181,7 +181,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         replica = kind(partition, task_for(given.task, samples), strategy.values, device, frozen)
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
-        raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
+        raise UsageError(f"the model does not take {name_of(samples)}: {error}", agreed=True) from error
     if world.rank == 0 and (name := drifting_algorithm(strategy)):
         logger.warning(
             "%s adds in different orders on its %d ranks, so their parameters will drift apart: expected an allreduce "

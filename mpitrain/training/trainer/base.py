@@ -59,10 +59,10 @@ class StepDone(_StepFields):
         ended: When it ended.
         exchanged: The sums that the ranks exchanged, and the time that this took.
         met: True if it was no step: ranks that go at their own pace have waited for each other.
-        waits: From when to when this rank waited for others that have parts of the same network.
+        waits: From when to when this rank waited for others that have parts of the same model.
         targets: The targets in the global batch that count.
         terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
-        results: By name, the means of what the step of a `StepTrainer` has returned, and of its networks' terms.
+        results: By name, the means of what the step of a `StepTrainer` has returned, and of its models' terms.
     """
 
     terms: Mapping[str, float] = {}
@@ -200,7 +200,7 @@ class BaseTrainer(ABC):
         return chain.from_iterable(one.whole(one.weight_blocks()) for one in self._learners.values())
 
     def gradients(self) -> dict[str, np.ndarray]:
-        """Return the gradients of each network's last update by name, on the host. Frozen parameters have none."""
+        """Return the gradients of each model's last update by name, on the host. Frozen parameters have none."""
         learning = (one for one in self._learners.values() if one.learns)
         blocks = (one.whole(one.parameter_blocks(one.strategy.summed(), one.frozen)) for one in learning)
         return dict(chain.from_iterable(blocks))

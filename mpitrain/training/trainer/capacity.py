@@ -266,5 +266,5 @@ def _remedy(accounts: Sequence[Account], ranks: int) -> str:
     remedies += [f"use {option} on enough nodes to give each rank as much memory as now" for option in more]
     if not remedies:
         fewer = ", or fewer ranks on a node" if ranks > 1 else ""
-        remedies = [f"split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory{fewer}"]
+        remedies = [f"split the model over more nodes (--mesh pipeline=N or tensor=N), or use more memory{fewer}"]
     return ", or ".join([remedies[0], *(option for option in fitting if option == FEWER)])

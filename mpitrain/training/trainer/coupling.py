@@ -74,7 +74,7 @@ class Pieces:
         arrays = flattened(output)[0]
         if any(array.shape[:1] != batch.targets.shape[:1] for array in arrays):
             shapes = ", ".join(str(array.shape) for array in arrays)
-            raise UsageError(f"the network's outputs have shape {shapes}, expected one row for each sample in each")
+            raise UsageError(f"the model's outputs have shape {shapes}, expected one row for each sample in each")
         self.like = mapped(lambda array: namespace(array).empty(0, array.dtype), output)
         if len(batch.targets[:most]):
             counted = None if batch.target_mask is None else batch.target_mask[:most]

@@ -88,7 +88,7 @@ class Evaluation(_LossAndScore):
         return "loss" if "loss" in self.metrics else next(iter(self.metrics), "loss")
 
     def details(self, trainer: "BaseTrainer") -> Details | None:
-        """Return what guessing gets, and the results for each class or target, as summary.json has them. Collective.
+        """Return the baseline, and the results for each class or target, as summary.json has them. Collective.
 
         Args:
             trainer: The trainer that has made this evaluation.

@@ -42,7 +42,7 @@ AT_ONCE = 256
 
 OTHER_NORMALISATION = (
     "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
-    "are; if the network takes them, give the samples that run's normalisation"
+    "are; if the model takes them, give the samples that run's normalisation"
 )
 
 

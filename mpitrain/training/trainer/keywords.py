@@ -59,7 +59,7 @@ class Parallelism:
     """The options of a `Trainer` that say how the ranks share the work.
 
     Attributes:
-        mesh: A `Mesh`, or its sides such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
+        mesh: A `Mesh`, or its sizes such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
         pipeline: The schedule of the pipeline's stages, such as "1f1b" or "gpipe".
         microbatches: Into how many parts each rank's samples are cut; their gradients are added.
         recompute: Keep only the input of each block for the backward, and compute the rest again.
@@ -86,7 +86,7 @@ class Computation:
 
     Attributes:
         device: The CPU by default. For another device, the trainer's world must give memory of that device.
-        precision: The type of the network's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64"; or "int16",
+        precision: The type of the model's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64"; or "int16",
             which is float32 with large products on 16-bit integers.
         graphs: Record the pass over a microbatch as one CUDA graph.
     """

@@ -33,11 +33,11 @@ STEP: ContextVar[Step | None] = ContextVar("step", default=None)
 
 
 class Learner:
-    """A network with its optimiser, for a `StepTrainer`. Call it as you would call the network.
+    """A model with its optimiser, for a `StepTrainer`. Call it as you would call the model.
 
     Args:
         network: Any layer or module. It must share no layer with another learner.
-        optimiser: A class of `mpitrain.optim`, or a `functools.partial` of one. Omit it for a network that takes no
+        optimiser: A class of `mpitrain.optim`, or a `functools.partial` of one. Omit it for a model that takes no
             gradients, such as a teacher: that one always computes as in an evaluation.
         lr: The learning rate; or a function of the run's step, from 0, and of the number of steps.
         initial: The weights to start from, as for `Trainer`; or an earlier learner, whose first weights are copied.
@@ -45,7 +45,7 @@ class Learner:
         **options: The fields of `Optimisation`: `freeze`, `groups`, `clip`, `average` and `decays`.
 
     Attributes:
-        network: The network.
+        network: The model.
 
     Raises:
         TypeError: An argument is unknown, missing, or has no effect without an optimiser.
@@ -62,7 +62,7 @@ class Learner:
         **options: Any,
     ):
         if not isinstance(network, Layer):
-            raise TypeError(f"Learner({network!r}): expected a network, such as an instance of an nn.Module")
+            raise TypeError(f"Learner({network!r}): expected a model, such as an instance of an nn.Module")
         for name in options.keys() - OF_A_LEARNER:
             meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, OF_A_LEARNER, 1))
             raise TypeError(f"Learner() got an unexpected keyword argument {name!r}{meant}")
@@ -84,31 +84,31 @@ class Learner:
         return present_recording().random_numbers(self.network)
 
     def learn(self, loss: Callable[..., Array], *arguments: Any) -> float:
-        """Update this network once, by the gradient of a loss. Call it in the step, on all ranks.
+        """Update this model once, by the gradient of a loss. Call it in the step, on all ranks.
 
         Args:
-            loss: Returns a number for each sample of this rank's batch. It may call all networks of the run. Gradients
+            loss: Returns a number for each sample of this rank's batch. It may call all models of the run. Gradients
                 pass through the others, but only this one learns.
             *arguments: What `loss` is called with, such as the batch. They are constants.
 
         Returns:
-            The mean loss over the global batch before the update, with the terms that this network has added.
+            The mean loss over the global batch before the update, with the terms that this model has added.
 
         Raises:
             Diverged: The loss or the gradient is not finite.
-            UsageError: The loss has another shape, or does not depend on this network.
+            UsageError: The loss has another shape, or does not depend on this model.
         """
         return _present_step("learn").learn(self, loss, arguments)
 
     def follow(self, leader: "Learner", decay: float) -> None:
-        """Move the weights and running statistics towards those of another network. Call it in the step, on all ranks.
+        """Move the weights and running statistics towards those of another model. Call it in the step, on all ranks.
 
         Args:
-            leader: A learner whose network has the same parameters, such as this teacher's student.
+            leader: A learner whose model has the same parameters, such as this teacher's student.
             decay: Each number becomes `decay * own + (1 - decay) * leader's`. So 0 makes a copy.
 
         Raises:
-            UsageError: This learner has an optimiser, or the networks differ.
+            UsageError: This learner has an optimiser, or the models differ.
         """
         if not isinstance(leader, Learner):
             raise UsageError(f"follow({type(leader).__name__}): expected a Learner")

@@ -53,7 +53,7 @@ OwnCode = Callable[[Batch], Mapping[str, Any] | None]
 
 
 class StepTrainer(BaseTrainer):
-    """Trains several networks by a step of your own, such as a GAN, or a teacher and its student. Give it to `fit`.
+    """Trains several models by a step of your own, such as a GAN, or a teacher and its student. Give it to `fit`.
 
         def step(batch):
             return {"critic": critic.learn(critic_loss, batch), "generator": generator.learn(generator_loss, batch)}
@@ -63,12 +63,12 @@ class StepTrainer(BaseTrainer):
 
     Args:
         world: The ranks that train. All are data parallel.
-        learners: The networks by name, each as a `Learner`.
+        learners: The models by name, each as a `Learner`.
         step: Gets this rank's share of each global batch, as a `Batch` on the device, and calls `Learner.learn`. It may
             return results by name: a number for each sample, or their mean. The run logs their means over all ranks.
         samples: The data: `Samples`, or a `Stream`.
         evaluate: Gets batches of the held-out samples, and returns results as `step` does. If omitted, there are none.
-        strategy: How the ranks sum each network's gradients, as for `Trainer`.
+        strategy: How the ranks sum each model's gradients, as for `Trainer`.
         global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
         epochs: Passes over the samples.
         steps: End after this many steps, if that is earlier.
@@ -234,8 +234,8 @@ class StepTrainer(BaseTrainer):
                 runner.forward(lesson, call._replace(forgetting=True))
         except ForeignLayer as error:
             raise UsageError(
-                f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._learners)}; add "
-                f"its network to the learners, if need be as a Learner without an optimiser"
+                f"{error.layer} belongs to no model of the run, expected one of {', '.join(self._learners)}; add "
+                f"its model to the learners, if need be as a Learner without an optimiser"
             ) from None
         finally:
             STEP.reset(token)
@@ -265,7 +265,7 @@ class StepTrainer(BaseTrainer):
     def evaluate(self) -> Evaluation:
         """Return the means of the results that the program's `evaluate` gives for the held-out samples.
 
-        They are in `metrics`. `loss` and `score` are the one called "loss", or else the first. Networks compute as in
+        They are in `metrics`. `loss` and `score` are the one called "loss", or else the first. Models compute as in
         an evaluation, with their moving averages if they keep any.
         """
         self._check_open("evaluate")
@@ -303,9 +303,9 @@ class StepTrainer(BaseTrainer):
         return Evaluation(main, main, means)
 
     def predict(self, inputs: Any, mask: Array | None = None) -> NoReturn:
-        """Raise `UsageError`: no network is the run's own, for these `inputs` and their `mask`."""
+        """Raise `UsageError`: no model is the run's own, for these `inputs` and their `mask`."""
         raise UsageError(
-            f"predict: expected a call of one of the networks, such as {self._main_name}(x); within `with "
+            f"predict: expected a call of one of the models, such as {self._main_name}(x); within `with "
             f"trainer.consensus()` they have the weights that evaluate uses",
             agreed=True,
         )
@@ -397,13 +397,13 @@ def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) 
         if not (isinstance(name, str) and name.isidentifier()) or name[0] == "_" or hasattr(Objective(), name):
             raise UsageError(f"learner {name!r}: expected a name that an attribute of a module could have")
         if not learner.network.parameters():
-            raise UsageError(f"learner {name}: its network has no parameters, expected some; call it without a Learner")
+            raise UsageError(f"learner {name}: its model has no parameters, expected some; call it without a Learner")
         for path, layer in descendants(learner.network, name):
             owner = owners.setdefault(id(layer), path)
             if owner.partition(".")[0] != name:
                 raise UsageError(
                     f"{path} is the same object as {owner}, expected each layer in one learner; make a shared part a "
-                    f"learner of its own, or build a second network"
+                    f"learner of its own, or build a second model"
                 )
 
 

@@ -237,7 +237,7 @@ class Replica:
                 continue
             if layer.parameters() and not layer.children():
                 stored = notes_on(layer).stored
-                layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
+                layer.values = Guarded({}, [], "this model is cut into parts for the ranks of a mesh")
                 annotate(layer, stored=stored)
             annotate(layer, loaded=False, schema=None)
             layers[id(layer)] = layer
@@ -266,7 +266,7 @@ class Replica:
                 loaded = to_host(bound.layer.values[name]).astype(own.dtype)
                 if not np.array_equal(loaded, to_host(own), equal_nan=True):
                     raise UsageError(
-                        "evaluate() uses the trainer's weights, but load_weights has given the network others: to "
+                        "evaluate() uses the trainer's weights, but load_weights has given the model others: to "
                         "evaluate those, make a Trainer with initial=weights"
                     )
 
@@ -279,8 +279,8 @@ class Replica:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
         if any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1]):
             raise UsageError(
-                "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
-                "network inside the function that each rank runs"
+                "two trainers use one model at the same time: expected one for each; on virtual ranks, build the "
+                "model inside the function that each rank runs"
             )
 
     def flops(self, part: int, back: bool) -> float:
@@ -305,9 +305,7 @@ class Replica:
                     return sum_of_terms(loss.function, output, rows, weights, scale if training else None)
                 return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
         if loss.is_built_in and (isinstance(output, tuple | list | dict) or targets.dtype.names):
-            found = (
-                "a batch has no single array of targets" if targets.dtype.names else "the network has several outputs"
-            )
+            found = "a batch has no single array of targets" if targets.dtype.names else "the model has several outputs"
             raise UsageError(f"{found}, expected one for this task; write a loss for them, with Task.from_function")
         try:
             if not loss.takes_labels:

@@ -200,7 +200,7 @@ class StepLearner(BoundLearner):
             if shapes[0] != shapes[1]:
                 raise refusal(
                     f"{self.name}.follow: for {name}, {self.name} has {shapes[0]} and {leader.name} has {shapes[1]}: "
-                    f"expected networks with the same parameters"
+                    f"expected models with the same parameters"
                 )
         for name, array in own.items():
             array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])

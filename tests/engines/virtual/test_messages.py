@@ -326,7 +326,7 @@ def test_wrong_calls_say_what_was_expected(call, text):
 def test_wrong_numbers_of_ranks():
     with pytest.raises(ValueError, match="0 ranks: expected 1 or more"):
         virtual.run(nothing, ranks=0)
-    with pytest.raises(ValueError, match="5 ranks on a network for 4"):
+    with pytest.raises(ValueError, match="5 ranks on an interconnect for 4"):
         virtual.run(nothing, ranks=5, network=Network.torus((2, 2), 1, 1, 1))
 
 

@@ -341,7 +341,7 @@ def test_a_report_fills_the_page_and_has_one_colour_for_one_thing(page, runs):
         "all => all.map(one => [one.textContent, one.getAttribute('stroke')])"
     )
     names, colours = zip(*{tuple(line) for line in lines}, strict=True)
-    assert sorted(names) == ["guessing", "held out", "training"] and len(set(colours)) == 3
+    assert sorted(names) == ["baseline", "held out", "training"] and len(set(colours)) == 3
     ticks = page.locator("svg[aria-label='loss (logarithmic)'] line[stroke='#e3e7eb']").evaluate_all(
         "all => all.map(one => [+one.nextSibling.textContent, +one.getAttribute('y1')])"
     )

@@ -159,7 +159,7 @@ class JsonLines(TableFile):
             return {"messages": record}
         raise UsageError(
             f"{self.path}: {self._place(piece, before)} is {shortened(line.strip(), 40)!r}, expected a JSON object "
-            f'such as {{"text": "..."}}; mend or remove it'
+            f'such as {{"text": "..."}}; fix or remove it'
         )
 
     def _batches(self, pieces: Sequence[int], wanted: Mapping[int, Column | None]) -> Iterator[Batch]:

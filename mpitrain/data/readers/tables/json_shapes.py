@@ -118,7 +118,7 @@ class JsonDocument:
             if not isinstance(row, list) or len(row) != len(names):
                 raise UsageError(
                     f"{self.path}: row {number:,} is {shortened(json.dumps(row), 40)}, expected a list of "
-                    f"{counted(len(names), 'cell')}; mend or remove it"
+                    f"{counted(len(names), 'cell')}; fix or remove it"
                 )
             yield dict(zip(names, row, strict=True))
 

@@ -22,7 +22,7 @@ def not_json(path: Path, fault: Exception, line: int = 1, column: int = 1) -> Us
         place = f"line {line + fault.lineno - 1:,}, column {fault.colno + (column - 1) * (fault.lineno == 1):,}"
         near = " ".join(fault.doc[max(0, fault.pos - 20) : fault.pos + 20].split())
         reason = f"{fault.msg.removesuffix(' at')}, near {near!r}"
-    return UsageError(f'{path}: {place} is not JSON ({reason}), expected objects such as {{"x": 1}}; mend it')
+    return UsageError(f'{path}: {place} is not JSON ({reason}), expected objects such as {{"x": 1}}; fix it')
 
 
 class JsonValues:

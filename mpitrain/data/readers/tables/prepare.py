@@ -315,7 +315,7 @@ class Parser:
             self.faults.setdefault(
                 at,
                 f"{self.source.path}: {batch.place(row)}, column {list(self.columns.values())[at].name}: "
-                f"{rows[row, at]:g}, expected a finite number below 3e38 or an empty cell; mend it",
+                f"{rows[row, at]:g}, expected a finite number below 3e38 or an empty cell; fix it",
             )
 
     def _count_dropped(self, batch: Batch, lacking: np.ndarray) -> None:
@@ -364,6 +364,6 @@ def _misfit(column: Column, text: str, is_target: bool) -> str:
         remedy = "name the decimal mark with --decimal . or --decimal ,"
     like = EXAMPLES.get(column.spelling, "") + f" {column.unit}" * bool(column.unit)
     return (
-        f"column {column.name}: {shortened(text, 40)!r}, expected a {column.kind}{like} or an empty cell; mend it, or "
+        f"column {column.name}: {shortened(text, 40)!r}, expected a {column.kind}{like} or an empty cell; fix it, or "
         f"{remedy}"
     )

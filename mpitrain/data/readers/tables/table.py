@@ -275,7 +275,7 @@ class Table:
         if nested and len(set(plain) - set(left_out)) == 0:
             raise UsageError(
                 f"{self.source.path}: lists or objects in {listed(nested)}, which are not read, expected rows of "
-                f"numbers, dates or text; chats need a published --model that continues text, and images must be "
+                f"numbers, dates or text; chats need a pretrained --model that continues text, and images must be "
                 f"files in a folder for each class"
             )
 

@@ -67,7 +67,7 @@ def _has_classes(table: Table, name: str, several: bool) -> bool:
         if name in table.resolved(option, given):
             return option == "--categories"
     if profile.kind == "date":
-        raise UsageError(f"--target {name}: dates, expected classes or numbers to predict")
+        raise UsageError(f"--target {name}: dates, expected classes or regression targets")
     if profile.kind == "number" and profile.whole and not several:
         if not profile.classes and 0 <= profile.low <= profile.high / 20 <= 500:  # a sample may lack some classes
             table.make_sure([name])
@@ -135,6 +135,6 @@ def note_lookalikes(request: Request, name: str, counts: dict[str, int]) -> None
         if other != value:
             request.note(
                 f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count "
-                f"as different; if they are the same, mend the file"
+                f"as different; if they are the same, fix the file"
             )
             return
