@@ -1,4 +1,4 @@
-"""How fast data of a path are ready, and what they cost a rank: the figures of docs/data.md.
+"""How fast data of a path are ready, and what they cost a rank.
 
     python benchmarks/reading.py [csv] [wide] [memory] [photos] [--folder FOLDER]
 

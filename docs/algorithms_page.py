@@ -10,8 +10,8 @@ from mpitrain.collectives.schedule import spell
 HEAD = """\
 # Algorithms
 
-This page lists every algorithm of the catalogue, and what its card says. It is generated from the cards. A test proves
-each algorithm for 1 to 33 ranks and for 64 ranks, and checks that its card is right.
+This page lists every algorithm of the catalogue, with the summary of costs in its docstring. A test proves each
+algorithm for 1 to 33 ranks and for 64 ranks, and checks that summary.
 
 - **p** is the number of ranks, and **n** the size of all the data in bytes. **core** is the largest power of two up to
   p, and **guests** are the other p - core ranks.
@@ -19,10 +19,10 @@ each algorithm for 1 to 33 ranks and for 64 ranks, and checks that its card is r
 - **bytes**: how many bytes the busiest rank sends.
 - **rank order**: if it is kept, the algorithm also works for operations that do not commute.
 
-`mpitrain draw COLLECTIVE --algorithm NAME -n RANKS` draws an algorithm. `mpitrain prove` proves it and prints its whole
-card. Write parameters after the name: `--algorithm "chain(segments=16)"`. If omitted, `segments` depends on the size of
-the data, `ranks_per_node` on the machine, and `sides` on the torus of a [network](networks.md); off a torus the ranks
-make one ring. `trivance`, `multiport_swing` and the broadcast `circulant` have been priced, but not measured: on real
+`mpitrain draw COLLECTIVE --algorithm NAME -n RANKS` draws an algorithm. `mpitrain prove` proves it and prints the whole
+summary. Write parameters after the name: `--algorithm "chain(segments=16)"`. If omitted, `segments` depends on the size of
+the data, `ranks_per_node` on the machine, and `sides` on the torus of an [interconnect](networks.md); off a torus the ranks
+make one ring. `trivance`, `multiport_swing` and the broadcast `circulant` are predicted, but not measured: on real
 ranks `auto` takes them only if `mpitrain tune` has found them fastest.
 """
 

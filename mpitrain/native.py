@@ -18,7 +18,7 @@ from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 
 VARIABLE = "MPITRAIN_KERNELS"
-LOSS = "steps take 1.4 to 2.3 times as long"
+LOSS = "steps take 1.4 to 2.1 times as long"
 REMEDY = "install a C compiler and Python's headers, then install mpitrain again (pip install -v shows the fault)"
 
 _FLOAT32 = np.dtype(np.float32)

@@ -23,7 +23,7 @@ def test_the_page_of_algorithms_shows_their_cards():
 
 
 def test_the_table_of_a_worlds_calls_has_them_all():
-    table = (DOCS / "README.md").read_text(encoding="utf-8").partition("## A world")[2].partition("## Words")[0]
+    table = (DOCS / "concepts.md").read_text(encoding="utf-8").partition("## A world")[2].partition("## Glossary")[0]
     calls = {name for name in (*vars(World), *World.__annotations__) if not name.startswith(("_", "start_"))}
     assert set(re.findall(r"`(\w+)`", table)) - {"auto", "start_"} == calls
 
@@ -41,5 +41,11 @@ def test_what_is_exported_has_an_example(name):
 
 def test_the_table_of_variables_has_them_all():
     sources = "".join(path.read_text(encoding="utf-8") for path in Path(mpitrain.__file__).parent.rglob("*.py"))
-    page = (DOCS / "install.md").read_text(encoding="utf-8")
+    page = (DOCS / "variables.md").read_text(encoding="utf-8")
     assert set(re.findall(r"MPITRAIN_\w+", page)) == set(re.findall(r"MPITRAIN_\w+", sources))
+
+
+def test_the_manual_is_short_and_its_links_show_titles():
+    pages = {path: path.read_text(encoding="utf-8") for path in DOCS.glob("**/*.md")}
+    assert sum(len(text.split()) for text in pages.values()) <= 65_000
+    assert [path.name for path, text in pages.items() if re.search(r"\[[\w/.-]*\.md\]\(|\[\]\(", text)] == []

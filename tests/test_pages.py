@@ -23,7 +23,8 @@ from mpitrain.collectives.load import algorithms_in
 pytestmark = pytest.mark.docs
 
 ROOT = Path(__file__).parents[1]
-PAGES = {path.name: path.read_text(encoding="utf-8") for path in (*ROOT.glob("docs/*.md"), ROOT / "README.md")}
+PAGES = {path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("docs/*.md")}
+PAGES["README"] = (ROOT / "README.md").read_text(encoding="utf-8")
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 SAME = re.compile(r"(python -m )?mpitrain (draw|exec --virtual|export-schedule|mesh|price|prove|scale) ")
@@ -201,7 +202,7 @@ def test_the_code_of_the_library_page_runs(tmp_path):
         "    mpitrain.Trainer(world, nn.Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
         "print('right:', (classes == inside).mean() > 0.95)\n"
     )
-    blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"]) if kind == "python"]
+    blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"] + PAGES["trainer.md"]) if kind == "python"]
     (tmp_path / "page.py").write_text("\n".join([*blocks, uses]))
     assert shell("python page.py", tmp_path).endswith("96 frozen\nright: True\n")
 
@@ -214,6 +215,20 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     printed = shell("python page.py", tmp_path)
     said = re.findall(r"print\(.*\)  # (.*)", code)
     assert said and all(f"\n{line}\n" in f"\n{printed}" for line in said), printed
+
+
+@pytest.mark.gate
+def test_the_programs_of_the_readme_run(tmp_path):
+    ring, stencil = (block for kind, block in BLOCK.findall(PAGES["README"]) if kind == "python")
+    (tmp_path / "my_ring.py").write_text(ring)
+    assert "proved at sizes 1-16" in shell("mpitrain prove --algorithm my_ring.py", tmp_path)
+    with h5py.File(tmp_path / "fields.nc", "w") as file:
+        file["u"] = u = np.random.default_rng(0).standard_normal((200, 16, 16), np.float32)
+        file["v"] = u + 0.2 * (np.roll(u, 1, axis=1) + np.roll(u, -1, axis=1))
+    (tmp_path / "page.py").write_text(stencil)
+    shell("mpirun -n 3 python page.py", tmp_path)
+    summary = json.loads((tmp_path / "runs/stencil/summary.json").read_text())
+    assert "space=3" in str(summary["mesh"]) and summary["details"]["beats_guess"]
 
 
 def test_the_code_of_the_guide_to_inference_runs(tmp_path):

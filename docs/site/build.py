@@ -31,7 +31,7 @@ LINK = re.compile(r"(?s:```.*?```)|`[^`]*`|(?<=\]\()(?P<path>[^)#:\s]+)(?=[)#])"
 
 PICTURES = (".png", ".svg")
 LANGUAGES = {".py": "python", ".c": "c", ".h": "c", ".cu": "cuda", ".cfg": "ini", ".sbatch": "bash", ".toml": "toml"}
-FIRST_PAGES = ("docs/README.md", "docs/commands.md", "docs/metrics.md", "docs/reference.md", "docs/limits.md")
+FIRST_PAGES = ("docs/README.md",)
 LAST_PAGES = ("CHANGELOG.md",)
 
 

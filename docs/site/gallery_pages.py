@@ -39,7 +39,7 @@ def gallery_page() -> str:
         rows.append([collective, *cells])
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     race = mpitrain.play(find("allreduce", "trivance"), find("allreduce", "ring"), ranks=9, network=torus(3))
-    return f"## All films\n\n{table}\n\n## Trivance beside the ring, on a torus of 3 x 3\n\n{framed(race)}"
+    return f"## All animations\n\n{table}\n\n## Trivance beside the ring, on a torus of 3 x 3\n\n{framed(race)}"
 
 
 def link_films(algorithms: str) -> str:

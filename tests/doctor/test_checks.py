@@ -183,7 +183,7 @@ FAULTS = [
     ),
     (
         "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "threads": 1}), NOTE,
-        "numpy (the kernels are not compiled: steps take 1.4 to 2.3 times as long)",
+        "numpy (the kernels are not compiled: steps take 1.4 to 2.1 times as long)",
         "install a C compiler and Python's headers, then install mpitrain again (pip install -v shows the fault)",
     ),
     (

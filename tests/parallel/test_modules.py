@@ -153,6 +153,4 @@ def test_a_layer_that_communicates_on_one_rank_alone_is_named(layer, strategy):
         return str(caught.value)
 
     for text in virtual.run(train, 3).results:
-        assert text.startswith(
-            "the ranks call different layers: ranks 0, 2 at the end of the model, rank 1 at some.0;"
-        )
+        assert text.startswith("the ranks call different layers: ranks 0, 2 at the end of the model, rank 1 at some.0;")

@@ -360,3 +360,26 @@ def test_a_timeline_can_be_enlarged_and_read(page, runs):
     box = canvas.bounding_box()
     canvas.hover(position={"x": box["width"] / 3, "y": 5})
     assert re.match(r"rank 0 program: (compute|wait), ", page.locator("p.keys").last.inner_text())
+
+
+def test_the_report_of_the_doctor_has_curves_and_leaves_texts_as_they_are(page, tmp_path):
+    from mpitrain.pages.doctor import doctor_page
+
+    timed = {
+        "collective": "allreduce",
+        "ranks": 2,
+        "rounds": 3,
+        "median_us": 2.0,
+        "library_median_us": 3.0,
+        "ratio": 1.5,
+    }
+    records = {"within a node": [timed | {"nbytes": nbytes} for nbytes in (64, 1024)]}
+    parts = [
+        {"name": name, "verdict": "FAIL", "text": "<b>a</b>", "remedy": "<i>b</i>", "records": records.get(name, [])}
+        for name in ("nodes", "links", "within a node", "between nodes", "meshes", "scaling", "tuning")
+    ]
+    facts = {"mpitrain": "1", "date": "today", "job": {}, "checks": [], "parts": parts}
+    (tmp_path / "it.html").write_text(doctor_page(facts))
+    page.goto(f"file://{tmp_path}/it.html")
+    assert page.locator("svg[aria-label=allreduce] polyline title").all_text_contents() == ["mpitrain", "MPI library"]
+    assert page.locator("td b, td i").count() == 0 and page.get_by_text("<b>a</b>").count() == len(parts)
