@@ -146,9 +146,8 @@ def table(options: argparse.Namespace, training: Sequence[object], folder: Path)
     """Print a row for each number of ranks and each --shard. Return True if all keep the promise."""
     count, gathered, activations = sizes(options.model, options.batch, options.sequence)
     print(f"{options.model}: {count:,} parameters, {options.batch} x {options.sequence} tokens a rank; MiB\n")
-    print(
-        "| ranks | --shard | formula | gathered | activations | interpreter | estimate | train | resume | export | ratio |"
-    )
+    estimated = "formula | gathered | activations | interpreter | estimate"
+    print(f"| ranks | --shard | {estimated} | train | resume | export | ratio |")
     print("| --- " * 11 + "|")
     run, exported, kept = folder / "run", folder / "exported", True
     for ranks in options.ranks:

@@ -20,8 +20,8 @@ algorithm for 1 to 33 ranks and for 64 ranks, and checks that summary.
 - **rank order**: if it is kept, the algorithm also works for operations that do not commute.
 
 `mpitrain draw COLLECTIVE --algorithm NAME -n RANKS` draws an algorithm. `mpitrain prove` proves it and prints the whole
-summary. Write parameters after the name: `--algorithm "chain(segments=16)"`. If omitted, `segments` depends on the size of
-the data, `ranks_per_node` on the machine, and `sides` on the torus of an [interconnect](networks.md); off a torus the ranks
+summary. Write parameters after the name: `--algorithm "chain(segments=16)"`. If omitted, `segments` depends on the size
+of the data, `ranks_per_node` on the machine, and `sides` on the [torus](networks.md), if there is one; else the ranks
 make one ring. `trivance`, `multiport_swing` and the broadcast `circulant` are predicted, but not measured: on real
 ranks `auto` takes them only if `mpitrain tune` has found them fastest.
 """

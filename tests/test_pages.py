@@ -86,7 +86,8 @@ WORDS = {
 """What stands in the place of some words. Of alternatives, as in mlp|cnn, the first is taken."""
 
 LEFT_OUT = (
-    r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
+    r"circle\.py|stencil\.py|cuda|--size small|"
+    r"--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
     r"--model \w+[\w-]*/|--model NAME|--layout (transformers|peft)|damaged\.toml|FILE\.xml|"
     r"eval runs/weighted|runs/\*\.nc|waves|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
@@ -220,8 +221,9 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
 @pytest.mark.gate
 def test_the_programs_of_the_readme_run(tmp_path):
     ring, stencil = (block for kind, block in BLOCK.findall(PAGES["README"]) if kind == "python")
-    (tmp_path / "my_ring.py").write_text(ring)
-    assert "proved at sizes 1-16" in shell("mpitrain prove --algorithm my_ring.py", tmp_path)
+    (tmp_path / "circle.py").write_text(ring)
+    for command in re.findall(r"^mpitrain .*circle.*", PAGES["README"], re.MULTILINE):
+        shell(command + " --steps 2" * (" run " in command), tmp_path)
     with h5py.File(tmp_path / "fields.nc", "w") as file:
         file["u"] = u = np.random.default_rng(0).standard_normal((200, 16, 16), np.float32)
         file["v"] = u + 0.2 * (np.roll(u, 1, axis=1) + np.roll(u, -1, axis=1))

@@ -207,8 +207,9 @@ def _load_command(app: "App", arguments: list[str], names: list[str], of_process
         return arguments
     if app.default_command is None:
         app.default(import_module("mpitrain.cli.train").train)
-    asks_for_help = {"--help", "-h"} & set(arguments) and arguments[0] != "--install-completion"
-    return ["train", *arguments] if asks_for_help and command == "train" else arguments
+    others = [word for word in arguments if word not in ("--help", "-h")]
+    is_about_train = others != arguments and others[:1] != ["--install-completion"] and _command_of(others) == "train"
+    return ["train", *arguments] if is_about_train and "train" not in others[:1] else arguments
 
 
 def _run_command(arguments: list[str], of_process: bool) -> NoReturn:

@@ -47,7 +47,7 @@ def doctor(
     json_file
         Write everything that the checks found to this file, as JSON.
     report_file
-        Also measure the job, for about five minutes at most, and write this page: FILE.html. It shows nodes and links,
+        Also measure the job, for about five minutes, and write this page: FILE.html. It shows nodes and links,
         our collectives beside the MPI library's, small trainings, and what to do. FILE.json gets the same facts. Both
         are free of user names, paths and secrets.
     """
@@ -58,7 +58,7 @@ def doctor(
     here = _own_facts(alone)
     has_mpi = not alone and _start_mpi(here)
     if evidence is not None:
-        evidence.meet(has_mpi)
+        evidence.meet(here, has_mpi)
     report = _report_alone(here) if alone else _report_of_ranks(here)
     findings = [] if report is None else diagnose(report)
     if report is not None:

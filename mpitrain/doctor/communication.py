@@ -2,13 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import product
-from statistics import geometric_mean, median
+from statistics import geometric_mean, median_high
 
 import numpy as np
 
 from mpitrain.data.wording import counted
 from mpitrain.doctor.checks import FAIL, NOTE, OK, Judgement
 from mpitrain.doctor.part import Occasion
+from mpitrain.engines.agreement import agreed
 from mpitrain.files import write_asked
 from mpitrain.measure import calibration, search
 from mpitrain.measure.alternating import machine_of, method_of
@@ -45,10 +46,12 @@ def judge_links(links: Sequence[Record]) -> Judgement:
     from mpitrain.engines.mpi.preflight import MOST_NAMED, SETTING, SLOW
 
     remedy = f"MPI may use an interconnect that does not join all nodes well: name the right one in {SETTING}"
-    if broken := [" and ".join(link["hosts"]) for link in links if link["bytes_per_second"] is None]:
-        return FAIL, f"messages do not pass on {counted(len(broken), 'link')}: {', '.join(broken[:MOST_NAMED])}", remedy
+    for messages, measured in (("messages", "seconds"), ("small messages pass, but large ones", "bytes_per_second")):
+        if broken := [" and ".join(link["hosts"]) for link in links if link[measured] is None]:
+            where = f"{counted(len(broken), 'link')}: {', '.join(broken[:MOST_NAMED])}"
+            return FAIL, f"{messages} do not pass on {where}", remedy
     slowest = min(links, key=lambda link: link["bytes_per_second"])
-    least, usual = slowest["bytes_per_second"], median(link["bytes_per_second"] for link in links)
+    least, usual = slowest["bytes_per_second"], median_high(link["bytes_per_second"] for link in links)
     text = (
         f"{len(links):,} sampled; the median carries {usual / 1e6:,.0f} MB/s, the slowest {least / 1e6:,.0f} MB/s "
         f"({' and '.join(slowest['hosts'])}); latency up to {1e6 * max(link['seconds'] for link in links):,.0f} us"
@@ -57,9 +60,9 @@ def judge_links(links: Sequence[Record]) -> Judgement:
 
 
 def within_nodes(occasion: Occasion) -> Iterator[Record]:
-    """Check and time all collectives among the ranks of each node. All nodes do so at once."""
+    """Check and time all collectives among the ranks of the first node."""
     world = occasion.world
-    with occasion.among(world.node if world.node_size > 1 else None) as node:
+    with occasion.among(0 if world.node == 0 and world.node_size > 1 else None) as node:
         yield from _beside_library(occasion, node)
 
 
@@ -129,7 +132,7 @@ def judge_calibration(records: Sequence[Record]) -> Judgement:
     (fit,) = records
     rate = f", and carries {1e-6 / fit['beta']:,.0f} MB/s" if fit["beta"] else ""
     text = f"a message between {fit['between']} takes {1e6 * fit['alpha']:,.1f} us{rate}"
-    return OK, text, f"to plan with these costs, give --network {fit['file']} to mpitrain mesh, scale or price"
+    return OK, text, f"to plan with these costs, give {fit['file']}, beside the report, to mpitrain mesh --network"
 
 
 def tune(occasion: Occasion) -> Iterator[Record]:
@@ -137,7 +140,7 @@ def tune(occasion: Occasion) -> Iterator[Record]:
     world, file = occasion.world, occasion.page.with_suffix(".tuning.json")
     if world.size == 1:
         return
-    earlier = read_tables(file, "--report") if world.rank == 0 and file.exists() else ()
+    earlier = agreed(world, lambda: read_tables(file, "--report") if world.rank == 0 and file.exists() else ())
     measured: dict[str, Measured] = {}
     for nbytes, name in occasion.in_time(product(_sizes(occasion)[1:], OF_TRAINING)):
         found = search.measure(world, name, [nbytes], ROUNDS, method_of(ROUNDS), finer=0)
@@ -178,4 +181,4 @@ def judge_tuning(records: Sequence[Record]) -> Judgement:
         f"the best algorithm is {mean:.2f} times as fast as auto's on average, and {most['gain']:.1f} times for "
         f"{most['collective']} of {format_size(most['nbytes'])} ({most['best']} instead of {most['auto']})"
     )
-    return NOTE, text, f"keep the table for jobs of this size: export {VARIABLE}={most['file']}"
+    return NOTE, text, f"keep {most['file']}, beside the report, for jobs of this size: set {VARIABLE} to its path"

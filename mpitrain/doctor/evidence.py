@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 
 from mpitrain import __version__
 from mpitrain.doctor import communication, trainings
-from mpitrain.doctor.checks import FAIL, NOTE, OK, Finding, Judgement, Report, short
+from mpitrain.doctor.checks import FAIL, NOTE, OK, Finding, Judgement, Report
 from mpitrain.doctor.facts import Facts
 from mpitrain.doctor.part import Occasion, Part
 from mpitrain.doctor.redaction import redacted
@@ -40,7 +40,9 @@ RANKS, NODES = "2 or more ranks", "2 or more nodes"
 
 PARTS = (
     Part("nodes", 10, trainings.nodes, trainings.judge_nodes),
-    Part("within a node", 40, communication.within_nodes, communication.judge_collectives, f"{RANKS} on a node"),
+    Part(
+        "within a node", 40, communication.within_nodes, communication.judge_collectives, f"{RANKS} on the first node"
+    ),
     Part("between nodes", 60, communication.between_nodes, communication.judge_collectives, NODES),
     Part("meshes", 40, trainings.meshes, trainings.judge_meshes, RANKS),
     Part("scaling", 40, trainings.scaling, trainings.judge_scaling, RANKS),
@@ -52,6 +54,9 @@ PARTS = (
 
 GRACE = 30.0
 """Seconds beyond its budget after which a part is interrupted."""
+
+LONGEST_FAULT = 400
+"""Characters of an error that a row shows."""
 
 START, LINKS = "start", "links"
 
@@ -86,17 +91,17 @@ class Evidence:
         except UsageError as error:
             self._refusal, self._writes = str(error), False
 
-    def meet(self, has_mpi: bool) -> None:
+    def meet(self, here: Facts, has_mpi: bool) -> None:
         """Try the links. Then raise `UsageError` on all ranks if the files cannot be written. Collective."""
         if has_mpi:
             from mpitrain.engines.mpi.start import MPI
 
-            self._try_links()
+            self._try_links(here)
             self._refusal = MPI.COMM_WORLD.bcast(self._refusal)
         if self._refusal:
             raise UsageError(self._refusal, agreed=True)
 
-    def _try_links(self) -> None:
+    def _try_links(self, here: Facts) -> None:
         """Sample the links between the hosts. End the job if one is broken: all else would hang."""
         from mpitrain.engines.mpi.preflight import sample_links
         from mpitrain.engines.mpi.start import MPI
@@ -109,6 +114,7 @@ class Evidence:
         ]
         finding = self._note(LINKS, communication.judge_links(records) if records else ONE_NODE, records)
         if finding.verdict == FAIL:
+            self._job = _job(here, Counter(hosts.values()))
             self._note(START, (NOTE, "not run: it would wait for the broken links"))
             self._write()
             say_last(f"mpitrain: doctor: {finding.text}; {finding.mend}. The report is {self._page}")
@@ -117,7 +123,9 @@ class Evidence:
     def add_checks(self, report: Report | None, findings: Sequence[Finding]) -> None:
         """Add what the doctor has found without measuring. Only rank 0 has a `report`."""
         if report is not None:
-            self._job, self._checks = _job(report), [*findings, *_of_library(report)]
+            threads = {(facts["host"], thread) for facts in report.ranks for thread in facts["bound_to"] or ()}
+            self._job = _job(report.here, Counter(facts["host"] for facts in report.ranks))
+            self._job["hardware_threads"], self._checks = len(threads), [*findings, *_of_library(report)]
             self._write()
 
     def measure(self, here: Facts, can_start: bool) -> Iterator[Finding]:
@@ -151,12 +159,14 @@ class Evidence:
             overdue = f"interrupted after {part.seconds + GRACE:g} s, on rank {job.rank} and perhaps others"
         except Exception as error:
             self._abandoned.append(error)
-            fault = f"rank {job.rank}: {type(error).__name__}: {' '.join(str(error).split())}"
+            fault = _describe(error, job.rank)
         judgement: Judgement = (NOTE, f"not run: it needs {part.needs}")
-        if records and job.rank == 0:
-            judgement = part.judge(records)
+        try:
+            judgement = part.judge(records) if records and job.rank == 0 else judgement
+        except Exception as error:
+            fault = fault or _describe(error, job.rank)
         if failure := first_text(job, fault) or first_text(job, overdue):
-            judgement = FAIL, short(redacted(failure)) + (f". Until then: {judgement[1]}" if records else "")
+            judgement = FAIL, failure[:LONGEST_FAULT] + (f". Until then: {judgement[1]}" if records else "")
         elif occasion.is_cut_short:
             verdict, text, *remedy = judgement if records else (NOTE, "nothing measured")
             text = f"{text}. It ran out of its {part.seconds:g} s before the end"
@@ -202,6 +212,10 @@ def _alarm(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
+def _describe(error: Exception, rank: int) -> str:
+    return f"rank {rank}: {type(error).__name__}: {' '.join(str(error).split())}"
+
+
 def _record_of(finding: Finding, **more: Any) -> Record:
     """Return a finding as the report has it."""
     name, verdict, text, remedy = finding
@@ -209,18 +223,15 @@ def _record_of(finding: Finding, **more: Any) -> Record:
     return record
 
 
-def _job(report: Report) -> dict[str, Any]:
-    """Return the facts that describe a job, and no others that the doctor has."""
-    here, by_host = report.here, Counter(facts["host"] for facts in report.ranks)
-    cores = {(facts["host"], thread) for facts in report.ranks for thread in facts["bound_to"] or ()}
+def _job(here: Facts, ranks_by_host: Counter[str]) -> dict[str, Any]:
+    """Return the facts that describe a job, as rank 0 sees it."""
     library, started_by = here["library"], here["started_by"]
     return {
-        "nodes": len(by_host),
-        "ranks": len(report.ranks),
-        "ranks_per_node": sorted(set(by_host.values())),
-        "hardware_threads": len(cores),
+        "nodes": len(ranks_by_host),
+        "ranks": ranks_by_host.total(),
+        "ranks_per_node": sorted(set(ranks_by_host.values())),
         "processor": cpu_model(),
-        "kernels": sorted({facts["kernels"]["path"] for facts in report.ranks if facts["kernels"]}),
+        "kernels": here["kernels"] and here["kernels"]["path"],
         "mpi_library": library and f"{library['name']} {library['version']}",
         "launcher": started_by and started_by["launcher"],
     }

@@ -3,10 +3,12 @@
 Results are compared on tiny models without kinks: a ReLU or a router could turn rounding into a real difference.
 """
 
+import math
 import platform
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import median_low
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,6 +40,12 @@ COMPARED_STEPS, TIMED_STEPS = 3, 15
 
 TOLERANCE = 1e-3
 """Of losses, and of the change of the weights, in float32. Rounding makes about a hundredth of that."""
+
+MOST_ON_A_MESH = 64
+"""Ranks, spread evenly over the job. Rank 0 trains on the samples of them all, too."""
+
+POOR_SCALING = 0.5
+"""The share of the ideal throughput below which there is a note."""
 
 SLOW_NODE = 1.3
 """A node is reported that is so many times slower than the median one."""
@@ -148,7 +156,7 @@ def nodes(occasion: Occasion) -> Iterator[Record]:
 def judge_nodes(records: Sequence[Record]) -> Judgement:
     """Name the slowest node."""
     slowest = max(records, key=lambda record: record["step_seconds"])
-    seconds, usual = slowest["step_seconds"], median(record["step_seconds"] for record in records)
+    seconds, usual = slowest["step_seconds"], median_low(record["step_seconds"] for record in records)
     if len(records) == 1:
         return OK, f"a step of gpt nano without messages takes {1e3 * seconds:,.1f} ms on {slowest['host']}"
     text = (
@@ -161,9 +169,10 @@ def judge_nodes(records: Sequence[Record]) -> Judgement:
 
 
 def meshes(occasion: Occasion) -> Iterator[Record]:
-    """Train on one mesh for each dimension, and compare with one rank. An odd rank waits."""
-    size = occasion.world.size // 2 * 2
-    with occasion.among(0 if occasion.world.rank < size else None) as world:
+    """Train on one mesh for each dimension, and compare with one rank. An even number of ranks takes part."""
+    stride = math.ceil(occasion.world.size / MOST_ON_A_MESH)
+    size, (place, skipped) = occasion.world.size // stride // 2 * 2, divmod(occasion.world.rank, stride)
+    with occasion.among(0 if place < size and not skipped else None) as world:
         for dimension in occasion.in_time(SIDES if size else ()):
             if world is None:
                 continue
@@ -213,10 +222,13 @@ def judge_scaling(records: Sequence[Record]) -> Judgement:
     unit = "node" if last["nodes"] > 1 else "rank"
     first = [record for record in by_size if record[f"{unit}s"] == 1][-1]
     efficiency = first["step_seconds"] / last["step_seconds"]
-    return OK, (
+    text = (
         f"gpt nano, {BATCH} samples a rank: the throughput on {counted(last[f'{unit}s'], unit)} is "
         f"{last['samples_per_second'] / first['samples_per_second']:,.2f} times that of one ({efficiency:.0%} of ideal)"
     )
+    if efficiency < POOR_SCALING:
+        return NOTE, text, "give each rank a core of its own and more samples; on slow links, try --compress powersgd"
+    return OK, text
 
 
 def gpus(occasion: Occasion) -> Iterator[Record]:
@@ -230,15 +242,14 @@ def gpus(occasion: Occasion) -> Iterator[Record]:
         with on_device(holders, "cuda", world.node_rank) as (reaching, device):
             batch, workload = BATCH * holders.size, COMPARED["data"]
             found = _outcome(reaching, workload, batch, device=device)
-            record = {"gpus": holders.size, "device": str(device), "transport": reaching.engine}
-            record["difference"] = _finite(found.difference(_outcome(holders, workload, batch)))
-            yield record
-            record["step_seconds"] = _step_seconds(reaching, device)
+            difference = _finite(found.difference(_outcome(holders, workload, batch)))
+            yield {"gpus": holders.size, "device": str(device), "transport": reaching.engine, "difference": difference}
+            yield {"step_seconds": _step_seconds(reaching, device)}
 
 
 def judge_gpus(records: Sequence[Record]) -> Judgement:
     """Say whether the GPUs compute what the CPU does, and how long a step takes."""
-    (record,) = records
+    record = dict(ChainMap(*records))
     where = f"{counted(record['gpus'], 'GPU')} like {record['device']}, by {record['transport']}"
     if record["difference"] > TOLERANCE:
         text = f"{where}: the results differ from the CPU's by {record['difference']:.0e}"

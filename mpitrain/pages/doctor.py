@@ -16,9 +16,6 @@ SHOWN_FIRST = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 MOST_ROWS = 8
 """Of nodes and of links: the slowest are shown."""
 
-LEAST_GAIN = 1.1
-"""Smaller gains of a tuning table are noise."""
-
 JOB = {
     "nodes": "nodes",
     "ranks": "ranks",
@@ -44,10 +41,11 @@ def doctor_page(facts: Mapping[str, Any]) -> Page:
     sheet.text("h2", "Results")
     sheet.table([""], [[part["verdict"], part["name"], part["text"]] for part in facts["parts"]])
     _hardware(sheet, records["nodes"], records["links"])
-    _collectives(sheet, "Collectives within a node", records["within a node"])
+    _collectives(sheet, "Collectives within the first node", records["within a node"])
     _collectives(sheet, "Collectives between nodes", records["between nodes"])
     _training(sheet, records["meshes"], records["scaling"])
-    _tuning(sheet, records["tuning"])
+    if any(part["name"] == "tuning" and part["remedy"] for part in facts["parts"]):
+        _tuning(sheet, records["tuning"])
     if facts["checks"]:
         sheet.text("h2", "The installation")
         sheet.table([""], [[check["verdict"], check["name"], check["text"]] for check in facts["checks"]])
@@ -130,9 +128,7 @@ def _training(sheet: Sheet, meshes: Sequence[Record], scaling: Sequence[Record])
 
 
 def _tuning(sheet: Sheet, records: Sequence[Record]) -> None:
-    gains = sorted(
-        (record for record in records if (record["gain"] or 1) > LEAST_GAIN), key=lambda record: -record["gain"]
-    )
+    gains = sorted((record for record in records if (record["gain"] or 1) > 1), key=lambda record: -record["gain"])
     if gains:
         sheet.text("h2", "Where a tuning table gains most")
         rows = [

@@ -44,7 +44,7 @@ class Lockstep:
 
     def expect_end(self, path: str) -> None:
         """Raise `UsageError` unless the forward of the module at this `path` has ended on all ranks. Collective."""
-        self._compare(f"at the end of {path or 'the network'}")
+        self._compare(f"at the end of {path or 'the model'}")
 
     def highest(self, numbers: list[int]) -> list[int]:
         """Return the highest of each number over all ranks. Collective."""

@@ -206,7 +206,7 @@ def check_divisible(model: Layer) -> None:
     for path, layer in layers.items():
         if not is_divisible(layer):
             raise UsageError(
-                f"sequence: {path or 'the network'} is a {type(layer).__name__}, which may mix positions, expected "
+                f"sequence: {path or 'the model'} is a {type(layer).__name__}, which may mix positions, expected "
                 f"layers that take each position alone (Layer.positionwise) and attention; if it mixes none, give its "
                 f"class positionwise = True; else use a mesh without sequence",
                 agreed=True,

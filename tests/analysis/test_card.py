@@ -51,7 +51,7 @@ def test_cards_explain_the_names_in_their_formulas():
 def test_a_card_has_all_its_lines():
     with pytest.raises(ScheduleError) as error:
         card.read(written("allreduce", [], card="    steps      0\n    paper      none\n").algorithm)
-    assert str(error.value) == "written.allreduce has no bytes, roundings on its summary of costs"
+    assert str(error.value) == "written.allreduce has no bytes, roundings in its summary of costs"
     assert card.read(ring.allreduce) == {
         "steps": "2 * (p - 1)",
         "bytes": "2 * n * (p - 1) / p",

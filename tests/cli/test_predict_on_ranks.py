@@ -229,7 +229,7 @@ def test_a_program_shares_its_samples(command):
         with pytest.raises(UsageError, match="expected another file than the inputs"):
             network.predict(np.load("new.npy", mmap_mode="r"), output="new.npy")
         network = mpitrain.load("own", Twice(), world=world)
-        with pytest.raises(UsageError, match="expected an interconnect with one output"):
+        with pytest.raises(UsageError, match="expected a model with one output"):
             network.predict(X, output="two.npy")
         with pytest.raises(UsageError, match="the ranks have different inputs"):
             network.predict(X + world.rank)

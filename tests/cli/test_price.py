@@ -112,7 +112,7 @@ def test_no_price_knows_of_faults(here, tmp_path):
     (tmp_path / "net.toml").write_text(TORUS + "[[fault]]\ncut = [3, 4]\nat = 0\n")
     assert "cheapest: undecided at all sizes (--simulate settles it)\n" in here(*TWO)[1]
     code, _, err = here(*TWO[:6], "ring", *TWO[7:], "--simulate")
-    assert (code, err.count("\n")) == (2, 1) and "does not end on this model: deadlock at " in err
+    assert (code, err.count("\n")) == (2, 1) and "does not end on this interconnect: deadlock at " in err
 
 
 def test_a_file_that_cannot_be_written_is_refused_first(here):

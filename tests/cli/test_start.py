@@ -31,6 +31,7 @@ def test_help_lists_the_commands_on_one_screen_and_loads_none(loading):
 
 def test_help_behind_options_is_that_of_train(here):
     assert here("--model", "cnn", "--help") == here("train", "--help")
+    assert here("--help", "doctor") == here("doctor", "--help")
 
 
 @pytest.mark.thorough

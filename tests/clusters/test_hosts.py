@@ -145,3 +145,4 @@ def test_the_report_of_the_doctor_names_a_cut_link(run, hosts, tmp_path):
     cut_h2_from_h3()
     out, _ = run("--hosts", "h1,h2,h3", "doctor", "--report", "it.html").communicate(timeout=120)
     assert parts_of(tmp_path / "it.json")["links"]["text"] == "messages do not pass on 1 link: h2 and h3", out
+    assert json.loads((tmp_path / "it.json").read_text())["job"]["nodes"] == 3

@@ -35,6 +35,12 @@ def test_every_dimension_trains_as_one_rank(ranks):
     assert max(record["difference"] for record in records) < trainings.TOLERANCE / 10
 
 
+def test_a_large_job_takes_some_of_its_ranks(monkeypatch):
+    monkeypatch.setattr(trainings, "MOST_ON_A_MESH", 3)
+    monkeypatch.setattr(trainings, "SIDES", ("data",))
+    assert [record["mesh"] for record in records_of(trainings.meshes, 8)[0]] == ["data=2"]
+
+
 def test_gradients_that_are_a_percent_too_small_are_noticed(monkeypatch):
     trainer = trainings.Trainer
     monkeypatch.setattr(
@@ -59,7 +65,7 @@ def test_the_slowest_node_is_named():
         "a step of gpt nano without messages takes 52.0 ms on the median node, and 90.0 ms on the slowest, b",
         "all ranks wait for b: exclude it, or train with --balance",
     )
-    assert trainings.judge_nodes(nodes[::2])[0] == "OK"
+    assert [trainings.judge_nodes(two)[0] for two in (nodes[::2], nodes[:2])] == ["OK", "note"]
 
 
 def test_scaling_counts_from_one_node():
@@ -68,6 +74,7 @@ def test_scaling_counts_from_one_node():
         for ranks, nodes, seconds in ((1, 1, 0.01), (8, 1, 0.04), (32, 4, 0.05), (16, 2, 0.045))
     ]
     assert trainings.judge_scaling(records)[1].endswith("on 4 nodes is 3.20 times that of one (80% of ideal)")
+    assert trainings.judge_scaling([records[1], records[2] | {"step_seconds": 0.5}])[0] == "note"
 
 
 def test_where_the_library_wins_is_said():
@@ -87,7 +94,7 @@ def test_where_the_library_wins_is_said():
 def test_a_table_is_advised_only_if_it_gains():
     record = {"file": "x.tuning.json", "collective": "allreduce", "nbytes": 1024, "auto": "mpi ring", "best": "library"}
     assert len(communication.judge_tuning([record | {"gain": 1.1}, record | {"gain": None}])) == 2
-    assert communication.judge_tuning([record | {"gain": 2.0}])[2].endswith("export MPITRAIN_TUNING=x.tuning.json")
+    assert communication.judge_tuning([record | {"gain": 2.0}])[2].startswith("keep x.tuning.json, beside the")
 
 
 @pytest.mark.parametrize(
@@ -98,6 +105,8 @@ def test_a_table_is_advised_only_if_it_gains():
         ("MPITRAIN_TUNING=~/tables/a.json: cannot", "MPITRAIN_TUNING=<path> cannot"),
         ("on ada-laptop, as ada; not nevada", "on <user>-laptop, as <user>; not nevada"),
         ("401 for hf_abcdefgh", "401 for <secret>"),
+        ("401 for hf_abcd...", "401 for <secret>"),
+        ("Input/output error: '/scratch/A Project/x y.npy'", "Input/output error: '<path>'"),
         ("in /srv/My Own Work/env/lib.so", "in <path>"),
         ("clear /dev/shm, 11 MB/s; library / ours is false", "clear /dev/shm, 11 MB/s; library / ours is false"),
         ("/dev/shm/job-of-somebody", "<path>"),

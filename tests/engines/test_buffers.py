@@ -46,7 +46,7 @@ FAULTS = {
         ("alltoall", ONES), {"counts": [4, -1, 0, 0], "received_counts": [3, 0, 0, 0]},
         "alltoall: counts [4, -1, 0, 0]: expected 4 counts, one for each rank, of 0 or more",
     ),
-    "counts on one dimension": (
+    "counts on one side": (
         ("alltoall", ONES), {"counts": [3, 0, 0, 0]},
         "alltoall: only one of counts and received_counts: expected both, or none",
     ),

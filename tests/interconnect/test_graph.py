@@ -49,7 +49,7 @@ def test_a_file_lists_ranks_switches_and_links(tmp_path):
         ('between = [2, "right"]', 'from = 2, to = "right"', "no path leads from rank 0 to rank 2"),
         ('between = [2, "right"]', 'to = 2, from = "right"', "no path leads from rank 2 to rank 0"),
         ("alpha = 3", "latency = 3", "link 3: latency is unknown: expected one of between, from, to, alpha, beta, "),
-        ("alpha = 3", "broken = true", "is broken, but the model has no such link"),
+        ("alpha = 3", "broken = true", "is broken, but the interconnect has no such link"),
         ("beta = 2", "", "link between 0 and 'left': beta is missing"),
         ("ranks = 3", "ranks = 5000", "ranks 5000: expected 1 to 1024"),
         ("ranks = 3", 'ranks = 3\nports = "all"', """ports = 'all': expected "one" or "links\""""),

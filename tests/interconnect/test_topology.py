@@ -100,5 +100,5 @@ def test_a_fault_on_a_link_that_is_not_there_is_refused():
     assert str(failure.value) == (
         "a fault names the link ['out of node', 3]: expected an existing one, such as ['out of node', 0]"
     )
-    with pytest.raises(ValueError, match="expected an existing one, two ranks: this model has no shared links"):
+    with pytest.raises(ValueError, match="expected an existing one, two ranks: this interconnect has no shared links"):
         Network.flat(0, 1, 0, faults=(fault,)).check_ranks(12)

@@ -115,6 +115,6 @@ def test_the_report_of_the_doctor_compares_the_gpus_with_the_cpu(python, tmp_pat
     code, out, errors = python(2, "-m", "mock_cuda", "-c", REPORT)
     assert code == 0, out + errors
     (part,) = (part for part in json.loads((tmp_path / "it.json").read_text())["parts"] if part["name"] == "GPUs")
-    (record,) = part["records"]
+    record, timed = part["records"]
     assert (part["verdict"], record["gpus"], record["transport"]) == ("OK", 2, "nccl")
-    assert 0 < record["difference"] < 1e-4 and record["step_seconds"] > 0
+    assert 0 < record["difference"] < 1e-4 and timed["step_seconds"] > 0

@@ -80,7 +80,7 @@ assert Parallel is Branches and Dataset is Images and read("flat").alpha == 1.5e
 """
     assert python("-c", program).stderr.splitlines() == [
         "<string>:3: DeprecationWarning: mpitrain.data.Dataset is deprecated: use mpitrain.data.Images",
-        "<string>:4: DeprecationWarning: mpitrain.model is deprecated: use mpitrain.interconnect",
+        "<string>:4: DeprecationWarning: mpitrain.network is deprecated: use mpitrain.interconnect",
         "<string>:4: DeprecationWarning: mpitrain.network.read is deprecated: use mpitrain.interconnect.read",
     ]
 

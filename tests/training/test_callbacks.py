@@ -246,7 +246,7 @@ def test_predict_normalises_as_the_training_did_also_without_mpi(tmp_path):
     printed = subprocess.run([sys.executable, "-c", program], text=True, capture_output=True, check=True).stdout
     np.testing.assert_allclose(json.loads(printed), outputs[:3], atol=1e-5)
     for arguments, options, line in (
-        ((tmp_path,), {}, r"a run of an interconnect of your own, expected that model: load\(folder, model\)"),
+        ((tmp_path,), {}, r"a run of a model of your own, expected that model: load\(folder, model\)"),
         ((tmp_path, network()), {"best": True}, "no best.safetensors there"),
         ((tmp_path, Sequential(a=Linear(2, 5), b=Linear(5, 2))), {}, r"found \(4, 2\) for b.weight, expected shape"),
         ((tmp_path / "none", network()), {}, "no checkpoint there"),

@@ -360,7 +360,7 @@ OF_SIDES = (
 )
 """The traits by which the planner leaves out a mesh."""
 
-A_PUBLISHED_MODEL = f"a published {{--model}} with it, such as {TESTED[0]}"
+A_PUBLISHED_MODEL = f"a pretrained {{--model}} with it, such as {TESTED[0]}"
 ITS_OWN_SIZES = "none for a pretrained model: its config.json has its sizes"
 VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
 THE_REFERENCE = "none for {it}, whose reference is the {--model}; to go on from a run, export it, and give that folder"
