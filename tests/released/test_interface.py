@@ -130,6 +130,18 @@ def test_the_examples_of_931fe60_run(launch, example, printed):
     assert printed in out
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("example", "printed"), [("heat_physics.py", "after lbfgs: 0.0"), ("molecules.py", "forces of new molecules")]
+)
+def test_the_examples_of_3887757_run(launch, example, printed):
+    """Its other programs that train are those of 931fe60, but for coupling/, which needs compilers."""
+    job = launch(2, HERE / "3887757/examples" / example)
+    out, err = job.communicate(timeout=300)
+    assert job.returncode == 0, err
+    assert printed in out
+
+
 # The guards themselves.
 
 

@@ -30,9 +30,13 @@ SWEEPS = {
     for path in sorted(HERE.glob("*/sweeps.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "931fe60": ("table",)}
+WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in run}
+"""The programs that print notes on their models or data before they train."""
+
+QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
+QUICK |= {"931fe60": ("table",), "3887757": ("table",)}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
-"""The runs of 0.3.0 and 0.4.0 that `make test` takes. Their others are left to `make test-thorough`."""
+"""The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
     "d70d923/runs/adamw",
@@ -130,7 +134,7 @@ def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
     job = launch(expected["ranks"], *command)
     out, err = job.communicate(timeout=60)
     assert job.returncode == 0, err
-    out = out[out.find("runs/stored") :] if "-programs/" in stored else out  # after their notes
+    out = out[out.find("runs/stored") :] if made_by in WITH_NOTES else out
     out = out.partition("\n")[2] if "harvest" in made_by and out.startswith(("line 202", "1 row")) else out  # its note
     assert out.startswith(f"runs/stored continues at step {expected['killed_after']} of ")  # nothing was dropped
     assert (run / "metrics.jsonl").read_text().startswith(first_step)
@@ -219,6 +223,17 @@ def test_the_tuning_table_and_the_calibrations_of_931fe60_hold():
     assert found == pytest.approx({"shared": 2.8708302e-05, "mpi": 8.4204697e-05})
     network = read(HERE / "931fe60/calibration.toml")
     assert (network.alpha, network.beta, network.gamma) == (4.549e-05, 3.323e-10, 0)
+
+
+def test_the_tuning_table_and_the_calibrations_of_3887757_hold():
+    (table,) = read_tables(HERE / "3887757/tuning.json")
+    choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
+    assert (choice.algorithm, choice.engine) == ("recursive_doubling", "shared") and "(0.5 us)" in str(choice)
+    (calibration,) = read_calibrations(HERE / "3887757/calibration.json", "--predict")
+    found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
+    assert found == pytest.approx({"shared": 1.5209675e-06, "mpi": 1.3266141e-05})
+    network = read(HERE / "3887757/calibration.toml")
+    assert (network.alpha, network.beta, network.gamma) == (1.487e-06, 2.05e-10, 2.629e-11)
 
 
 def test_the_schedules_and_networks_of_931fe60_take_their_times():
