@@ -32,7 +32,8 @@ def test_the_wheel_serves_every_python_on_rhel_8_and_holds_no_path():
 
 @pytest.mark.parametrize("source", ["wheel", "sdist", "git"])
 def test_it_installs_and_trains_with_compiled_kernels(source, tmp_path):
-    url = {"wheel": built("-*.whl").as_uri(), "sdist": built(".tar.gz").as_uri(), "git": f"git+{ROOT.as_uri()}"}[source]
+    clone = "git+" + ROOT.as_uri().replace("://", "://localhost")  # pip 23 wants a host
+    url = {"wheel": built("-*.whl").as_uri(), "sdist": built(".tar.gz").as_uri(), "git": clone}[source]
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "env"], check=True)
     subprocess.run([tmp_path / "env/bin/pip", "install", "--quiet", f"mpitrain[openmpi] @ {url}"], check=True)
     command = [tmp_path / "env/bin/mpitrain", "run", "-n", "2", "--steps", "3"]
