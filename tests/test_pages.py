@@ -86,13 +86,13 @@ WORDS = {
 """What stands in the place of some words. Of alternatives, as in mlp|cnn, the first is taken."""
 
 LEFT_OUT = (
-    r"circle\.py|stencil\.py|cuda|--size small|"
+    r"circle\.py|stencil\.py|cuda|--size small|run -n 2 doctor --report|"
     r"--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
     r"--model \w+[\w-]*/|--model NAME|--layout (transformers|peft)|damaged\.toml|FILE\.xml|"
     r"eval runs/weighted|runs/\*\.nc|waves|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
-"""Commands that need a GPU, or files that only other tests have, such as published models; and parts of commands."""
+"""Commands that need a GPU, quiet cores, or files that only other tests have; and parts of commands."""
 
 
 def commands():
@@ -143,6 +143,9 @@ def test_commands_of_the_pages(tmp_path, command):
         write_photos(tmp_path / "photos")
     if "RUN next_year" in command or "RUN --data next_year" in command:
         shell("python -m mpitrain --data plants.csv --target species --steps 1", tmp_path)
+    elif "fit.csv" in command:
+        write_table(tmp_path / "fit.csv", [["x", "target"], *([x, np.sin(x)] for x in np.linspace(0, 3, 50).tolist())])
+        shell("python -m mpitrain --data fit.csv --steps 1", tmp_path)
     elif "RUN" in command:
         shell("python -m mpitrain --model gpt --steps 1", tmp_path)
     more = next(more for words, more in SHORTER.items() if re.search(words, command))
