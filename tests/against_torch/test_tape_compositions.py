@@ -22,12 +22,12 @@ RULES = """
     np.minimum(a, 0) ||| np.minimum(a, np.zeros_like(a))
     np.maximum(a, b)
     np.minimum(a, b)
-    np.fmax(a, b)
-    np.fmin(a, b)
-    np.clip(a, 0, 1)
-    np.clip(a, 0, None)
-    np.clip(a, b, None)
-    np.clip(a, None, b)
+    np.fmax(a, b) ||| np.where((a >= b) | b.isnan(), a, b)
+    np.fmin(a, b) ||| np.where((a <= b) | b.isnan(), a, b)
+    np.clip(a, 0, 1) ||| np.where((a >= 0) & (a <= 1), a, a.detach().clip(0, 1))
+    np.clip(a, 0, None) ||| np.where(a >= 0, a, a.detach().clip(0))
+    np.clip(a, b, None) ||| np.where(a >= b, a, np.where(a < b, b, np.nan))
+    np.clip(a, None, b) ||| np.where(a <= b, a, np.where(a > b, b, np.nan))
     np.where(a > 0, a, 0)
     np.where(a > b, a, b)
     np.select([a > 0, b > 0], [a, b]) ||| np.where(a > 0, a, np.where(b > 0, b, 0))
@@ -80,8 +80,10 @@ RULES = """
     nn.log_softmax(x)[:, 0] ||| x.log_softmax(1)[:, 0]
     nn.logsumexp(x, 1) ||| top = x.detach().amax(1); top + (x - top[:, None]).logsumexp(1)
     np.arccosh(abs(a))
-    np.sinc(np.clip(a, 0.25, 0.75))
+    np.sinc(np.clip(a, 0.2, 0.7))
 """
+"""At a tie, `clip`, `fmax` and `fmin` give all to their first argument, as PyTorch does only up to 2.13."""
+
 FUNCTIONS = """
     sqrt square reciprocal exp exp2 expm1 log log2 log10 log1p sin cos tan sinh cosh tanh arcsin arccos arctan arcsinh
     arctanh

@@ -39,7 +39,7 @@ TEXT = """
     np.sign(z) ||| np.sgn(z)
     z.real * z.imag + z.conj() + z.conjugate() + np.imag(a) ||| z.real * z.imag + 2 * z.conj()
     np.maximum(t, t[..., :1]) + 2 * np.minimum(t, t[:1]) + np.maximum(a, b)
-    np.fmax(t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan))
+    np.fmax(t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan)) ||| np.where(t >= t[:1], t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan))
     np.maximum(t, 1.0) ||| np.maximum(t, np.ones_like(t))
     np.maximum(t, 0) + np.maximum(0.0, a) ||| np.relu(t) + np.relu(a)
     np.hypot(a, c) + np.arctan2(a, p) + np.logaddexp(a, c)
