@@ -32,7 +32,7 @@ OF_TRAINING = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 """The collectives that are tuned."""
 
 MATTERS = 1.25
-"""From this ratio on, a difference of two times is more than the noise of so few rounds."""
+"""The least ratio of two measured times that the report counts as a real difference, and not as noise."""
 
 IMPLAUSIBLE = 8
 """No MPI library is so many times slower on average, unless its ranks spin on cores that they share."""

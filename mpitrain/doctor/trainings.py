@@ -39,7 +39,7 @@ BATCH = 4
 COMPARED_STEPS, TIMED_STEPS = 3, 15
 
 TOLERANCE = 1e-3
-"""Of losses, and of the change of the weights, in float32. Rounding makes about a hundredth of that."""
+"""The largest difference allowed between two trainings, in losses and weight updates: about 100 times rounding."""
 
 MOST_ON_A_MESH = 64
 """Ranks, spread evenly over the job. Rank 0 trains on the samples of them all, too."""

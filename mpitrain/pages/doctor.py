@@ -14,7 +14,7 @@ SHOWN_FIRST = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 """The collectives of a training. The curves of the others are folded away."""
 
 MOST_ROWS = 8
-"""Of nodes and of links: the slowest are shown."""
+"""How many nodes, and how many links, the page lists: the slowest ones."""
 
 JOB = {
     "nodes": "nodes",
