@@ -269,6 +269,7 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
     """Say what is wrong, once, and exit; if the fault may be this rank's alone, so that no other waits for ever."""
     from mpitrain.cli.early_start import join_preflight
     from mpitrain.engines.code_broadcast import LOADING
+    from mpitrain.launch.library import MissingLibrary
     from mpitrain.launch.wrong_launcher import WrongLauncher
 
     launched = environment_rank(os.environ)
@@ -281,12 +282,13 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
             raise error  # to the hook that ends the job
         if isinstance(error, UsageError):
             error = _agreed_fault(error)
-    if launched is None or launched.rank == int(isinstance(error, WrongLauncher) and launched.size is None):
-        where = ", ".join(getattr(error, "__notes__", ())) if isinstance(error, RankFailed) else ""
-        print(f"mpitrain: {str(error) or 'interrupted'}{where and f' ({where})'}", file=sys.stderr, flush=True)
-    else:
+    is_first = launched is None or launched.rank == int(isinstance(error, WrongLauncher) and launched.size is None)
+    if not is_first:
         # Rank 0 speaks first. Without MPI its exit ends the others, however late it comes; with MPI it waits for them.
         time.sleep(1 if "mpi4py.MPI" in sys.modules else 5)
+    if is_first or isinstance(error, MissingLibrary):  # the node of rank 0 may have a library
+        where = ", ".join(getattr(error, "__notes__", ())) if isinstance(error, RankFailed) else ""
+        print(f"mpitrain: {str(error) or 'interrupted'}{where and f' ({where})'}", file=sys.stderr, flush=True)
     sys.exit(code)
 
 

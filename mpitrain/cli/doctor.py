@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -20,6 +21,7 @@ from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
 from mpitrain.launch.environment import environment_rank, extra_start_seconds, stdout_terminal
+from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import wrong_launcher
 
 if TYPE_CHECKING:
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 PATIENCE = 45.0
 """Seconds within which the ranks of a small job must have started, and again for their reports."""
+
+HEAD_START = 5.0
+"""Seconds that rank 0 gets to say what has failed, if the others cannot wait for it in MPI."""
 
 STYLES = {OK: "green", NOTE: "yellow", FAIL: "bold red"}
 
@@ -79,6 +84,10 @@ def doctor(
     if report is None:  # rank 0 speaks
         return 0
     failed = [finding.name for finding in findings if finding.verdict == FAIL]
+    if failed and not speaks:  # MPI has not started, and an exit would end rank 0 before it has spoken
+        time.sleep(HEAD_START)
+        if not here["library"]:  # the node of rank 0 may have one
+            print(f"mpitrain: {MissingLibrary(here['faults'].get('library', ''))}", file=sys.stderr)
     text = f"{len(failed)} of {len(findings)} failed: {', '.join(failed)}" if failed else "Ready to train."
     where = "" if report_file is None else f" The report is {report_file}."
     _console().print(styled(f"\n{text}{'.' * bool(failed and where)}{where}", STYLES[FAIL if failed else OK]))

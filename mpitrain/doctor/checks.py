@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.doctor.facts import Facts
 from mpitrain.doctor.trial import RANKS, Trial
+from mpitrain.launch.library import GET_MPI
 from mpitrain.rank_names import grouped, numbered
 from mpitrain.sizes import MIB, format_size
 
@@ -222,7 +223,6 @@ def _version(number: int) -> str:
 
 # Do MPI library, launcher and ranks go together? Each check is a pure function of the report.
 
-GET_MPI = 'pip install "mpitrain[openmpi]" (or "mpitrain[mpich]"); on a cluster load its MPI module instead'
 FAMILIES = {"openmpi": "Open MPI", "mpich": "MPICH", "pals": "PALS"}
 
 

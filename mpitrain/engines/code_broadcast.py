@@ -23,6 +23,7 @@ from types import CodeType
 from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
 from mpitrain.launch.installation import fingerprint
+from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import WrongLauncher
 
 DEADLINE = 20.0
@@ -54,7 +55,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
         failure = error
     try:
         from mpitrain.engines.mpi.start import MPI
-    except WrongLauncher:  # the command meets it again, and reports it
+    except (MissingLibrary, WrongLauncher):  # the command meets it again, and reports it
         yield
         return
     from mpitrain.engines.watch.endings import say_last

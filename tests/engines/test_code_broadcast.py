@@ -103,10 +103,33 @@ def test_only_rank_0_reads_the_manifests_of_a_resumed_run(job, tmp_path):
     assert ["manifest.json" in (tmp_path / f"opened-{rank}").read_text() for rank in (0, 1)] == [True, False]
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["models"]])
-def test_other_commands_start_no_mpi(job, arguments):
+@pytest.mark.parametrize("arguments", [["--help"], ["--version"]])
+def test_help_and_version_start_no_mpi(job, arguments):
     code, said = job(2, "on_import('mpi4py', lambda: os._exit(9))", *arguments)
     assert code == 0, said
+
+
+WITHOUT_LIBRARY = "rank in {} and os.environ.update(MPI4PY_LIBMPI='/nowhere/libmpi.so')"
+
+
+def test_a_command_for_one_rank_needs_no_mpi_library(job):
+    code, said = job(2, WITHOUT_LIBRARY.format((0, 1)), "models")
+    assert code == 0 and said.count("resnet56") == 1, said
+
+
+@pytest.mark.parametrize(
+    ("ranks", "arguments"), [((0, 1), SHORT), ((1,), SHORT), ((0, 1), ["bench", "allreduce"]), ((0, 1), ["--stepz"])]
+)
+def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
+    code, said = job(2, WITHOUT_LIBRARY.format(ranks), *arguments)
+    assert code == 2 and "Traceback" not in said, said
+    assert len(re.findall("mpitrain: mpi4py cannot load an MPI library on .*/nowhere/libmpi.so.*pip", said)) == 1, said
+
+
+@pytest.mark.parametrize("ranks", [(0, 1), (1,)])
+def test_the_doctor_names_a_missing_mpi_library(job, ranks):
+    code, said = job(2, WITHOUT_LIBRARY.format(ranks), "doctor", COLUMNS="300")
+    assert code == 1 and said.count("cannot load an MPI library") == 1, said
 
 
 LIBRARY = """

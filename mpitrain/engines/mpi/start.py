@@ -1,7 +1,7 @@
 """Start MPI: importing this module does, after telling the library what it must know before.
 
-`UsageError` if another MPI's launcher started us: some libraries then die in MPI_Init with a text that helps nobody, so
-the question is asked before.
+`UsageError` if there is no library, or if another MPI's launcher started us: some libraries then die in MPI_Init with a
+text that helps nobody, so the question is asked before.
 """
 
 import atexit
@@ -18,7 +18,7 @@ from mpitrain.allowance import is_crowded
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
 from mpitrain.launch.environment import environment_rank, ranks_on_host
-from mpitrain.launch.library import loaded_file, settings_of_wheel
+from mpitrain.launch.library import MissingLibrary, loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
 launched = environment_rank(os.environ)
@@ -28,7 +28,10 @@ if CROWDED:
 
 FINALIZED_HERE = "mpi4py.MPI" not in sys.modules  # else mpi4py does so by itself, whatever we tell it now
 mpi4py.rc.initialize = mpi4py.rc.finalize = False
-from mpi4py import MPI  # noqa: E402
+try:
+    from mpi4py import MPI
+except (ImportError, RuntimeError) as error:  # of an mpi4py that was compiled here, and of its wheel
+    raise MissingLibrary(str(error)) from error
 
 THREAD_LEVELS = {"single": MPI.THREAD_SINGLE, "funneled": MPI.THREAD_FUNNELED, "serialized": MPI.THREAD_SERIALIZED}
 """By their names in `mpi4py.rc`. Any other name means MPI_THREAD_MULTIPLE; mpi4py warns of an unknown one."""
