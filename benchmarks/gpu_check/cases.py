@@ -27,7 +27,7 @@ from mpitrain.ops.norm import clip_factor, sum_of_squares
 from mpitrain.ops.normalise import normalise, normalise_backward
 from mpitrain.ops.rotary import rotate
 from mpitrain.ops.swiglu import swiglu, swiglu_backward
-from mpitrain.optim import OPTIMISERS, Average
+from mpitrain.optim import LBFGS, OPTIMISERS, Average
 
 Array = Any
 Make = Callable[["Numbers"], tuple[Array, ...]]
@@ -93,6 +93,19 @@ def _steps(name: str, **options: Any) -> Callable[..., tuple[Array, ...]]:
         return (values, *(own for own in optimiser.own.values() if own.ndim))
 
     return call
+
+
+def _searches(values: Array, target: Array, widths: Array) -> Array:
+    """Three iterations of L-BFGS, down a quadratic bowl."""
+    optimiser, curvatures = LBFGS(values, history_size=2, weight_decay=0.1, weights=WEIGHTS), 1 + abs(widths)
+
+    def evaluate() -> tuple[float, Array]:
+        gradients = curvatures * (values - target)
+        return float((gradients * (values - target)).sum(dtype=np.float64)) / 2, gradients
+
+    for lr in (COUNT / 2, 1.0, 1.0):  # the first is divided by the gradient's 1-norm; short trials magnify rounding
+        optimiser.search(*evaluate(), evaluate, lr)
+    return values
 
 
 def _averaged(values: Array, later: Array) -> Array:
@@ -237,7 +250,8 @@ def _batch_norm(x: Array, dy: Array, gain: Array, bias: Array) -> tuple[Array, .
 
 
 CASES = (
-    *(Case(name, FLOATS, lambda n: n.vectors(2), _steps(name)) for name in OPTIMISERS),
+    *(Case(name, FLOATS, lambda n: n.vectors(2), _steps(name)) for name in OPTIMISERS if name != "lbfgs"),
+    Case("lbfgs", FLOATS, lambda n: n.vectors(3), _searches),
     Case("sgd of Nesterov", FLOATS, lambda n: n.vectors(2), _steps("sgd", nesterov=True)),
     Case("moving average", FLOATS, lambda n: n.vectors(2), _averaged),
     Case("sum of squares", ALL, lambda n: n.vectors(1), sum_of_squares),

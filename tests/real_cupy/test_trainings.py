@@ -46,7 +46,11 @@ ON_ONE_RANK = {
     "resnet56": [f"{MODEL['resnet56']} --lr 0.001"],  # so deep that it magnifies rounding; resnet20 has its layers
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
     "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
-    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip {int(name != 'lbfgs')}" for name in OPTIMISERS],
+    "optimisers": [
+        # After a very short first trial, the loss's last bit decides which length a line search tries next.
+        f"{MLP.replace('sgd', name)} --average 0.9 {'--lr 1' if name == 'lbfgs' else '--clip 1'}"
+        for name in OPTIMISERS
+    ],
 }
 ON_TWO_RANKS = {
     "strategies": [f"{MLP} --strategy {name} --precision {kind}" for name in STRATEGIES for kind in ("fp32", "bf16")],
@@ -109,8 +113,12 @@ def tiny_data(tmp_path):
 
 
 def is_close(found, precision):
-    """Deep models with ReLU and batch norm magnify rounding. They may differ by twice its effect on the CPU."""
-    return all(np.less(found["differences"], np.maximum(TOLERANCES[precision], np.multiply(2, found["rounding"]))))
+    """Deep models with ReLU and batch norm magnify rounding. They may differ by twice its effect on the CPU.
+
+    The loss gets more: its effect there is one draw, for resnet20 in bfloat16 from 0.003 to 0.013 by the seed.
+    """
+    allowed = np.maximum(TOLERANCES[precision], np.multiply((4, 2), found["rounding"]))
+    return all(np.less(found["differences"], allowed))
 
 
 @pytest.fixture
