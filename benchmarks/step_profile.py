@@ -52,17 +52,6 @@ class Clock:
         self.step.clear()
 
 
-class TimedData:
-    """A data set whose batches are timed."""
-
-    def __init__(self, dataset: Any, clock: Clock):
-        self.dataset = dataset
-        self.batch = clock.times(dataset.batch, "batch")
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.dataset, name)
-
-
 def watch(trainer: training.Trainer, clock: Clock) -> None:
     """Put a clock to every part of the trainer's steps."""
     for name, layer in trainer.replica.model.layers.items():
@@ -70,7 +59,7 @@ def watch(trainer: training.Trainer, clock: Clock) -> None:
             setattr(layer, method, clock.times(getattr(layer, method), f"{name}, {what}"))
     trainer.strategy.finish = clock.times(trainer.strategy.finish, "end of the exchange")
     trainer.update.apply = clock.times(trainer.update.apply, "update")
-    trainer.batches.samples = TimedData(trainer.samples, clock)
+    trainer.batches.take = clock.times(trainer.batches.take, "batch")
     trainer.replica.loss = clock.times(trainer.replica.loss, "loss")
 
 

@@ -114,14 +114,19 @@ def test_ranks_at_their_own_pace_use_each_sample_once(tmp_path):
     taken = {}
 
     def program(world):
-        trainer = build(world, config(tmp_path, strategy="adpsgd", epochs=1), load("fashion"))
+        samples, own = load("fashion"), taken.setdefault(world.rank, [])
+
+        class Noted:
+            def __getattr__(self, name):
+                return getattr(samples, name)
+
+            def batch(self, places):
+                own.extend(places.tolist())
+                return samples.batch(places)
+
+        trainer = build(world, config(tmp_path, strategy="adpsgd", epochs=1), Noted())
         trainer.pace.until = trainer.steps_an_epoch
-        take = trainer.batches.samples.batch
-        own = taken[world.rank] = []
-        trainer.batches.samples = type(
-            "Noted", (), {"__getattr__": lambda _, name: getattr(trainer.samples, name),
-                          "batch": lambda _, places: own.extend(places.tolist()) or take(places)},
-        )()  # fmt: skip
+        own.clear()
         while trainer.done < trainer.steps_an_epoch:
             trainer.step()
         return trainer.samples.count
