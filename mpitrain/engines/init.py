@@ -47,7 +47,8 @@ def init(
             MPITRAIN_TUNING names, if any.
 
     Raises:
-        UsageError: the launcher belongs to another MPI library, or (on all ranks) the tuning file cannot be used.
+        UsageError: no MPI library can be loaded, the launcher belongs to another one, or (on all ranks) the tuning file
+            cannot be used.
     """
     if own_world is not None:
         return own_world()
