@@ -14,7 +14,7 @@ from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
 from mpitrain.escaping import escaped_output
 from mpitrain.garbage import collector_paused
-from mpitrain.launch.environment import environment_rank, forget_launcher, is_started_by_script
+from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
     from cyclopts import App, ArgumentCollection
@@ -285,7 +285,7 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
     is_first = launched is None or launched.rank == int(isinstance(error, WrongLauncher) and launched.size is None)
     if not is_first:
         # Rank 0 speaks first. Without MPI its exit ends the others, however late it comes; with MPI it waits for them.
-        time.sleep(1 if "mpi4py.MPI" in sys.modules else 5)
+        time.sleep(1 if "mpi4py.MPI" in sys.modules else HEAD_START)
     if is_first or isinstance(error, MissingLibrary):  # the node of rank 0 may have a library
         where = ", ".join(getattr(error, "__notes__", ())) if isinstance(error, RankFailed) else ""
         print(f"mpitrain: {str(error) or 'interrupted'}{where and f' ({where})'}", file=sys.stderr, flush=True)

@@ -20,7 +20,7 @@ from mpitrain.doctor.trial import try_launch
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
-from mpitrain.launch.environment import environment_rank, extra_start_seconds, stdout_terminal
+from mpitrain.launch.environment import HEAD_START, environment_rank, extra_start_seconds, stdout_terminal
 from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import wrong_launcher
 
@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 
 PATIENCE = 45.0
 """Seconds within which the ranks of a small job must have started, and again for their reports."""
-
-HEAD_START = 5.0
-"""Seconds that rank 0 gets to say what has failed, if the others cannot wait for it in MPI."""
 
 STYLES = {OK: "green", NOTE: "yellow", FAIL: "bold red"}
 

@@ -9,8 +9,7 @@ from mpitrain.engines.agreement import texts
 from mpitrain.engines.init import init
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.launch.environment import environment_rank
-from mpitrain.launch.library import MissingLibrary
-from mpitrain.launch.wrong_launcher import WrongLauncher
+from mpitrain.launch.library import NoMpi
 from mpitrain.world import World
 
 
@@ -27,7 +26,7 @@ def leave_to_first_rank() -> None:
     try:
         with ranks_of_command() as world:
             rank = world.rank
-    except (MissingLibrary, WrongLauncher):  # which does not matter to a command that needs no MPI
+    except NoMpi:  # which does not matter to a command that needs no MPI
         rank = launched.rank if (launched := environment_rank(os.environ)) else 0
     if rank:
         sys.exit(0)

@@ -23,8 +23,7 @@ from types import CodeType
 from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
 from mpitrain.launch.installation import fingerprint
-from mpitrain.launch.library import MissingLibrary
-from mpitrain.launch.wrong_launcher import WrongLauncher
+from mpitrain.launch.library import NoMpi
 
 DEADLINE = 20.0
 """Seconds in which the code must have reached all ranks of a small job."""
@@ -55,7 +54,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
         failure = error
     try:
         from mpitrain.engines.mpi.start import MPI
-    except (MissingLibrary, WrongLauncher):  # the command meets it again, and reports it
+    except NoMpi:  # the command meets it again, and reports it
         yield
         return
     from mpitrain.engines.watch.endings import say_last

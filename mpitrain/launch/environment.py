@@ -16,6 +16,9 @@ from typing import NamedTuple
 
 from mpitrain.allowance import slurm_runs
 
+HEAD_START = 5.0
+"""Seconds that rank 0 gets to say what has failed, if the others cannot wait for it in MPI."""
+
 
 class LaunchedRank(NamedTuple):
     """A rank as its launcher describes it; `size` is None where the launcher tells the rank alone."""

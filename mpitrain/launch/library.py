@@ -27,8 +27,15 @@ NAMES = {
 GET_MPI = 'pip install "mpitrain[openmpi]" (or "mpitrain[mpich]"); on a cluster load its MPI module instead'
 
 
-class MissingLibrary(UsageError):
-    """mpi4py cannot load an MPI library. Without one, a rank cannot learn whether the others have the same fault."""
+class NoMpi(UsageError):
+    """MPI cannot join this process to the others. A command that needs only one rank goes on."""
+
+
+class MissingLibrary(NoMpi, ImportError, RuntimeError):
+    """mpi4py cannot load an MPI library. Without one, a rank cannot learn whether the others have the same fault.
+
+    Programs may catch it as the error that mpi4py itself raises, which depends on how that was installed.
+    """
 
     def __init__(self, fault: str):
         why = "; ".join(fault.splitlines()[:2])

@@ -2,12 +2,11 @@
 
 from collections.abc import Mapping
 
-from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
-from mpitrain.launch.library import name_of
+from mpitrain.launch.library import NoMpi, name_of
 
 
-class WrongLauncher(UsageError):
+class WrongLauncher(NoMpi):
     """Raised with the text of `wrong_launcher`."""
 
 

@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import subprocess
+import sys
 
 import pytest
 
@@ -130,6 +132,24 @@ def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
 def test_the_doctor_names_a_missing_mpi_library(job, ranks):
     code, said = job(2, WITHOUT_LIBRARY.format(ranks), "doctor", COLUMNS="300")
     assert code == 1 and said.count("cannot load an MPI library") == 1, said
+
+
+CATCHING = """
+import os, sys, mpitrain
+os.environ["MPI4PY_LIBMPI"] = "/nowhere/libmpi.so"
+try:
+    import mpi4py.MPI
+except Exception as error:
+    kind = type(error)
+try:
+    mpitrain.init("mpi")
+except kind as error:
+    sys.exit(7 if isinstance(error, mpitrain.UsageError) else 1)
+"""
+
+
+def test_a_program_catches_a_missing_mpi_library_as_the_error_of_mpi4py():
+    assert subprocess.run([sys.executable, "-c", CATCHING], timeout=60).returncode == 7
 
 
 LIBRARY = """
