@@ -269,6 +269,7 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
     """Say what is wrong, once, and exit; if the fault may be this rank's alone, so that no other waits for ever."""
     from mpitrain.cli.early_start import join_preflight
     from mpitrain.engines.code_broadcast import LOADING
+    from mpitrain.engines.watch.endings import abort_without_mpi
     from mpitrain.launch.library import MissingLibrary
     from mpitrain.launch.wrong_launcher import WrongLauncher
 
@@ -289,6 +290,8 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
     if is_first or isinstance(error, MissingLibrary):  # the node of rank 0 may have a library
         where = ", ".join(getattr(error, "__notes__", ())) if isinstance(error, RankFailed) else ""
         print(f"mpitrain: {str(error) or 'interrupted'}{where and f' ({where})'}", file=sys.stderr, flush=True)
+    if not alone and isinstance(error, MissingLibrary):
+        abort_without_mpi(code)
     sys.exit(code)
 
 

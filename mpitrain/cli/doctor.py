@@ -17,6 +17,7 @@ from mpitrain.console import Console, styled
 from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
 from mpitrain.doctor.facts import PROBES, Facts, look
 from mpitrain.doctor.trial import try_launch
+from mpitrain.engines.watch.endings import abort_without_mpi
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
@@ -88,6 +89,8 @@ def doctor(
     text = f"{len(failed)} of {len(findings)} failed: {', '.join(failed)}" if failed else "Ready to train."
     where = "" if report_file is None else f" The report is {report_file}."
     _console().print(styled(f"\n{text}{'.' * bool(failed and where)}{where}", STYLES[FAIL if failed else OK]))
+    if not alone and not here["library"]:
+        abort_without_mpi(1)
     return int(bool(failed))
 
 

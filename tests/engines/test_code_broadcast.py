@@ -120,7 +120,8 @@ def test_a_command_for_one_rank_needs_no_mpi_library(job):
 
 
 @pytest.mark.parametrize(
-    ("ranks", "arguments"), [((0, 1), SHORT), ((1,), SHORT), ((0, 1), ["bench", "allreduce"]), ((0, 1), ["--stepz"])]
+    ("ranks", "arguments"),
+    [((0, 1), SHORT), ((0,), SHORT), ((1,), SHORT), ((0, 1), ["bench", "allreduce"]), ((0, 1), ["--stepz"])],
 )
 def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
     code, said = job(2, WITHOUT_LIBRARY.format(ranks), *arguments)
@@ -128,7 +129,7 @@ def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
     assert len(re.findall("mpitrain: mpi4py cannot load an MPI library on .*/nowhere/libmpi.so.*pip", said)) == 1, said
 
 
-@pytest.mark.parametrize("ranks", [(0, 1), (1,)])
+@pytest.mark.parametrize("ranks", [(0, 1), (0,), (1,)])
 def test_the_doctor_names_a_missing_mpi_library(job, ranks):
     code, said = job(2, WITHOUT_LIBRARY.format(ranks), "doctor", COLUMNS="300")
     assert code == 1 and said.count("cannot load an MPI library") == 1, said

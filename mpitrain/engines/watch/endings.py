@@ -52,6 +52,25 @@ def say_last(text: str) -> None:
     time.sleep(TELLING)
 
 
+def abort_without_mpi(code: int) -> None:
+    """Ask a launcher that speaks PMI to end the job with this exit code, as MPI_Abort would.
+
+    MPICH's and Intel's mpiexec ignore the exit of a rank that never started MPI: the others would wait for it for ever.
+    """
+    import socket
+
+    if "PMI_FD" not in os.environ:
+        return
+    with suppress(OSError, ValueError):  # a script in between may have closed it
+        sys.stdout.flush()
+        time.sleep(TELLING)
+        with socket.socket(fileno=os.dup(int(os.environ["PMI_FD"]))) as launcher:
+            launcher.settimeout(PATIENCE)
+            launcher.sendall(b"cmd=init pmi_version=1 pmi_subversion=1\n")
+            launcher.recv(1024)
+            launcher.sendall(f"cmd=abort exitcode={code}\n".encode())
+
+
 def end_job_on_failure(world: "World") -> None:
     """From now on an exception that nobody catches, in any thread, ends the job of all of `world`'s ranks."""
 
