@@ -349,8 +349,9 @@ for call in (other.barrier, lambda: other.allreduce(np.ones(3))):
 
 @pytest.mark.parametrize("ranks", ["0,1", "1"])
 def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_path, ranks):
+    """If the ranks' thread levels differ, MPICH 5 aborts in its own broadcast through shared memory: that is off."""
     (tmp_path / "script.py").write_text(ONE_THREAD)
-    process = launch(2, "script.py", ranks)
+    process = launch(2, "script.py", ranks, MPIR_CVAR_BCAST_POSIX_INTRA_ALGORITHM="mpir")
     assert process.communicate(timeout=30) == ("", "")
     assert process.returncode == 0
 
