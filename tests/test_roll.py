@@ -72,6 +72,16 @@ def test_outcome(options, script, launcher, code, line):
 
 
 @pytest.mark.parametrize(
+    ("script", "verdict"),
+    [("1 failed, 1 exit 2", (2, "")), ("1 exit 2", None), ("0 started, 1 failed, 1 exit 2", None)],
+)
+def test_a_rank_may_ask_to_end_the_job_before_mpi_has_started(script, verdict):
+    roll = roll_of(THREE._replace(scheduler="srun"))
+    play(roll, script)
+    assert roll.verdict == verdict
+
+
+@pytest.mark.parametrize(
     ("script", "launcher", "failure"),
     [
         ("1 ended, 02 ended", 137, (Cause.DIED, "rank 1 on host b has died", ["b"])),

@@ -269,6 +269,8 @@ class Roll:
 
     def _note_exit(self, member: Member) -> None:
         self._still.pop(member.rank, None)
+        if member.code and "failed" in member.said and not self._started:  # it has no MPI with which to end the job
+            self._decide(member.code, "")
         if member.code == 128 + signal.SIGTERM:
             self._was_ended = True
         elif member.code or "finalized" not in member.said:

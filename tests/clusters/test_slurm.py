@@ -307,15 +307,28 @@ def test_a_program_comes_back_only_if_it_has_saved_with_any_library(cluster, sit
     assert (f"exit code {code} after SIGUSR1" in text) == (code != 75), text
 
 
-def test_where_there_is_only_srun_with_any_library(cluster, tmp_path):
+def run_by_srun(cluster, tmp_path, **settings):
     """`mpitrain run` sees no wheel's launcher, and an mpirun that only points to srun."""
     for name in ("mpirun", "mpiexec"):
         (tmp_path / name).write_text("#!/bin/sh\necho installed without the mpiexec/mpirun commands; exit 2\n")
         (tmp_path / name).chmod(0o755)
     hide = "from mpitrain import cli; import mpitrain.launch.launcher as l; l._wheel_launcher = lambda: None"
     run = (sys.executable, "-c", f"{hide}; cli.main()", "run", *SHORT)
-    cluster("salloc", "-n3", *run, PWD=str(tmp_path), PATH=f"{tmp_path}:{cluster.environment['PATH']}")
+    path = f"{tmp_path}:{cluster.environment['PATH']}"
+    return cluster("salloc", "-n3", *run, PWD=str(tmp_path), PATH=path, **settings)
+
+
+def test_where_there_is_only_srun_with_any_library(cluster, tmp_path):
+    run_by_srun(cluster, tmp_path)
     assert summary(next(tmp_path.glob("runs/*")))["ranks"] == 3
+
+
+@pytest.mark.parametrize("ranks", [["1"], ["0", "1", "2"]])
+def test_ranks_that_cannot_load_mpi_end_the_step_in_one_line(cluster, tmp_path, ranks):
+    hide = f"os.environ.get('PMIX_RANK') in {ranks} and os.environ.update(MPI4PY_LIBMPI='/nowhere/libmpi.so')"
+    (tmp_path / "sitecustomize.py").write_text(f"import os; {hide}")
+    told = run_by_srun(cluster, tmp_path, code=2, PYTHONPATH=str(tmp_path))
+    assert told.count("mpitrain: ") == told.count("cannot load an MPI library") == 1, told
 
 
 @pytest.mark.parametrize("kind", ["none", "pmi2", "pmix"])

@@ -53,15 +53,14 @@ def say_last(text: str) -> None:
 
 
 def abort_without_mpi(code: int) -> None:
-    """Ask a launcher that speaks PMI to end the job with this exit code, as MPI_Abort would.
+    """Before this process exits with `code`, ask `mpitrain run` and a launcher that speaks PMI to end the job.
 
-    MPICH's and Intel's mpiexec ignore the exit of a rank that never started MPI: the others would wait for it for ever.
+    srun, and MPICH's and Intel's mpiexec, ignore the exit of a rank that never started MPI: the others would wait.
     """
     import socket
 
-    if "PMI_FD" not in os.environ:
-        return
-    with suppress(OSError, ValueError):  # a script in between may have closed it
+    tell("failed")
+    with suppress(KeyError, OSError, ValueError):  # another launcher, or a script in between has closed the socket
         sys.stdout.flush()
         time.sleep(TELLING)
         with socket.socket(fileno=os.dup(int(os.environ["PMI_FD"]))) as launcher:
