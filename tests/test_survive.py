@@ -103,9 +103,13 @@ def test_the_global_batch_stays_without_any_saved_state(tmp_path):
         assert job.outcome() == 0 and (job.summary["ranks"], job.summary["global_batch"]) == (1, 15), job.output
 
 
-def test_a_failure_before_the_first_step_is_recorded(tmp_path, digest):
+@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "when only the other rank has called"])
+def test_a_failure_before_the_first_step_is_recorded(tmp_path, digest, is_late):
+    if is_late:
+        (tmp_path / "late-h2").touch()
     with SurvivingJob(tmp_path, *RUN, hosts=(1, 1), spares=(1,)) as job:
         job.wait(lambda: len(job.ranks()) == 2)
+        job.wait(lambda: not is_late or "libmpi" in Path(f"/proc/{job.ranks()[0][0]}/maps").read_text())
         job.kill("h2")
         (told,) = ends_undisturbed(job, digest, 1)
         assert told["step"] == 0 and told["event"].count("127.0.0.2") == 1

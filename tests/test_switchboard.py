@@ -122,6 +122,7 @@ def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tm
     done = subprocess.run(
         [sys.executable, "-c", run, "run", "-n", "3", "limit.py"], cwd=tmp_path, capture_output=True, text=True,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=120, input="",
+        env=os.environ,  # without what Open MPI 4 has set behind Python's back, if a test has started it here
     )  # fmt: skip
     assert done.returncode == 0 and done.stdout.count("150") == 3, done.stderr
     assert ("watches only" in done.stderr) == bool(spare), done.stderr

@@ -124,7 +124,7 @@ class Restarts:
         """Find the hosts for the next attempt after one that has failed. Return the job's outcome if there is none."""
         before = ranks_of(self._pool.ready)
         failure = roll.failure
-        gone = self._lost_hosts(failure)
+        gone = self._lost_hosts(failure, roll.awaited_hosts)
         if failure is None and dict(self._working).keys().isdisjoint(gone):
             return verdict
         lines = [f"host {name} was lost: it does not answer{self._lose(name)}" for name in gone]
@@ -145,8 +145,11 @@ class Restarts:
         self._working = hosts
         return None
 
-    def _lost_hosts(self, failure: Failure | None) -> list[str]:
-        """Return the names of the hosts that are gone, beside one that the `failure` is the loss of."""
+    def _lost_hosts(self, failure: Failure | None, awaited: Sequence[str]) -> list[str]:
+        """Return the names of the hosts that are gone, beside one that the `failure` is the loss of.
+
+        No rank has called from the `awaited` ones. If one of them is lost, the launcher kills the ranks of the others.
+        """
         hostnames = self._site.hostnames
         names = {host.name: hostnames.get(host.name, host.name) for host in self._pool.ready if self._site.has_names}
         named = failure.hosts if failure is not None and failure.cause in (Cause.LOST, Cause.UNSTARTED) else ()
@@ -154,7 +157,8 @@ class Restarts:
         certain = set(named) if failure is not None and failure.cause is Cause.LOST else set()
         others = {name: hostname for name, hostname in names.items() if name not in certain}
         # A keeper may also have been ended with its login, and a launcher may fail to start for any reason.
-        doubtful = [name for name, hostname in others.items() if hostname in ended or name in named]
+        suspects = {*named, *awaited}
+        doubtful = [name for name, hostname in others.items() if hostname in ended or name in suspects]
         gone = {*doubtful} - {*self._site.answering(doubtful)} | {name for name in others if names[name] in silent}
         gone -= {name for name in gone if names[name] == socket.gethostname()}
         return [name for name in names if name in gone]

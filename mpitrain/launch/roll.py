@@ -366,6 +366,11 @@ class Roll:
         return bool(self.expected.hosts) and not self._started and len(self.members) < self._callers
 
     @property
+    def awaited_hosts(self) -> list[str]:
+        """The hosts of --hosts for whose ranks the job is still waiting."""
+        return self._unstarted() if self._lacks_hosts else []
+
+    @property
     def is_over(self) -> bool:
         """Whether all ranks have ended, so that the launcher has nothing left to do."""
         ranks = self.expected.ranks

@@ -45,6 +45,7 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
         from mpitrain.training.trainer import Trainer
 
         job, host = Path(os.environ["OF_JOB"]), os.environ.get("ON_HOST", "h1")
+        time.sleep(600 * (job / f"late-{host}").exists())
         forward, step, finish = Linear.forward, Trainer.step, SnapshotWriter.finish
 
         def wrong_forward(self, x, call):
