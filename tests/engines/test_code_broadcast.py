@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from mpitrain.launch.installation import PACKAGE
+from mpitrain.launch.library import description, name_of
 
 pytestmark = pytest.mark.jobs
 
@@ -82,7 +83,9 @@ def test_a_rank_that_the_code_does_not_reach_reads_its_own(job, tmp_path):
     lost = "from mpitrain.engines import code_broadcast; code_broadcast.DEADLINE = 0.1 if rank else 1\n"
     late = "rank == 0 and on_import('mpitrain.engines.mpi.library', lambda: time.sleep(2))"
     code, said = job(2, NOTING + lost + late, *SHORT)
-    assert code == 0 and "mpitrain: rank 0 could not send its code to rank 1 within 1 s\n" in said, said
+    is_buffered = name_of(description()) == "Intel MPI"  # within a node, it ends a long send without the receiver
+    assert code == 0, said
+    assert is_buffered or "mpitrain: rank 0 could not send its code to rank 1 within 1 s\n" in said, said
     assert len(modules_read(tmp_path, 1)) > 500
 
 
