@@ -102,9 +102,9 @@ def model_of(
         dtype = arrays[0].dtype if name in inputs else TYPES[arrays[0].dtype.kind]
         return onnx.helper.make_tensor_value_info(name, onnx.helper.np_dtype_to_tensor_dtype(dtype), shape)
 
-    nodes = [
-        onnx.helper.make_node(one.operator, list(map(named, one.inputs)), one.outputs, **one.attributes)
-        for one in joined.nodes
+    nodes = [  # each needs a name: ONNX Runtime 1.20 derives those of fused nodes from it, and refuses equal ones
+        onnx.helper.make_node(one.operator, list(map(named, one.inputs)), one.outputs, f"node_{at}", **one.attributes)
+        for at, one in enumerate(joined.nodes)
     ]
     if (nbytes := sum(array.nbytes for array in constants.values())) > 2_000_000_000:
         raise UsageError(
