@@ -108,9 +108,9 @@ class Operand:
         return int(plain(self))
 
     def __index__(self) -> int:
-        if (array := plain(self)).ndim or array.dtype.kind not in "iu":
-            raise TypeError(f"expected one integer as an index, found an array of {array.dtype}, shape {array.shape}")
-        return int(array)
+        if self.shape or self.dtype.kind not in "iu":  # before its numbers are taken: older NumPy asks every exponent
+            raise TypeError(f"expected one integer as an index, found an array of {self.dtype}, shape {self.shape}")
+        return int(plain(self))
 
     def __format__(self, form: str) -> str:
         return format(to_host(plain(self))[()], form) if form else str(self)

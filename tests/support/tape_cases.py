@@ -135,7 +135,7 @@ TEXT = """
     np.multiply(*np.split(np.concatenate([a, b]), 2)) ||| a * b
     np.array_split(a, 3, 2)[0] ||| a.tensor_split(3, 2)[0]
     np.hsplit(a, [1])[0].sum() * np.vsplit(a, [1])[1] ||| a[:, :1].sum() * a[1:]
-    (np.unstack(a, axis=1) if hasattr(np, "unstack") else a.swapaxes(0, 1))[-1] ||| a[:, -1]
+    np.unstack(a, axis=1)[-1] ||| a[:, -1]
     np.repeat(a, 2, -2) * a.repeat(2, 1) ||| a.repeat_interleave(2, 1) ** 2
     np.repeat(v, np.arange(k) % 3) ||| v.repeat_interleave(np.arange(k) % 3)
     np.tile(m, (2, 1, 3))

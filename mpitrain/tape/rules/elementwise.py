@@ -323,6 +323,8 @@ def _compute_where(a: Any, b: Any, mask: Array) -> Array:
     xp = next((module for module in map(namespace, (mask, a, b)) if module is not np), np)
     y = xp.where(*(xp.asarray(x) if isinstance(x, np.ndarray | np.generic) else x for x in (mask, a, b)))
     arrays = [x for x in (a, b) if type(x) not in (int, float)]
+    if y.dtype == np.float64 and len(arrays) == 1 and is_array(arrays[0]) and is_half(arrays[0].dtype):
+        return y.astype(arrays[0].dtype)  # older ml_dtypes widens so far beside a Python float
     return _narrowed(y, arrays)
 
 

@@ -263,8 +263,7 @@ def _split(ary: Any, indices_or_sections: Any, axis: int = 0) -> list[Array]:
 
 implements(np.hsplit)(lambda ary, indices_or_sections: _split(ary, indices_or_sections, int(ary.ndim > 1)))
 implements(np.vsplit)(lambda ary, indices_or_sections: _split(ary, indices_or_sections, 0))
-if hasattr(np, "unstack"):  # since NumPy 2.1
-    implements(np.unstack)(lambda x, axis=0: tuple(moveaxis(x, axis, 0)))
+implements(np.unstack)(lambda x, axis=0: tuple(moveaxis(x, axis, 0)))
 
 
 # Repeating, shifting and padding
