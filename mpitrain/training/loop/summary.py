@@ -252,7 +252,8 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     alike = "identical on all ranks" if summary["replicas_alike"] else "NOT identical on all ranks"
     if "apart" in summary:
         alike = f"the mean of all models (they differ from it by {100 * summary['apart']:.3g} %)"
-    network, timed = summary["network"], summary["samples_per_second"] is not None
+    network, rate = summary["network"], summary["samples_per_second"]
+    timed = summary["step_seconds"] is not None  # in an asynchronous run, the other ranks may have taken all steps
     slowest, waiting = f"rank {summary['slowest_rank']}", summary["waiting_seconds"]
     if waiting is None:
         exchanging = {TOGETHER[1]: f"{spent('communicating')}, least on {slowest}"}
@@ -268,10 +269,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
             table.add_row(name, styled(value, "bold yellow" if name == "warning" else ""))
     table.add_section()
     for name, value in (
-        (
-            "samples/s",
-            f"{summary['samples_per_second']:,.{0 if summary['samples_per_second'] > 10 else 2}f}" if timed else "",
-        ),
+        ("samples/s", f"{rate:,.{0 if rate > 10 else 2}f}" if rate else ""),
         ("ranks", f"{ranks_as(summary['ranks'], summary['mesh'])}, global batch {summary['global_batch']}"),
         ("shares", describe_shares(summary)),
         ("predicted time", f"{summary['total_seconds']:.4g} s on network {network}" if network else ""),
