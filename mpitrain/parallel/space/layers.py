@@ -10,7 +10,7 @@ Any other layer is refused. Gradients are this rank's slab of the gradient, spli
 
 import copy
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -113,6 +113,14 @@ class SlabPositions(Positions):
         return self._world.allreduce(own)
 
 
+class SlabContext(NamedTuple):
+    """What `OnSlabs` keeps for the backward. `flops` are those of the forward, and of the two gradients."""
+
+    is_split: bool
+    flops: tuple[float, float, float]
+    inner: Any
+
+
 class OnSlabs(Wrapper):
     """A layer that computes each position alone, or sums its statistics through `Call.positions`.
 
@@ -134,10 +142,10 @@ class OnSlabs(Wrapper):
         if is_array(local_part(x)) and is_array(local_part(y)) and not self.layer.children():
             flops = pass_flops(self.layer, local_part(x).shape, local_part(y).shape, notes_on(self.layer).frozen)
         self.slabs.computed(flops[0])
-        return y, (is_split, flops, context)
+        return y, SlabContext(is_split, flops, context)
 
     def backward(self, context: Any, dy: Any, *how: Any, **options: Any) -> Any:
-        if not context[0] and not all(is_built_in(one) for _, one in descendants(self.layer)):
+        if not context.is_split and not all(is_built_in(one) for _, one in descendants(self.layer)):
             parts = parts_of(self.slabs)  # a program's backward need not be linear, so one rank gets all of them
             dy = mapped(lambda one: one if one is None else parts.total(one) * parts.is_first, dy)
         return self._run_back(context, dy, lambda layer, own, dy: layer.backward(own, dy, *how, **options))
@@ -327,9 +335,9 @@ class Branch(OnSlabs):
         if split != (expected := self._split if self._trims else self._splits[0]):
             found, wanted = ("no field" if one is None else f"{one[1]} rows" for one in (split, expected))
             raise ValueError(f"{self.path}: its result has {found}, expected {wanted} as the branch beside it")
-        return local_part(y), (route, context)
+        return local_part(y), SlabContext(True, (0.0, 0.0, 0.0), (route, context))  # its layer counts the flops
 
-    def _run_back(self, context: Any, dy: Array, backward: Backward) -> Any:
+    def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
         route, own = context
         return local_part(backward(self.layer, own, dy if route is None else self.slabs.add_to_owners(dy, 1, route)))
 

@@ -99,3 +99,60 @@ def test_a_refusal_names_the_line_of_the_module():
     line = Path(__file__).read_text().splitlines().index("        return np.sort(x * self.gain, axis=1)") + 1
     with pytest.raises(UsageError, match=rf"test_modules.py:{line}: np.sort goes along the split axis 1, expected"):
         on("space=2", lambda trainer: trainer.evaluate(), Sorting, NUMBERS, Fields((7, 2), (7, 2)))
+
+
+class Block(nn.Module):
+    def __init__(self):
+        self.conv = nn.Conv2d(2, 2, 3, padding=1)
+
+    def __call__(self, x):
+        return np.tanh(self.conv(x)) + np.roll(x, 1, axis=1) * x.mean((1, 2), keepdims=True)
+
+
+class Sine(nn.Layer):
+    positionwise = True
+
+    def forward(self, x, call):
+        return np.sin(x), x
+
+    def backward_input(self, context, dy):
+        return dy * np.cos(context)
+
+
+class OwnLinear(nn.Linear):
+    def __init__(self):
+        super().__init__(2, 2)
+
+
+class Calling(nn.Module):
+    def __init__(self, layer):
+        self.layer = layer
+
+    def __call__(self, x):
+        return self.layer(x)
+
+
+CONTAINERS = {
+    "residual": lambda own: [nn.Residual(own())],
+    "shortcut": lambda own: [nn.Residual(nn.Tanh(), own())],
+    "skip": lambda own: [nn.Skip(own()), nn.Linear(4, 2)],
+    "trimming": lambda own: [nn.Skip(nn.Sequential(nn.Conv2d(2, 2, 2, padding=1), own())), nn.Linear(4, 2)],
+    "concatenated": lambda own: [nn.Branches("concatenate", a=own(), b=own()), nn.Linear(4, 2)],
+    "nested": lambda own: [nn.Residual(nn.Sequential(own(), nn.Residual(own())))],
+    "called": lambda own: [Calling(nn.Residual(own()))],
+}
+
+
+@pytest.mark.thorough(except_for=["Block-space=2"])
+@pytest.mark.parametrize(("mesh", "recompute"), [("space=2", False), ("space=3", True), ("space=8", False)])
+@pytest.mark.parametrize("own", [Block, Sine, OwnLinear])
+@pytest.mark.parametrize("container", CONTAINERS)
+def test_custom_layers_in_branches_get_the_gradients_of_one_rank(container, own, mesh, recompute):
+    model = nn.Sequential(nn.Linear(2, 2), *CONTAINERS[container](own))
+    same(model, Fields((6, 3, 2), (6, 3, 2)), NUMBERS, mesh=mesh, recompute=recompute, steps=1)
+
+
+def test_custom_layers_in_branches_that_pool_the_field():
+    branches = {name: nn.Sequential(Block(), nn.GlobalAveragePool(), Sine()) for name in "ab"}
+    model = nn.Sequential(nn.Linear(2, 2), nn.Branches(**branches), nn.Residual(Sine()))
+    same(model, Fields((7, 3, 2), (2,)), NUMBERS, mesh="space=3", steps=1)
