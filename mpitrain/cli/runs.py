@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.compat.migrations import migrate_summary
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, Unreadable, read_json
@@ -16,6 +15,7 @@ from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.folder_lock import LOCK, is_locked
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
+from mpitrain.training.store.summary_file import read_summary
 from mpitrain.training.store.sweep_folder import SweepFolder
 
 LAST_LINE = 1 << 12
@@ -104,7 +104,7 @@ def _look(run: RunFolder) -> Found:
             options = read_options(run.config, str(run.path))
         model = str(options.get("model"))
         if run.summary.exists():
-            told = migrate_summary(read_json(run.summary.read_text()))
+            told = read_summary(run.summary)
             seconds = None if told.get("resumed_at") else float(told["total_seconds"])  # nobody knows those before
             state = "finished" if told["epochs"] >= options.get("epochs", 0) else unfinished(run)  # by --steps
             state = "finished early" if "stopped" in told else state

@@ -21,7 +21,6 @@ from mpitrain.analysis.price import price
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.compat.migrations import migrate_summary
 from mpitrain.engines.perfetto import Counter, read_trace
 from mpitrain.engines.watch.autopsy import Flight, report
 from mpitrain.engines.watch.autopsy import read as read_flights
@@ -33,6 +32,7 @@ from mpitrain.training.loop.time_shares import TOGETHER
 from mpitrain.training.loop.timeline import A_STEP, MEMORY
 from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.summary_file import read_summary
 from mpitrain.world import Activity
 
 Line = dict[str, Any]
@@ -251,7 +251,7 @@ SUMMARY: dict[str, Any] = {
 
 def _summary(path: Path) -> Line:
     with parsing(f"{path}: damaged", "expected the summary of a run", KeyError, TypeError):
-        found = migrate_summary(dict(read_json(path.read_text())))
+        found = read_summary(path)
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
         found.setdefault("failures", [])
         if (best := found.get("best")) is not None:

@@ -195,8 +195,7 @@ class KeepBest(Monitor):
         about = {**self._about, "loss": standing.loss}
 
         def write() -> None:
-            stored = omitted_names(run._omitted)
-            weights = (block for one in trainer._learners.values() for block in one.weight_blocks(stored))
+            weights = trainer._weight_blocks(omitted_names(run._omitted))
             try:
                 if run.world.rank == 0:
                     write_best(run.files.best, trainer._shapes, weights, about, run._omitted)
@@ -208,7 +207,8 @@ class KeepBest(Monitor):
 
     def on_end(self, run: "Run") -> None:
         if self._about:
-            run.summary["best"] = dict(self._about)
+            run._our_summary["best"] = best = dict(self._about)
+            run.summary.setdefault("best", best)  # for later callbacks
 
 
 def _set_aside(file: Path, about: Mapping[str, Any]) -> None:

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
+import numpy as np
+
 from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
 from mpitrain.errors import WrongBits
 from mpitrain.launch.attempt import current_attempt
@@ -17,16 +19,20 @@ from mpitrain.launch.hub import read_note, write_note
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
+from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer.assembly import drifting_algorithm, is_built_in
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.hardware import Comparisons, Dissent
+from mpitrain.world import World
 
 MOST_BLAMED = 64
 """Ranks. If more differ at one time, the hardware is not the cause."""
 
 SUSPECTS = "suspects"
 """The hub's note that has the hostnames of the ranks that have first differed at a start."""
+
+SAME_RATES = "if lr reads a clock or a rank's own loss, broadcast its result"
 
 KILLED_WITHIN = 30.0
 """Seconds in which `run --survive` ends the ranks, once it has heard of wrong hardware."""
@@ -43,6 +49,7 @@ class HardwareChecks:
         self._comparisons = Comparisons(trainer)
         networks = trainer._learners.values()
         self._compares_replicas = True
+        self._compares_rates = trainer.description.caller == "program" and trainer.strategy.alike
         parts = [
             (one.strategy, one.update.plain, getattr(one.strategy.feedback, "compressor", one)) for one in networks
         ]
@@ -59,8 +66,11 @@ class HardwareChecks:
             return
         if self._compares_replicas and (found := self._comparisons.of_replicas()) is not None:
             line = f"step {step}: the parameters or the optimiser's state of {found} differ from {_others(found)}"
-            self._compares_replicas = self._compares_cores = False
+            self._compares_replicas = self._compares_cores = self._compares_rates = False
             self._judge_replicas(found, line)
+        if self._compares_rates and self._rates_differ(self._trainer.world):
+            self._compares_rates = False
+            self._warn(f"step {step}: the ranks have had different learning rates; the training goes on; {SAME_RATES}")
         if cores and self._compares_cores:
             self._check_cores()
         self._passed = step
@@ -74,10 +84,18 @@ class HardwareChecks:
         settings = json.dumps(stored(trainer.description))
         if first_rank(world, settings != text_of(world, settings)) is not None or self._began_apart:
             self._warn(f"{line}; the training goes on, since they began with different weights or settings")
+        elif first_rank(world, self._rates_differ(trainer.mesh[REPLICAS])) is not None:
+            self._warn(f"{line}; the training goes on, since they have had different learning rates; {SAME_RATES}")
         elif self._has_own_update:
             self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
         else:
             self._end("bits", found, line, "check the memory there, and code that changes them on some ranks")
+
+    def _rates_differ(self, world: World) -> bool:
+        """Return whether the ranks of a `world` have had different learning rates in any step. Collective."""
+        own = self._trainer._rates_hash
+        highest, minus_lowest = world.allreduce(np.array([own, -own]), "max").tolist()
+        return bool(highest != -minus_lowest)
 
     def check_at_start(self) -> None:
         """Find out before the first step what a program lets differ between its ranks by design. Collective."""

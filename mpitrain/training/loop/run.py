@@ -21,6 +21,7 @@ class Run:
         callbacks: All callbacks of the run.
         new_data: Whether the run continues on changed data, so that earlier results cannot be compared with later ones.
         summary: What a callback puts here in `on_end` is added to the summary, as rank 0 has it. JSON must hold it.
+            Any key will do: reports still show mpitrain's entry of the same name.
     """
 
     _omitted: Omitted | None = None  # from the files of weights
@@ -29,6 +30,7 @@ class Run:
         self.trainer, self.world, self.files, self.callbacks = trainer, trainer.world, files, callbacks
         self.new_data = False
         self.summary: dict[str, Any] = {}
+        self._our_summary: dict[str, Any] = {}  # the entries of built-in callbacks
         self._hooks = Hooks(self.world, callbacks, self.result_names)
 
     @property

@@ -49,6 +49,7 @@ from mpitrain.training.store.checkpoint import (
     write_weights,
 )
 from mpitrain.training.store.folder_lock import check_attempt
+from mpitrain.training.store.summary_file import merge_summaries, without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.same_data import fingerprint
@@ -531,15 +532,17 @@ class TrainingLoop(Run):
         self._hooks.call("on_end", lambda: (self,))
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
-        summary |= self.summary
+        summary |= self._our_summary
         if world.rank == 0:
             summary["stalls"] = stalls_in(files.calls)
             summary |= {} if self._recovery is None else self._recovery.summary()
+        summary = merge_summaries(summary, self.summary)
+        if world.rank == 0:
             check_attempt()
             shutil.rmtree(files.calls, ignore_errors=True)
             files.write_summary(summary)
             if self._recovery is not None:
                 self._recovery.forget()
             if progress != "none":
-                show(terminal(progress), summary, str(files.path), trainer.task)
+                show(terminal(progress), without_added(summary), str(files.path), trainer.task)
         return summary | {"folder": str(files.path)}

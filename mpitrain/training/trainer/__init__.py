@@ -43,7 +43,7 @@ class Trainer(BaseTrainer):
         optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
         strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or a name such as "local".
         lr: The learning rate; or a function of the step, from 0, and of the number of steps. It is called once in
-            each step, for that step.
+            each step, after the forward and backward passes; with `LBFGS`, before them.
         global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
         epochs: Passes over the samples.
         steps: End after this many steps, if that is earlier. The schedule of the learning rate stays the same.
@@ -119,10 +119,15 @@ class Trainer(BaseTrainer):
         if isinstance(step, Meeting):
             return self._record_meeting(step)
         counted, reported = self._begin_batch(step, asked)
-        lr = self.lr(step)
         with self._products:
-            descended = self._main.descent.step(step, counted, reported, lr)  # passes, exchange and update
-        return self._record(descended, reported, lr)
+            descended = self._main.descent.step(step, counted, reported, self._ask_rate)  # passes, exchange and update
+        return self._record(descended, reported)
+
+    def _ask_rate(self, step: int) -> float:
+        """Return the learning rate of the `step` that is being taken, and note it."""
+        lr = self.lr(step)
+        self._note_rates(lr)
+        return lr
 
     def _begin_batch(self, step: int, asked: tuple[float, ...]) -> tuple[Totals, Totals]:
         """Begin a step. Return the samples and targets that make its gradient, and those that make its loss."""
@@ -138,10 +143,10 @@ class Trainer(BaseTrainer):
             return counted, batches.totals(step, of_replica=not strategy.alike)
         return counted, counted
 
-    def _record(self, descended: Descended, batch: Totals, lr: float) -> StepDone:
+    def _record(self, descended: Descended, batch: Totals) -> StepDone:
         """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._main.check_vectors()
-        exchanged, updated, terms = descended
+        exchanged, updated, terms, lr = descended
         own_loss, added = exchanged.loss_sum / (batch.targets or 1), sum(terms.values())
         loss = own_loss + added
         if self._main.has_diverged(loss, updated):

@@ -2,7 +2,7 @@
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from itertools import chain
@@ -17,7 +17,7 @@ from mpitrain.log import logger
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
@@ -84,6 +84,7 @@ class BaseTrainer(ABC):
         self.done = 0
         self.last_loss = math.nan
         self._last_step: StepDone | None = None
+        self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
         self._connect()
@@ -123,6 +124,10 @@ class BaseTrainer(ABC):
         for learner in self._learners.values():
             learner.take(samples, shown)
         self._connect()
+
+    def _note_rates(self, *rates: float) -> None:
+        """Add the learning rates of a step to the hash that `fit` compares between the ranks."""
+        self._rates_hash = hash((self._rates_hash, *map(float, rates))) % 2**62
 
     def _count_steps(self, done: int, together: bool = True) -> None:
         """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
@@ -189,21 +194,30 @@ class BaseTrainer(ABC):
 
     def parameters(self) -> Iterator[tuple[str, Array]]:
         """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
-        found = chain.from_iterable(one.whole(one.parameter_blocks()) for one in self._learners.values())
-        return ((name, self.device.xp.asarray(array)) for name, array in found)
+        blocks = chain.from_iterable(one.parameter_blocks() for one in self._learners.values())
+        return ((name, self.device.xp.asarray(array)) for name, array in join_blocks(blocks, self._shapes))
 
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
         """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
 
         Every rank must take all of them, as `dict(trainer.weights())` does.
         """
-        return chain.from_iterable(one.whole(one.weight_blocks()) for one in self._learners.values())
+        return join_blocks(self._weight_blocks(), self._shapes)
+
+    def _weight_blocks(self, but: Collection[str] = ()) -> Blocks:
+        """Yield the `weights` in blocks, `but` for some parameters. A subclass may have its own `consensus`."""
+        with ExitStack() as stack:
+            for learner in self._learners.values():
+                stack.enter_context(learner.statistics_kept())
+            stack.enter_context(self.consensus())
+            for learner in self._learners.values():
+                yield from learner.weight_blocks(but)
 
     def gradients(self) -> dict[str, np.ndarray]:
         """Return the gradients of each model's last update by name, on the host. Frozen parameters have none."""
         learning = (one for one in self._learners.values() if one.learns)
-        blocks = (one.whole(one.parameter_blocks(one.strategy.summed(), one.frozen)) for one in learning)
-        return dict(chain.from_iterable(blocks))
+        blocks = chain.from_iterable(one.parameter_blocks(one.strategy.summed(), one.frozen) for one in learning)
+        return dict(join_blocks(blocks, self._shapes))
 
     @property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
@@ -220,6 +234,10 @@ class BaseTrainer(ABC):
         """Whether each rank keeps running statistics of its own."""
         return any(learner.statistics_differ for learner in self._learners.values())
 
+    def _statistics_differ_in(self, learner: BoundLearner) -> bool:
+        """Return whether a learner's statistics differ between ranks. Of an only learner, a subclass may decide."""
+        return self.statistics_differ if len(self._learners) == 1 else learner.statistics_differ
+
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0; of several learners, that of the first with an optimiser."""
         return self._main.lr(step)
@@ -229,7 +247,7 @@ class BaseTrainer(ABC):
         """Give all replicas the weights that are evaluated, with the mean of their statistics, while this lasts."""
         with ExitStack() as stack:
             for learner in self._learners.values():
-                stack.enter_context(learner.consensus())
+                stack.enter_context(learner.consensus(self._statistics_differ_in(learner)))
             yield
 
     def _check_open(self, method: str) -> None:

@@ -30,6 +30,19 @@ Blocks = Iterator[tuple[str, np.ndarray]]
 """Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
 
 
+def join_blocks(blocks: Blocks, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[tuple[str, np.ndarray]]:
+    """Put parameters and buffers together from their blocks, in new memory."""
+    done = 0
+    for name, block in blocks:
+        if not done:
+            whole = np.empty(math.prod(shapes[name]), block.dtype)
+        whole[done : done + block.size] = block
+        done += block.size
+        if done == whole.size:
+            done = 0
+            yield name, whole.reshape(shapes[name])
+
+
 class BoundLearner:
     """The learner that a `run` describes, made of the `given` ingredients. Making it and its methods are collective.
 
@@ -141,24 +154,11 @@ class BoundLearner:
         return self.partition.blocks(own, partial(self.strategy.whole, own), self.replica.frozen, but)
 
     def weight_blocks(self, but: Collection[str] = ()) -> Blocks:
-        """Yield the parameters, `but` for some, and the buffers, as an evaluation uses them."""
-        with self.statistics_kept(), self.consensus():
-            yield from self.parameter_blocks(but=but)
-            buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
-            for name, array in self.partition.whole.named_buffers(buffers).items():
-                yield name, array.ravel()
-
-    def whole(self, blocks: Blocks) -> Iterator[tuple[str, np.ndarray]]:
-        """Put parameters and buffers together from their blocks, in new memory."""
-        shapes, done = self.partition.whole.shapes, 0
-        for name, block in blocks:
-            if not done:
-                whole = np.empty(math.prod(shapes[name]), block.dtype)
-            whole[done : done + block.size] = block
-            done += block.size
-            if done == whole.size:
-                done = 0
-                yield name, whole.reshape(shapes[name])
+        """Yield the parameters, `but` for some, and the buffers. Within `consensus`, they are those to evaluate."""
+        yield from self.parameter_blocks(but=but)
+        buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
+        for name, array in self.partition.whole.named_buffers(buffers).items():
+            yield name, array.ravel()
 
     @property
     def learns(self) -> bool:
@@ -174,10 +174,10 @@ class BoundLearner:
         return own or any(type(layer) is BatchNorm for _, layer in leaves(self.model))
 
     @contextmanager
-    def consensus(self) -> Iterator[None]:
+    def consensus(self, statistics_differ: bool) -> Iterator[None]:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
         with nullcontext() if self.strategy.alike else self.statistics_kept():
-            if self.statistics_differ:
+            if statistics_differ:
                 self.replica.buffers[...] *= self.passes.weight()
                 self.mesh[OWN_SAMPLES].allreduce(self.replica.buffers, "mean")
             with self.strategy.consensus():

@@ -8,7 +8,7 @@ A step reports the results of its own pass, and only that one moves running stat
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
@@ -32,11 +32,12 @@ NUMBERS = (np.ndarray, np.generic)
 
 
 class Descended(NamedTuple):
-    """The sums and times of a step's exchange, whether its gradient was finite, and the means of the loss's terms."""
+    """A step's exchange, whether its gradient was finite, the means of the loss's terms, and its learning rate."""
 
     exchanged: Exchanged
     updated: bool
     terms: Mapping[str, float]
+    lr: float
 
 
 class Descent:
@@ -45,11 +46,15 @@ class Descent:
     def __init__(self, passes: Passes, batches: Batches):
         self.passes, self.batches, self.strategy = passes, batches, passes.strategy
 
-    def step(self, step: int, counted: Totals, reported: Totals, lr: float) -> Descended:
-        """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective."""
+    def step(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
+        """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective.
+
+        The `schedule` is asked once for the learning rate of this step.
+        """
         self._forward_and_backward(self.batches, step, counted)
+        lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
         exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
-        return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples))
+        return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples), lr)
 
     def _forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Run the passes, and wait for the device. Raise `IndexOutOfRange` if it has met such an index."""
@@ -102,7 +107,8 @@ class LineSearch(Descent):
         self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it
         self._gradients = self.strategy.summed().copy()  # of that trial; during a search, of the step's own pass
 
-    def step(self, step: int, counted: Totals, reported: Totals, lr: float) -> Descended:
+    def step(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
+        lr = schedule(step)
         strategy, clock, buffers = self.strategy, self.passes.clock, self.passes.replica.buffers
         held, publish, passed = HeldBatches(self.batches, step), clock.timed(strategy.publish), list[Passed]()
 
@@ -111,7 +117,7 @@ class LineSearch(Descent):
             passed.append(self._pass(held, step, counted))
             return passed[-1].loss, strategy.summed()
 
-        own, asked = clock.timed(self._take_kept)(self._circumstances(held))
+        own, lr, asked = clock.timed(self._agree)(self._circumstances(held), lr)
         if own is None:
             own = self._pass(held, step, counted)
             passed.append(own)
@@ -126,7 +132,7 @@ class LineSearch(Descent):
         strategy.summed()[...] = self._gradients  # for `Trainer.gradients`
         self._gradients = of_last_trial
         exchanged = _with_times(own.exchanged, [one.exchanged for one in passed], self.passes.world.now())
-        return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms)
+        return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms, lr)
 
     def _circumstances(self, held: HeldBatches) -> bytes:
         """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
@@ -135,13 +141,18 @@ class LineSearch(Descent):
         settings = [value for value in flattened(public)[0] if is_plain(value) or isinstance(value, NUMBERS)]
         return _checksum([held.checksum, self.strategy.masters, self.passes.replica.buffers, settings])
 
-    def _take_kept(self, checksum: bytes) -> tuple[Passed | None, tuple[float, ...]]:
-        """Return the last trial if all ranks can use it again, and the sums of what they have asked. Collective."""
+    def _agree(self, checksum: bytes, lr: float) -> tuple[Passed | None, float, tuple[float, ...]]:
+        """Return the last trial if all ranks can use it again, rank 0's `lr`, and the sums of what they have asked.
+
+        Collective. With different rates, the ranks would end their searches after different numbers of passes.
+        """
+        world = self.passes.world
         kept, self._kept = self._kept, None
         is_stale = kept is None or kept[0] != checksum or bool(self._steps_read)
         self._steps_read.clear()
-        stale, *asked = self.passes.world.allreduce(np.array([is_stale, *self.strategy.asked], np.float64)).tolist()
-        return None if stale or kept is None else kept[1], tuple(asked)
+        own = np.array([is_stale, float(lr) if world.rank == 0 else 0.0, *self.strategy.asked], np.float64)
+        stale, lr, *asked = world.allreduce(own).tolist()
+        return None if stale or kept is None else kept[1], lr, tuple(asked)
 
     def _pass(self, held: HeldBatches, step: int, counted: Totals) -> Passed:
         """Compute the loss and the summed gradients at the present weights. Running statistics stay as they are."""

@@ -41,6 +41,7 @@ from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description
 from mpitrain.training.store.checkpoint import below
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
+from mpitrain.training.trainer.bound_learner import join_blocks
 from mpitrain.training.trainer.evaluation import EVALUATED_AT_ONCE, Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
@@ -329,6 +330,7 @@ class RunningStep:
         self._run, self._call, self._samples = run, call, samples
         self._updates = Counter[str]()
         self.rates = {bound.name: float(bound.lr(call.step)) for bound in run._each}
+        run._note_rates(*self.rates.values())
         self.losses: dict[str, float] = {}
         self.terms: dict[str, Any] = {}
         self.waits: list[tuple[float, float]] = []
@@ -411,7 +413,8 @@ def _weights_of(initial: StepLearner | None, name: str) -> dict[str, np.ndarray]
     """Return the weights of the learner from which the one of this `name` starts. Collective."""
     if initial is None:
         raise UsageError(f"learner {name}: its initial learner is not among those before it", agreed=True)
-    return below(initial.name, dict(initial.whole(initial.weight_blocks())))
+    with initial.statistics_kept(), initial.consensus(initial.statistics_differ):
+        return below(initial.name, dict(join_blocks(initial.weight_blocks(), initial.partition.whole.shapes)))
 
 
 add_old_names(__name__)

@@ -64,7 +64,7 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
     for name, one in trainer._learners.items():
-        own = _state_of_network(one)
+        own = _state_of_network(one, trainer._statistics_differ_in(one))
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     return state
 
@@ -84,11 +84,11 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
     return state
 
 
-def _state_of_network(learner: BoundLearner) -> dict[str, Any]:
+def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     partition, strategy = learner.partition, learner.strategy
     first, replica = learner.world.rank == 0, learner.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(learner.replica.buffers))
-    every = learner.world.gather(buffers, algorithm=TREE) if learner.statistics_differ else buffers
+    every = learner.world.gather(buffers, algorithm=TREE) if statistics_differ else buffers
     state: dict[str, Any] = {}
     if first and every is not None:
         for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
