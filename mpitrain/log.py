@@ -8,10 +8,13 @@ import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from mpitrain.escaping import for_terminal
 
 logger = logging.getLogger("mpitrain")
+
+_SPARES_STDOUT = ContextVar("spares_stdout", default=False)
 
 
 class _Fallback(logging.Handler):
@@ -21,7 +24,7 @@ class _Fallback(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if self.always or not self._has_others(logging.getLogger(record.name)):
-            stream = sys.stderr if record.levelno >= logging.WARNING else sys.stdout
+            stream = sys.stderr if record.levelno >= logging.WARNING or _SPARES_STDOUT.get() else sys.stdout
             print(for_terminal(record.getMessage()), file=stream, flush=True)
 
     def _has_others(self, source: logging.Logger | None) -> bool:
@@ -47,3 +50,13 @@ def printing() -> Iterator[None]:
         yield
     finally:
         _FALLBACK.always, logger.propagate = before
+
+
+@contextmanager
+def notes_on_stderr() -> Iterator[None]:
+    """Print the notes of this thread or virtual rank on stderr while this lasts, so that stdout is the program's."""
+    token = _SPARES_STDOUT.set(True)
+    try:
+        yield
+    finally:
+        _SPARES_STDOUT.reset(token)

@@ -15,7 +15,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.log import logger
+from mpitrain.log import logger, notes_on_stderr
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -59,7 +59,8 @@ def fit(
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". The run is also saved after each epoch
             and each evaluation; but at most every 10 s if an epoch has one step and `keep` is 2.
         keep: How many checkpoints stay, the newest.
-        progress: "live" for a bar, "plain" for a line after each epoch, "auto" for a bar on a terminal, or "none".
+        progress: "live" for a bar, "plain" for a line after each epoch, "auto" for a bar on a terminal, or "none",
+            which prints nothing to stdout.
         tensorboard: Write the metrics for TensorBoard, too.
 
     Returns:
@@ -78,6 +79,8 @@ def fit(
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
         at_the_end.enter_context(np.errstate(over="ignore", invalid="ignore"))  # NaN is found, and reported once
+        if progress == "none" and trainer.description.caller == "program":
+            at_the_end.enter_context(notes_on_stderr())
         virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
         given = path.signals if isinstance(path, OpenFolder) else None
         signals = given or Signals()
