@@ -95,7 +95,11 @@ class Metric(_MetricFields):
         return metric
 
     def _replace(self, **changes: Any) -> Self:
-        return type(self)(**{**self._asdict(), "whole": self.whole, **changes})
+        """Return a copy with some `changes`, without calling the constructor: a subclass may have another one."""
+        whole = changes.pop("whole", self.whole)
+        metric = super()._replace(**changes)
+        vars(metric).update(vars(self), whole=whole)
+        return metric
 
 
 class JudgingMetric(Metric):
