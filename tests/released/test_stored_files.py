@@ -34,7 +34,7 @@ WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in
 """The programs that print notes on their models or data before they train."""
 
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
-QUICK |= {"931fe60": ("table",), "3887757": ("table",)}
+QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
