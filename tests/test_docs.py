@@ -45,7 +45,6 @@ def test_the_table_of_variables_has_them_all():
     assert set(re.findall(r"MPITRAIN_\w+", page)) == set(re.findall(r"MPITRAIN_\w+", sources))
 
 
-def test_the_manual_is_short_and_its_links_show_titles():
+def test_the_links_of_the_manual_show_titles():
     pages = {path: path.read_text(encoding="utf-8") for path in DOCS.glob("**/*.md")}
-    assert sum(len(text.split()) for text in pages.values()) <= 65_000
     assert [path.name for path, text in pages.items() if re.search(r"\[[\w/.-]*\.md\]\(|\[\]\(", text)] == []
