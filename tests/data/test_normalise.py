@@ -62,3 +62,27 @@ def test_numbers_that_are_not_finite_are_told():
     for rows, gaps in ((gap, False), (infinite, False), (infinite, True)):
         with pytest.raises(UsageError, match="infinite: expected finite"):
             statistics.normalised(rows, gaps)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("values", [[0.1], [271.35, np.nan], [-1e-20], [1.1e30], [0.3, 0.1 + 0.2]])
+def test_a_constant_has_the_deviation_1(values, dtype):
+    rows = np.resize(np.array(values, dtype), (20011, 3))
+    found = Statistics.of(rows)
+    assert found.deviation.tolist() == [1, 1, 1] and (found.mean == rows[0, 0]).all()
+
+
+@pytest.mark.parametrize(("mean", "deviation"), [(0, 1e-20), (3e-60, 1e-60), (1, 2.0**-43), (2.0**50, 0.5)])
+def test_tiny_units_and_small_changes_keep_their_deviation(mean, deviation):
+    signs = np.array([[-1], [1]] * 2)
+    rows = mean + deviation * signs
+    np.testing.assert_allclose(Statistics.of(rows).normalised(rows), signs, rtol=1e-6)
+
+
+def test_a_stored_rounding_error_is_named_once_where_it_spoils_results(caplog):
+    normalise._warn_once.cache_clear()
+    rows = np.full((1003, 2), 0.1)
+    stored = Statistics(rows.mean(axis=0), rows.std(axis=0))
+    assert abs(stored.normalised(rows)) == pytest.approx(1) and not caplog.messages
+    stored.normalised(rows + 0.1)
+    assert len(caplog.messages) == 1 and "was always 0.1 in training has other values here" in caplog.text

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.samples.normalise import Statistics, evenly_spaced, spread
+from mpitrain.data.samples.normalise import ROUNDING, Statistics, evenly_spaced, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples.protocols import Converted, Joined, Rows, bands, window_of
 from mpitrain.data.samples.schema import Schema
@@ -118,7 +118,7 @@ def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Seq
     mean, deviation = Statistics.of(values)
     was_mean, was_deviation = np.array(schema.mean), np.array(schema.deviation)
     present = (~np.isnan(values)).sum(axis=0)
-    varied = (present >= 20) & (np.fmax.reduce(values) > np.fmin.reduce(values))
+    varied = (present >= 20) & (np.fmax.reduce(values) - np.fmin.reduce(values) > ROUNDING * abs(mean))
     far = (present > 0) & (abs(mean - was_mean) > FAR * was_deviation)
     far |= varied & (abs(np.log(deviation / was_deviation)) > math.log(NARROW))
     names = channels or [f"channel {number}" if len(mean) > 1 else "the inputs" for number in range(len(mean))]

@@ -6,21 +6,26 @@ count.
 """
 
 from collections.abc import Iterator
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.memory import empty
 from mpitrain.tensor_files import release_pages
 
 LOOKED_AT = 1 << 28  # bytes
 AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larger
 
+ROUNDING = 16 * 2.0**-52
+"""Numbers that differ by at most this share of their size count as equal, such as 0.3 and 0.1 + 0.2."""
+
 
 class Statistics(NamedTuple):
-    """Mean and deviation of each channel, float64 (channels,); the deviation of what is all alike counts as 1."""
+    """Mean and deviation of each channel, float64 (channels,); the deviation of a constant counts as 1."""
 
     mean: np.ndarray
     deviation: np.ndarray
@@ -35,6 +40,7 @@ class Statistics(NamedTuple):
         `UsageError` for other numbers that are not finite.
         """
         normalised = self._scaled(rows)
+        warn_of_constants(self, normalised)
         if rows.dtype.kind in "biu":
             return normalised
         if gaps:
@@ -49,6 +55,8 @@ class Statistics(NamedTuple):
 
     def _scaled(self, rows: np.ndarray) -> np.ndarray:
         normalised = empty(rows.shape, np.float32)
+        if self.deviation.min(initial=1) < np.finfo(np.float32).tiny:
+            return np.divide(rows - self.mean, self.deviation, out=normalised, casting="same_kind")
         if np.can_cast(rows.dtype, np.float32):
             normalised[...] = rows
         else:  # numbers with more digits, such as times since 1970: what is left of them has fewer
@@ -61,6 +69,25 @@ class Statistics(NamedTuple):
         flat -= mean.astype(np.float32)
         flat *= (1 / deviation).astype(np.float32)
         return normalised
+
+
+def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
+    """Warn if a rounding error, which runs up to 0.5.0 stored as a constant's deviation, has made values huge.
+
+    Such a deviation cannot be replaced: the model was trained on what it makes of the constant, which is not 0.
+    """
+    for channel in np.flatnonzero(statistics.deviation < 1e-12 * abs(statistics.mean)):
+        if (abs(normalised[..., channel]) > 1000).any():
+            _warn_once(
+                f"a variable that was always {statistics.mean[channel]:.10g} in training has other values here. The "
+                f"run divides it by a deviation of {statistics.deviation[channel]:.1e}, so the results for these "
+                f"samples are wrong; train anew, or give it that value"
+            )
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logger.warning(text)
 
 
 def evenly_spaced(rows: Rows, count: int) -> np.ndarray:
@@ -113,6 +140,7 @@ def _of_numbers(rows: Rows) -> Statistics:
     """Moments part by part. T. Chan, G. Golub, R. LeVeque: Updating Formulae and a Pairwise Algorithm, 1979."""
     channels = rows.shape[-1]
     count, mean, squares = np.zeros(channels), np.zeros(channels), np.zeros(channels)
+    low, high = np.full(channels, np.nan), np.full(channels, np.nan)
     for part in parts_of(rows):
         values = part.astype(np.float64)
         if np.isinf(values).any():
@@ -125,7 +153,12 @@ def _of_numbers(rows: Rows) -> Statistics:
         squares += np.einsum("vc,vc->c", own_squares, own_squares) + apart**2 * count * more / total
         mean += apart * more / total
         count += more
-    return Statistics(mean, _deviation(squares / np.maximum(count, 1)))
+        low = np.fmin(low, np.fmin.reduce(values, initial=np.nan))
+        high = np.fmax(high, np.fmax.reduce(values, initial=np.nan))
+    # The sums round, so only the range shows a constant. Whole numbers that differ are never one.
+    is_constant = high - low <= np.minimum(ROUNDING * abs(high), 0.5)
+    variance = np.where(is_constant, 0, squares / np.maximum(count, 1))
+    return Statistics(np.where(is_constant, low, mean), _deviation(variance))
 
 
 def _deviation(variance: np.ndarray) -> np.ndarray:

@@ -13,6 +13,7 @@ import numpy as np
 
 from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.forecast import Forecast
+from mpitrain.data.samples.normalise import ROUNDING
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
 from mpitrain.models.task import Score
@@ -85,6 +86,7 @@ def _of_numbers(tally: Numbers, rmse: float, names: Sequence[str]) -> Details:
     if len(names) != len(counts):
         names = [f"{names[0] if names else 'target'} {number + 1}" for number in range(len(counts))]
     guessed_by, spreads = _guess_of_numbers(tally)
+    spreads = np.where(spreads <= counts * (ROUNDING / 2 * tally.means) ** 2, 0, spreads)
     count, spread, defined = counts.sum(), spreads.sum(), counts > 1
     # As in `r2_score`, a constant target has 1 if it is predicted exactly, else 0. No network beats guessing on it.
     gain = np.where(spreads > 0, 1 - squared / spreads, 0 * squared)

@@ -111,7 +111,7 @@ def _is_like_a_statistic(row: np.ndarray, others: np.ndarray) -> bool:
     """
     used = ~np.isnan(row) & (np.fmax.reduce(others) > np.fmin.reduce(others))
     row, others = row[used], others[:, used][~np.isnan(others[:, used]).any(axis=1)]
-    if len(row) < 2 or len(others) < 10 or not (spread := others.std(axis=0)).all():
+    if len(row) < 2 or len(others) < 10 or not (spread := others.std(axis=0)).all() or 0 in np.ptp(others, axis=0):
         return False
     for statistic in (np.mean, np.median, np.max, np.min):
         centre = statistic(others, axis=0)
