@@ -1,6 +1,7 @@
 """The readers of tags, texts that belong together, preferences and transcripts; and the metrics of these tasks."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -83,6 +84,35 @@ def test_the_first_token_of_each_word_has_its_tag(read, name, content):
 def test_a_sentence_may_begin_with_the_word_hash(read):
     batch = read("bert", "a.conll", "# O\ntea B-DISH\n\n" * 3).test_batch(slice(1))
     assert batch.targets.tolist() == [[IGNORED, 0, 1, IGNORED]]
+
+
+@pytest.mark.parametrize(
+    ("line", "tags", "is_word", "is_noted"),
+    [
+        *((line, "B-X O", False, False) for line in ("# DOC-A", "#text=Ivo sings", "#id=7", "## TWO", "#a b c", "# 1")),
+        *((line, "B-X O", True, False) for line in ("# O", "#tea O", "#tea B-NEW", "##s B-X")),
+        *((line, "B-X O", False, True) for line in ("#begin document", "#tea", "#text=Type O")),
+        ("# B-52", "B-X O", True, True),
+        ("# DOC-A", "NN VB", False, True),
+        ("# SYM", "NN VB", True, True),
+        ("#tea HT", "NN VB", True, True),
+        ("# #", "NN VB", True, False),
+        ("# sign", "noun sign", True, False),
+        ("# 0", "0 1", True, True),
+    ],
+)
+def test_the_other_tags_show_whether_a_line_is_a_comment(read, line, tags, is_word, is_noted):
+    samples = read("bert", "a.conll", "{}\ntea {}\nis {}\n\n".format(line, *tags.split()) * 3)
+    found = [samples.schema.classes[tag] for tag in samples.test_batch(slice(1)).targets[0] if tag != IGNORED]
+    assert found == line.split()[1:] * is_word + tags.split()
+    assert ("3 lines with # could be comments or words" in str(samples.report.notes)) == is_noted
+
+
+def test_a_run_that_took_comments_for_words_goes_on_so(read):
+    new = read("bert", "a.conll", "# DOC-A\ntea B-X\nis O\n\n" * 3).schema
+    old = replace(new, target_spelling="", classes=(*new.classes, "DOC-A"))
+    for schema, tags in ((new, [1, 0]), (old, [2, 1, 0])):
+        assert read("bert", "a.conll", schema=schema).test_batch(slice(1)).targets[0, 1:-1].tolist() == tags
 
 
 def test_a_file_whose_words_are_in_another_column_than_in_the_first_shows_its_own(read, tmp_path):

@@ -20,7 +20,7 @@ from mpitrain.data.loading.text_files import head_of, lines_of, wide_encoding
 from mpitrain.data.samples.entities import ENTITY_TAG
 from mpitrain.data.samples.roles import Roles
 from mpitrain.data.text.sequences import Piece, Row
-from mpitrain.data.text.tags import TaggedTexts, read_tagged
+from mpitrain.data.text.tags import COMMENTS_BY_TAGS, TaggedTexts, read_tagged
 from mpitrain.data.wording import counted, resolved, shortened
 from mpitrain.errors import UsageError
 
@@ -29,6 +29,7 @@ ENDINGS = frozenset((".conll", ".conllu", ".iob", ".iob2", ".bio", ".bmes"))
 HEADER = re.compile(r"(?i)(.* )?(word|token|form|text)s? (.* )?((ner|pos|bio)_?)?(tag|label|ner|pos|bio)s?( .*)?")
 OTHER_TAG = re.compile(r"[^a-z\d]+")  # O, or a part of speech
 LOOKED_AT = 200  # sentences
+MOST_NOTES = 10
 
 Sentence = list[tuple[int, list[str]]]
 """The number and the fields of each line."""
@@ -72,10 +73,15 @@ def read_conll(request: Request) -> TaggedTexts:
         note_others(sorted(set(every) - set(names)), "CoNLL", request.note)
         return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
 
-    def rows(path: Path) -> Iterator[Row]:
+    def survey(name: str) -> tuple[list[int] | None, list[str]]:
+        is_plain = request.purpose == "predict" and not is_conll(request.path / name)
+        return _comments(request, request.path / name, columns) if by_tags and not is_plain else (None, [])
+
+    def rows(name: str) -> Iterator[Row]:
+        path = request.path / name
         if request.purpose == "predict" and not is_conll(path):
             return _plain_sentences(request, path)
-        return _tagged_sentences(request, path, columns)
+        return _tagged_sentences(request, path, columns, comments[name])
 
     def decide() -> tuple[TagColumns, list[list[str]]] | None:
         seen = _first_sentences(request, request.path / next(name for part in parts for name in part))
@@ -85,9 +91,16 @@ def read_conll(request: Request) -> TaggedTexts:
     if request.schema is None and any(parts) and (decided := request.once(decide)):
         columns = TagColumns(*decided[0])
         _give_roles(request, columns, decided[1])
-    pieces = [Piece(partial(rows, request.path / name), held > 0) for held, part in enumerate(parts) for name in part]
+    by_tags = request.schema is None or request.schema.target_spelling == COMMENTS_BY_TAGS
+    source, every = [parts, request.options.encoding, columns, by_tags], [name for part in parts for name in part]
+    what = ["comments", source, request.purpose]
+    found = request.prepared(what, lambda draft: draft.team.map("finding comments", survey, every)).about
+    comments = {name: numbers for name, (numbers, _) in zip(every, found, strict=True)}
+    for note in islice((note for _, notes in found for note in notes), MOST_NOTES):
+        request.note(note)
+    pieces = [Piece(partial(rows, name), held > 0) for held, part in enumerate(parts) for name in part]
     names = [str(place + 1) for place in columns[1:]] if columns else []
-    return read_tagged(request, pieces, [parts, request.options.encoding, columns], names)
+    return read_tagged(request, pieces, source, names)
 
 
 def _stored_columns(request: Request) -> TagColumns | None:
@@ -170,14 +183,72 @@ def _usual_columns(rows: list[list[str]]) -> TagColumns:
     return TagColumns(width, 1, 2 if 2 in marking or not marking else marking[-1])
 
 
-def _tagged_sentences(request: Request, path: Path, columns: TagColumns | None) -> Iterator[Row]:
-    """Yield the words and the tags of each sentence. A file that has not these `columns` shows its own."""
+def _own_columns(request: Request, path: Path, columns: TagColumns | None) -> TagColumns | None:
+    """Return these `columns` if the file has them, else those that it shows."""
     as_begun = request.schema is not None and request.schema.options is None  # a run of 0.4.0
     seen = [] if as_begun else _first_sentences(request, path)
     if seen and (columns is None or len(seen[0][0]) != columns.width or _is_key(seen, columns.word)):
         own = _columns_of(request, seen)
         columns = columns if columns and own[:2] == columns[:2] else own
-    for rows in _sentences(request, path, all_comments=columns is not None and columns.word > 0):
+    return columns
+
+
+def _comments(request: Request, path: Path, columns: TagColumns | None) -> tuple[list[int] | None, list[str]]:
+    """Return the line numbers of a file's comments, and notes on doubtful lines. None unless the words stand first."""
+    if (columns := _own_columns(request, path, columns)) is None or columns.word:
+        return None, []
+    tags, marked = set[str](), list[tuple[int, list[str], bool]]()
+    is_leading = True
+    for number, line in enumerate(lines_of(request, path), 1):
+        if _is_comment(line):
+            continue
+        if (row := _fields(line))[0].startswith("#"):
+            marked.append((number, row, is_leading))
+        elif not line.strip():
+            is_leading = True
+        elif len(row) == columns.width and (tags or not HEADER.fullmatch(" ".join(row))):
+            tags.add(row[columns.tag])
+            is_leading = False
+    comments, doubts = list[int](), dict[bool, list[str]]()
+    for number, row, is_leading in marked:
+        is_comment, is_certain = _judge(row, is_leading, columns, tags)
+        comments += [number] * is_comment
+        if not is_certain:
+            doubts.setdefault(is_comment, []).append(f"line {number:,}: {shortened(' '.join(row), 40)!r}")
+    where = "" if path == request.path else f"{path.name}: "
+    return comments, [
+        f"{where}{counted(len(lines), 'line')} with # could be comments or words; taken as "
+        f"{'comments' if is_comment else 'words'}, such as {lines[0]}; write a comment as '# name = value', or number "
+        f"the words in a first column"
+        for is_comment, lines in doubts.items()
+    ]
+
+
+def _judge(row: list[str], is_leading: bool, columns: TagColumns, tags: set[str]) -> tuple[bool, bool]:
+    """Return whether a line with # is a comment, and whether that is certain, given the `tags` of the other words."""
+    is_setting = bool(re.match(r"#+ ?[\w.-]+ ?=", " ".join(row[: columns.tag or None])))
+    if len(row) != columns.width:  # inside a sentence it is refused
+        return is_leading or is_setting, is_setting or not re.fullmatch(r"#\w+", " ".join(row))
+    tag, is_heading = row[columns.tag], is_leading and not row[0].strip("#")
+    if is_setting or (is_leading and row[0].startswith("# ")):
+        return is_leading or tag not in tags, tag not in tags
+    if is_heading and tag.isdigit():  # perhaps the number of the sentence
+        return tag not in tags, _has_entities(list(tags))
+    if tag in tags or tag in ("O", row[0]):
+        return False, True
+    if ENTITY_TAG.fullmatch(tag):
+        return False, not is_heading
+    if _has_entities(list(tags)):
+        return True, is_heading
+    return is_heading and not re.fullmatch(r"[A-Z]*\W*", tag), False
+
+
+def _tagged_sentences(
+    request: Request, path: Path, columns: TagColumns | None, comments: list[int] | None
+) -> Iterator[Row]:
+    """Yield the words and the tags of each sentence, without the lines whose numbers are in `comments`."""
+    columns, skipped = _own_columns(request, path, columns), None if comments is None else set(comments)
+    for rows in _sentences(request, path, columns is not None and columns.word > 0, skipped):
         width, word, tag = columns = columns or _usual_columns([row for _, row in rows])
         for number, row in rows:
             if len(row) != width or (width < 2 and request.purpose != "predict"):
@@ -189,8 +260,13 @@ def _tagged_sentences(request: Request, path: Path, columns: TagColumns | None) 
         yield cells, partial("{}: line {:,}".format, path, rows[0][0])
 
 
-def _sentences(request: Request, path: Path, all_comments: bool) -> Iterator[Sentence]:
-    """Yield the lines of each sentence. With `all_comments`, no word stands first, so # is a comment or an id."""
+def _sentences(
+    request: Request, path: Path, all_comments: bool, comments: set[int] | None = None
+) -> Iterator[Sentence]:
+    """Yield the lines of each sentence. With `all_comments`, no word stands first, so # is a comment or an id.
+
+    `comments` are the numbers of the lines to omit. If it is None, the form of each line decides.
+    """
     lines = (
         (number, line)
         for number, line in enumerate(lines_of(request, path), 1)
@@ -198,7 +274,8 @@ def _sentences(request: Request, path: Path, all_comments: bool) -> Iterator[Sen
     )
     is_first = True
     for is_empty, some in groupby(lines, lambda pair: not pair[1].strip()):
-        rows = [] if is_empty else _without_heading([(number, _fields(line)) for number, line in some])
+        rows = [] if is_empty else [(number, _fields(line)) for number, line in some]
+        rows = _without_heading(rows) if comments is None else [pair for pair in rows if pair[0] not in comments]
         rows = [(at, row) for at, row in rows if not (len(row) == 10 and re.fullmatch(r"\d+[-.]\d+", row[0]))]
         if rows and is_first and HEADER.fullmatch(" ".join(rows[0][1])):
             del rows[0]

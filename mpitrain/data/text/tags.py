@@ -51,6 +51,9 @@ TAG_NAMES = ("ner_tags", "tags", "labels", "ner", "upos", "pos_tags")
 NO_TAG = "-100"  # of a word that does not count, as in transformers
 MOST_TAGS = 5000
 
+COMMENTS_BY_TAGS = "comments by tags"
+"""The `target_spelling` of runs after 0.5.0: in CoNLL, a file's tags show which lines with # are comments."""
+
 
 @dataclass(frozen=True, eq=False)
 class TaggedTexts(Sequences):
@@ -235,6 +238,7 @@ def read_tagged(request: Request, pieces: list[Piece], source: Any, columns: Seq
         shape=(length,),
         columns=tuple(Column(name, "text") for name in columns[:1]),
         targets=tuple(columns[1:]),
+        target_spelling=COMMENTS_BY_TAGS,
         classes=tuple(classes),
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
