@@ -10,12 +10,15 @@ the weights, and a text can join as soon as another has ended.
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
+from mpitrain.data.samples.settings import Settings, is_number
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
 from mpitrain.nn.container import Sequential, descendants, leaves
@@ -37,6 +40,19 @@ TEXTS_AT_ONCE = 32
 NEW_POSITIONS = 256
 """No further prompt joins a step that has so many positions."""
 
+NOT_APPLIED = {
+    **dict.fromkeys(("encoder_repetition_penalty", "guidance_scale", "num_beams", "num_return_sequences"), 1),
+    **dict.fromkeys(("encoder_no_repeat_ngram_size", "no_repeat_ngram_size", "min_length", "min_new_tokens"), 0),
+    **dict.fromkeys(("penalty_alpha", "token_healing"), 0),
+    **dict.fromkeys(("bad_words_ids", "begin_suppress_tokens", "sequence_bias", "stop_strings", "suppress_tokens")),
+    **dict.fromkeys(("constraints", "force_words_ids", "forced_bos_token_id", "forced_eos_token_id")),
+    **dict.fromkeys(("dola_layers", "exponential_decay_length_penalty", "max_time", "watermarking_config")),
+}
+"""The settings of transformers that change its answers and not ours, each with the value that changes nothing."""
+
+OF_DRAWS = {"do_sample": 1, "epsilon_cutoff": 0, "eta_cutoff": 0, "min_p": 0, "top_h": None, "top_p": 1, "typical_p": 1}
+OF_BEAMS = {"diversity_penalty": 0, "early_stopping": False, "length_penalty": 1, "num_beam_groups": 1}
+
 
 @dataclass(eq=False)
 class Continuation:
@@ -45,6 +61,7 @@ class Continuation:
     number: int
     seen: list[int]
     generator: np.random.Generator
+    occurred: set[int]  # also the tokens that the model has forgotten
     drawn: list[int] = field(default_factory=list)
     cache: KeyValueCache = field(default_factory=KeyValueCache)
 
@@ -80,15 +97,33 @@ class Sampler:
         if {layer.causal for layer in layers if isinstance(layer, Attention)} != {True}:
             raise UsageError("generate: expected a model with causal attention, such as gpt, GPT-2 or Llama")
         self.longest = next((layer.longest for layer in layers if isinstance(layer, LearnedPositions)), None)
+        self._settings = Settings(Path(), {})
         if isinstance(model, Pretrained):
             self.longest = model.published.limit or self.longest
+            self._settings = Settings.of(model.published.generation_file)
+        self._penalty = self._settings.get(
+            "repetition_penalty", 1, lambda x: is_number(x) and x > 0, "a number above 0"
+        )
         self._stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
         self._xp, self._temperature, self._top, self._seed = namespace(some_parameter(model)), temperature, top, seed
         self._at_once = TEXTS_AT_ONCE if has_only_built_in(model) else 1  # a custom layer may read `Call.cache`
 
+    def warn_of_settings(self) -> None:
+        """Name the settings of a pretrained model with which transformers would give other answers."""
+        given, neutral = self._settings.content, dict[str, Any](NOT_APPLIED)
+        if self._temperature:
+            neutral |= OF_DRAWS | {"temperature": self._temperature, "top_k": self._top or 0}
+        if given.get("num_beams") not in (None, 1):
+            neutral |= OF_BEAMS
+        if names := [name for name in sorted(neutral) if given.get(name) not in (None, [], neutral[name])]:
+            logger.warning(
+                "%s: not applied, so transformers may answer otherwise: %s", self._settings.path, ", ".join(names)
+            )
+
     def tokens(self, ids: Sequence[int]) -> Iterator[int]:
         """Yield the tokens that follow one prompt, without end."""
         text = self._begin(0, ids)
+        self.warn_of_settings()
         while True:
             self._step([text])
             yield text.drawn.pop()
@@ -118,7 +153,7 @@ class Sampler:
         if not len(ids):
             raise UsageError("generate: the prompt has no tokens, expected one or more")
         generator = np.random.default_rng([self._seed, number] if number else self._seed)
-        return Continuation(number, list(ids)[-(self.longest or 0) :], generator)
+        return Continuation(number, list(ids)[-(self.longest or 0) :], generator, set(map(int, ids)))
 
     def _step(self, texts: Sequence[Continuation]) -> None:
         """Draw one more token for each text."""
@@ -139,8 +174,10 @@ class Sampler:
             raise_bad_index()
         for text, logits in zip(texts, to_host(x[0]), strict=True):
             text.cache.length = len(text.seen)
+            logits = logits if self._penalty == 1 else _penalised(logits, list(text.occurred), self._penalty)
             text.drawn.append(_draw(logits, self._temperature, self._top, text.generator))
             text.seen.append(text.drawn[-1])
+            text.occurred.add(text.drawn[-1])
 
 
 def has_only_built_in(model: Layer) -> bool:
@@ -155,6 +192,8 @@ def generate(
 
     A model with learned positions sees as many tokens as it has positions, and one with LongRoPE as many as its short
     frequencies serve. When these are used up, it forgets the oldest quarter of them.
+
+    The `repetition_penalty` of a pretrained model's generation_config.json applies. A warning names its other settings.
 
     Args:
         model: A gpt or a pretrained decoder with its weights, in this process, on the host or on a device.
@@ -171,6 +210,14 @@ def generate(
         UsageError: The model is not causal, or the prompt is empty.
     """
     yield from Sampler(model, temperature, top, seed).tokens(ids)
+
+
+def _penalised(logits: np.ndarray, tokens: list[int], penalty: float) -> np.ndarray:
+    """Return logits by which these `tokens` are less likely: the repetition penalty of transformers."""
+    logits = logits.astype(np.float32)
+    own = logits[tokens]
+    logits[tokens] = np.where(own < 0, own * penalty, own / penalty)
+    return logits
 
 
 def _draw(logits: np.ndarray, temperature: float, top: int | None, generator: np.random.Generator) -> int:

@@ -288,6 +288,12 @@ class Published:
         return self._folder_with(MODULES)
 
     @property
+    def generation_file(self) -> Path:
+        """The file with the settings of generation. Older models have them in config.json."""
+        file = self._folder_with(GENERATION) / GENERATION
+        return file if file.exists() else self.folder / CONFIG
+
+    @property
     def end_tokens(self) -> tuple[int, ...]:
         """The tokens at which generation stops."""
         file = self._folder_with(GENERATION) / GENERATION

@@ -54,6 +54,8 @@ def generate(
 ) -> list[str]:
     """Let the language model of a run answer some prompts, in batches, with the run's tokenizer and chat template.
 
+    The `repetition_penalty` of a pretrained model's generation_config.json applies. A warning names its other settings.
+
     Args:
         path: The folder of a run of gpt or of a pretrained decoder.
         prompts: Each is a text, a chat as a list of messages such as `{"role": "user", "content": "Hi"}`, or a dict as
@@ -168,6 +170,8 @@ class LanguageModel:
         for remark in dict.fromkeys("\n".join(different_texts(world, "\n".join(sorted(remarks)))).splitlines()):
             if world.rank == 0:
                 logger.warning("some prompts come %s", remark)
+        if world.rank == 0:
+            self.sampler.warn_of_settings()
         in_order(world, self._turns(own, most), total, consume, "generating", progress)
         return total
 
