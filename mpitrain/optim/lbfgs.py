@@ -27,6 +27,9 @@ from mpitrain.optim.products import Factors, combination, inner_products
 LEAST_CURVATURE = 1e-8
 """A step must raise the directional derivative by this share to enter the history, so H stays positive definite."""
 
+LEAST_CHANGE = 100
+"""A first trial must change the loss, and values near 1, by so many rounding errors, or the search sees only noise."""
+
 Evaluate = Callable[[], tuple[float, Array]]
 """Returns the loss and its gradient, for what the values are when it is called."""
 
@@ -96,7 +99,8 @@ class LBFGS(Optimiser):
             loss: the loss at the present values.
             gradients: its gradient, a vector like the values. `evaluate` may overwrite it.
             evaluate: returns the same two for what the values are when it is called. They need not be finite.
-            lr: the first length to try. Without a history it is divided by the gradient's 1-norm, if that is above 1.
+            lr: the first length to try. Without a history it is divided by the gradient's 1-norm, if that is above 1
+                or if the step would be lost in rounding.
 
         Returns:
             The new loss, and whether it is that of the last trial. If `loss` or `gradients` are not finite, it is NaN,
@@ -116,7 +120,9 @@ class LBFGS(Optimiser):
             if not -math.inf < start.slope < 0:  # the gradient is 0, or rounding has spoilt the history
                 self._pairs[...] = 0
                 return Searched(loss)
-            return self._move(factors, start, float(lr) / max(1.0, norm), evaluate)
+            noise = float(np.finfo(self.values.dtype).eps) * max(abs(loss), norm)
+            is_lost = norm > 0 and lr * -start.slope < LEAST_CHANGE * noise
+            return self._move(factors, start, float(lr) / (norm if is_lost else max(1.0, norm)), evaluate)
 
     def _sum(self, loss: float, factors: Factors) -> tuple[float, list[np.ndarray]]:
         """Return the loss, and the inner products of each pair of `factors`. A trainer sums over its ranks instead."""

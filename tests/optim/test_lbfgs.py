@@ -77,6 +77,16 @@ def test_it_finds_the_minimum_of_rosenbrocks_function_and_stays(dtype, error):
     assert all(later <= loss for loss, later in pairwise(rosenbrock(x)[0] for x in path))
 
 
+@pytest.mark.parametrize("offset", [0, 16])  # the second makes the first loss 0
+@pytest.mark.parametrize(("dtype", "unit"), [("f4", 1e-30), ("f4", 1e-12), ("f4", 1e30), ("f8", 1e-100), ("f8", 1e100)])
+def test_it_finds_the_minimum_in_any_unit_of_the_loss(dtype, unit, offset):
+    def function(x):
+        weights = np.array([1, 5, 10], dtype)
+        return unit * float(weights @ (x - 2) ** 2 - offset), unit * 2 * weights * (x - 2)
+
+    np.testing.assert_allclose(iterate(LBFGS(np.ones(3, dtype)), function, 15)[-1], 2, atol=2e-3)
+
+
 def test_weight_decay_gives_ridge_regression():
     rows, targets = np.random.default_rng(0).standard_normal((2, 11, 5))
     targets = targets[:, 0]
