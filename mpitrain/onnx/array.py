@@ -11,10 +11,11 @@ from typing import Any, NoReturn
 import numpy as np
 
 from mpitrain.errors import UsageError
-from mpitrain.onnx.graph import TYPE_NUMBERS, TYPES, OnnxGraph
+from mpitrain.onnx.graph import TYPE_NUMBERS, OnnxGraph, type_in_file
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rules.elementwise import UFUNCS
-from mpitrain.tape.traced import FUNCTIONS, Distributed, Operand, Traced, constant, flattened, mapped, plain
+from mpitrain.tape.rules.indexing import setitem
+from mpitrain.tape.traced import FUNCTIONS, Distributed, Operand, Traced, constant, flattened, mapped, overwrite, plain
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """The table: for a function of NumPy or of the tape, or the `forward` of a layer, what records a call of it."""
@@ -56,7 +57,8 @@ class Recorded(Distributed):
             raise NoOperator("mpitrain.grad in a forward")
         if local is None or local.dtype == self.dtype:
             return Recorded(self.graph, self.name, self.local, self.parts)
-        return Recorded(self.graph, value_of(np.real(self), local.dtype), self.local.real.astype(local.dtype))
+        value = wrapped(self.graph, value_of(np.real(self), local.dtype), local.dtype)
+        return Recorded(self.graph, value, self.local.real.astype(local.dtype))
 
     def resolved(self) -> NoReturn:
         self.graph.refusal = NoOperator(
@@ -68,9 +70,12 @@ class Recorded(Distributed):
 
     def apply(self, function: Any, /, *arguments: Any, **options: Any) -> Any:
         function = UFUNCS.get(function, function)
+        promotes, self.graph.promotes = self.graph.promotes, False  # the rules follow the tape
         try:
             if options.pop("out", None) is not None:
                 raise NoOperator(reason="writes into a plain array, expected a result for ONNX; write y = y + x")
+            if promotes:
+                arguments = _promoted(function, arguments, options)
             return RULES.get(function, _composed)(function, *arguments, **options)
         except NoOperator as error:
             self.graph.refusal = error if (name := _name_of(function)) is None else NoOperator(name, error.reason)
@@ -79,6 +84,8 @@ class Recorded(Distributed):
             if (name := _name_of(function)) is None:
                 raise
             raise NoOperator(name, f"has no operator in ONNX with these arguments, {LISTED}") from error
+        finally:
+            self.graph.promotes = promotes
 
     def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
         if method == "__call__":
@@ -86,6 +93,17 @@ class Recorded(Distributed):
         if method == "outer" and not options:
             return ufunc(np.reshape(operands[0], (*np.shape(operands[0]), *(1,) * np.ndim(operands[1]))), operands[1])
         return self.apply((ufunc, method), *operands, **{"axis": 0} | options)
+
+
+def _promoted(function: Any, arguments: tuple[Any, ...], options: Any) -> Any:
+    """Return the arguments with their recorded floats in float64, if NumPy's result for plain arrays has that type."""
+    if not callable(function) or function in (setitem, overwrite):
+        return arguments
+    examples = mapped(lambda one: one.local.copy() if isinstance(one, Recorded) else one, (arguments, options), False)
+    with np.errstate(all="ignore"):
+        if getattr(function(*examples[0], **examples[1]), "dtype", object) != np.float64:
+            return arguments
+    return mapped(lambda x: x.astype(float) if recorded_in(x) and x.dtype == "f" else x, arguments, False)
 
 
 def _composed(function: Any, *arguments: Any, **options: Any) -> Any:
@@ -117,12 +135,22 @@ def example_of(function: Callable[..., Any], /, *arguments: Any, **options: Any)
         return np.asarray(plain(function(*given[0], **given[1])))
 
 
+def wrapped(graph: OnnxGraph, value: str, dtype: np.dtype[Any]) -> str:
+    """Return a `value` with the overflow of its `dtype`, if that is an integer of fewer bits than the file's 64."""
+    if dtype.kind not in "iu" or dtype.itemsize == 8:
+        return value
+    least = np.iinfo(dtype).min
+    return graph.add("Add", graph.add("Mod", graph.add("Sub", value, least), 256**dtype.itemsize), least)
+
+
 def value_of(x: Any, dtype: Any = None) -> Any:
     """Return a real operand as the input of a node, in this type: the name of a recorded array, or else a constant."""
     if not isinstance(x, Recorded):
         return np.asarray(plain(x) if isinstance(x, Operand) else x, dtype)
-    if dtype is not None and np.dtype(dtype).char in "bBhHe" and not np.can_cast(x.dtype, dtype):
+    if dtype is not None and np.dtype(dtype).char in "bBhHeE" and not np.can_cast(x.dtype, dtype):
         raise NoOperator(f"astype({np.dtype(dtype)})", "would not round or wrap in ONNX, expected 32 or 64 bits")
-    if dtype is None or TYPES[np.dtype(dtype).kind] == TYPES[x.dtype.kind]:
+    if dtype is not None and np.dtype(dtype).char == "g":
+        raise NoOperator(f"astype({np.dtype(dtype)})", "has more digits than any type of ONNX, expected float64")
+    if dtype is None or type_in_file(dtype) == type_in_file(x.dtype):
         return x.name
-    return x.graph.add("Cast", x.name, to=TYPE_NUMBERS[np.dtype(dtype).kind])
+    return x.graph.add("Cast", x.name, to=TYPE_NUMBERS[type_in_file(dtype).name])

@@ -116,7 +116,7 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         }
         for ends in (proto.graph.input, proto.graph.output)
     )
-    is_double = proto.graph.input[0].type.tensor_type.elem_type == library("onnx", "ONNX").TensorProto.DOUBLE
+    is_double = proto.graph.input[0].type.tensor_type.elem_type == TYPE_NUMBERS["float64"]
     return Exported(next(shapes), next(shapes), len(content), worst, "float64" if is_double else "float32")
 
 
@@ -200,7 +200,9 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
     if scaling.of_inputs is not None and not isinstance(raw, tuple):
         mean, deviation = scaling.of_inputs
         graph.nodes.append(Node("Sub", ["input", mean.astype(inputs.dtype)], ["centred"], {}, ""))
-        raw = Recorded(graph, graph.add("Cast", "centred", to=TYPE_NUMBERS["f"]), (inputs - mean).astype(np.float32))
+        raw = Recorded(
+            graph, graph.add("Cast", "centred", to=TYPE_NUMBERS["float32"]), (inputs - mean).astype(np.float32)
+        )
         x = np.where(np.isnan(raw), 0, raw / deviation)
     found = _named("output", scaling.masked(raw, scaling.outputs(through(model, x))))
     if graph.refusal is not None:  # the network's code has caught it
@@ -209,7 +211,7 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
         raise UsageError(f"export_onnx: outputs named {', '.join(found)}, expected other names than the inputs have")
     if not all(isinstance(y, Recorded) and y.dtype.kind in TYPES for y in found.values()):
         raise UsageError("export_onnx: an output is complex or does not depend on the inputs, expected neither")
-    return graph, given, {name: (value_of(y), y.local) for name, y in found.items()}
+    return graph, given, {name: (value_of(y, TYPES[y.dtype.kind]), y.local) for name, y in found.items()}
 
 
 def _metadata(scaling: Scaling) -> dict[str, str]:

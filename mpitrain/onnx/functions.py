@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.modules import definitions
-from mpitrain.onnx.array import RULES, NoOperator, Recorded, example_of, recorded_in, value_of
-from mpitrain.onnx.graph import OnnxGraph
+from mpitrain.onnx.array import RULES, NoOperator, Recorded, example_of, recorded_in, value_of, wrapped
+from mpitrain.onnx.graph import OnnxGraph, type_in_file
 from mpitrain.tape import functions, traced
 from mpitrain.tape.primitive import Function
 from mpitrain.tape.rules import elementwise, fourier, indexing, products, reductions, shapes
@@ -29,8 +29,10 @@ def _written(emit: Emit) -> Function:
 
     def rule(function: Any, /, *arguments: Any, **options: Any) -> Recorded:
         graph, y = recorded_in(arguments, options)[0].graph, example_of(function, *arguments, **options)
+        if y.dtype == np.float64 and function in _IN_FLOAT64:
+            return _IN_FLOAT64[function](arguments[0].astype(y.dtype))
         if not any(_is_complex(one) for one in (y, *arguments)):
-            return Recorded(graph, emit(graph, y, *arguments, **options), y)
+            return Recorded(graph, wrapped(graph, emit(graph, y, *arguments, **options), y.dtype), y)
         if function not in _ON_PARTS:
             raise NoOperator(reason="has no operator in ONNX for complex numbers; use it on their real and imag parts")
         parts = _ON_PARTS[function](function, *arguments, **options)
@@ -49,13 +51,26 @@ def _defined(definition: Function) -> Function:
 
 def _each(operator: str, kind: Any = None) -> Emit:
     """Return how to write an operator whose operands have one type: this `kind`, or else that of the result."""
-    return lambda graph, y, *operands: graph.add(operator, *(value_of(one, kind or y.dtype) for one in operands))
+
+    def emit(graph: OnnxGraph, y: np.ndarray, *operands: Any) -> str:
+        values = [value_of(one, kind or y.dtype) for one in operands]
+        if y.dtype == np.float64 and operator == "MatMul":  # else ONNX Runtime 1.20 fuses it into a float32 operator
+            values = [graph.add("Neg", one) for one in values]
+        elif y.dtype == np.float64:  # ONNX Runtime drops a single number that is neutral in float32, as in x + 1e-300
+            values = [graph.add("Expand", one, y.shape) if _is_nearly_neutral(one) else one for one in values]
+        return graph.add(operator, *values)
+
+    return emit
+
+
+def _is_nearly_neutral(value: str | np.ndarray) -> bool:
+    return not isinstance(value, str) and value.size == 1 and bool(0 < abs(value) < 1e-44 or 0 < abs(value - 1) < 1e-7)
 
 
 def _compared(operator: str) -> Emit:
     def emit(graph: OnnxGraph, y: np.ndarray, *operands: Any) -> str:
-        has_floats = any(np.result_type(getattr(one, "dtype", one)).kind == "f" for one in operands)
-        return _each(operator, np.float32 if has_floats else np.int64)(graph, y, *operands)
+        kind = example_of(np.add, *operands).dtype
+        return _each(operator, type_in_file(kind) if kind.kind == "f" else np.int64)(graph, y, *operands)
 
     return emit
 
@@ -94,19 +109,33 @@ def _floor_divide(function: Any, a: Any, b: Any) -> Any:
     return _written(_each("Div"))(function, a - a % b, b)
 
 
+def _is_small(x: Any) -> Any:
+    """Return where a series up to the fifth power has all the digits of the type of `x`."""
+    return np.abs(x) < (2e-3 if x.dtype == np.float64 else 0.1)
+
+
 def _log1p(x: Any) -> Any:
     """Take a series near 0, where 1 + x would lose the digits of x."""
     s = x / (2 + x)
-    return np.where(np.abs(x) < 0.1, 2 * s * (1 + s * s * (1 / 3 + s * s / 5)), np.log(1 + x))
+    return np.where(_is_small(x), 2 * s * (1 + s * s * (1 / 3 + s * s / 5)), np.log(1 + x))
 
 
 def _expm1(x: Any) -> Any:
-    return np.where(np.abs(x) < 0.1, x * (1 + x / 2 * (1 + x / 3 * (1 + x / 4 * (1 + x / 5)))), np.exp(x) - 1)
+    return np.where(_is_small(x), x * (1 + x / 2 * (1 + x / 3 * (1 + x / 4 * (1 + x / 5)))), np.exp(x) - 1)
 
 
 def _nan_to_num(x: Any, *, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Any:
-    low, high = np.nan_to_num(np.array([-np.inf, np.inf], np.float32), posinf=posinf, neginf=neginf).tolist()
+    infinite = np.array([-np.inf, np.inf], np.result_type(x.dtype, np.float32))
+    low, high = np.nan_to_num(infinite, posinf=posinf, neginf=neginf).tolist()
     return np.where(np.isnan(x), nan, np.where(x == math.inf, high, np.where(x == -math.inf, low, x)))
+
+
+def _arctan(x: Any) -> Any:
+    """Return the arc tangent in float64: that of float32, and a step of Newton's method."""
+    x = np.clip(x, -1e30, 1e30)
+    angle = np.arctan(x.astype(np.float32)).astype(np.float64)
+    sin, cos = np.sin(angle), np.cos(angle)
+    return angle + (x * cos - sin) / (cos + x * sin)
 
 
 def _gelu(graph: OnnxGraph, y: np.ndarray, x: Any, slope: bool) -> str:
@@ -130,7 +159,7 @@ def _pad(graph: OnnxGraph, y: np.ndarray, x: Any, inside: tuple[slice, ...], sha
 
 def _getitem(graph: OnnxGraph, y: np.ndarray, x: Any, given: Any) -> str:
     """Write slices as one Slice, and all arrays of the index as one Gather along their joined axes."""
-    parts, shape, value = _parts_of(given, x.ndim), list(x.shape), value_of(x)
+    parts, shape, value = _parts_of(given, x.ndim), list(x.shape), value_of(x, y.dtype)
     gathers, on_axes = any(map(is_array, parts)), [part for part in parts if part is not None]
     taken = {at: part for at, part in enumerate(on_axes) if gathers and not isinstance(part, slice)}
     cuts = []
@@ -223,7 +252,7 @@ def _full_like(a: Any, fill_value: Any, dtype: Any = None, *, shape: Any = None)
 def _take_along(graph: OnnxGraph, y: np.ndarray, arr: Any, indices: Any, axis: int = -1) -> str:
     sides = list(y.shape)
     sides[axis] = arr.shape[axis]
-    whole = graph.add("Expand", value_of(arr), sides)
+    whole = graph.add("Expand", value_of(arr, y.dtype), sides)
     return graph.add("GatherElements", whole, graph.add("Expand", value_of(indices), y.shape), axis=axis)
 
 
@@ -232,7 +261,7 @@ def _take_along(graph: OnnxGraph, y: np.ndarray, arr: Any, indices: Any, axis: i
 
 def _sum(graph: OnnxGraph, y: np.ndarray, x: Any, axes: Any, keepdims: bool, count: int | None = None) -> str:
     total = graph.add("ReduceSum", value_of(x, y.dtype), axes, keepdims=int(keepdims), noop_with_empty_axes=1)
-    return total if count is None else graph.add("Div", total, float(count))
+    return total if count is None else graph.add("Div", total, np.asarray(count, y.dtype))
 
 
 def _extreme(graph: OnnxGraph, y: np.ndarray, x: Any, function: str, axes: Any, keepdims: bool) -> str:
@@ -241,7 +270,7 @@ def _extreme(graph: OnnxGraph, y: np.ndarray, x: Any, function: str, axes: Any, 
     if x.dtype.kind != "f":
         return found
     gaps = graph.add("ReduceMax", value_of(np.isnan(x), np.float32), axes, **options)  # ONNX Runtime skips them
-    return graph.add("Where", graph.add("Greater", gaps, 0.0), math.nan, found)
+    return graph.add("Where", graph.add("Greater", gaps, 0.0), np.asarray(math.nan, y.dtype), found)
 
 
 def _position(operator: str) -> Emit:
@@ -339,7 +368,7 @@ _ON_PARTS: dict[Any, Function] = {
     np.conjugate: lambda _, x: (x.real, -x.imag),
     np.absolute: lambda _, x: (np.sqrt(x.real**2 + x.imag**2),),
     np.exp: lambda _, x: (np.exp(x.real) * np.cos(x.imag), np.exp(x.real) * np.sin(x.imag)),
-    elementwise._astype: lambda _, x, dtype: _split(x),
+    elementwise._astype: lambda _, x, dtype: tuple(part.astype(np.finfo(dtype).dtype) for part in _split(x)),
 }
 
 _NAMES = """
@@ -352,7 +381,6 @@ _NAMES = """
 _WRITTEN: dict[Any, Emit] = {
     **{getattr(np, pair.partition(":")[0]): _each(pair.partition(":")[2]) for pair in _NAMES.split()},
     np.isnan: _each("IsNaN", np.float32),
-    np.isinf: _each("IsInf", np.float32),
     np.equal: _compared("Equal"),
     np.less: _compared("Less"),
     np.less_equal: _compared("LessOrEqual"),
@@ -401,6 +429,7 @@ _DEFINED: dict[Any, Function] = {
     np.logaddexp: lambda a, b: np.maximum(a, b) + elementwise._softplus(np.where(a == b, 0, -np.abs(a - b))),
     np.trunc: lambda x: np.sign(x) * np.floor(np.abs(x)),
     np.not_equal: lambda a, b: ~(a == b),
+    np.isinf: lambda x: (x == math.inf) | (x == -math.inf),
     np.isfinite: lambda x: ~(np.isnan(x) | np.isinf(x)),
     np.nan_to_num: _nan_to_num,
     np.invert: _of_truth(np.logical_not),
@@ -430,6 +459,23 @@ _DEFINED: dict[Any, Function] = {
     indexing.setitem: _setitem,
     traced.overwrite: _overwrite,
 }
+
+
+_IN_FLOAT64: dict[Any, Function] = {
+    np.cos: lambda x: 1 - 2 * np.square(np.sin(x / 2)),
+    np.tan: lambda x: np.sin(x) / np.cos(x),
+    np.arctan: _arctan,
+    np.arcsin: lambda x: _arctan(x / np.sqrt((1 - x) * (1 + x))),
+    np.arccos: lambda x: 2 * _arctan(np.sqrt((1 - x) / (1 + x))),
+    np.sinh: lambda x: (np.expm1(x) - np.expm1(-x)) / 2,
+    np.cosh: lambda x: (np.exp(x) + np.exp(-x)) / 2,
+    np.arcsinh: lambda x: np.sign(x) * np.log1p(np.abs(x) + np.abs(x) / (1 / np.abs(x) + np.hypot(1 / x, 1))),
+    np.arccosh: lambda x: np.log1p(x - 1 + np.sqrt(x - 1) * np.sqrt(x + 1)),
+    np.arctanh: lambda x: (np.log1p(x) - np.log1p(-x)) / 2,
+    elementwise.logistic: lambda x: 1 / (1 + np.exp(-x)),
+    elementwise._softplus: lambda x: np.maximum(x, 0) + np.log1p(np.exp(-np.abs(x))),
+}
+"""The functions whose operators some versions of ONNX Runtime have only for float32, or with too few digits."""
 
 
 def _custom_gradient(function: Any) -> None:

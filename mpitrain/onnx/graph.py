@@ -22,7 +22,12 @@ TYPES: dict[str, np.dtype[Any]] = {
     "u": np.dtype(np.int64),
     "b": np.dtype(bool),
 }
-TYPE_NUMBERS = {"f": 1, "i": 7, "u": 7, "b": 9}  # of onnx.TensorProto
+TYPE_NUMBERS = {"float32": 1, "int64": 7, "bool": 9, "float64": 11}  # of onnx.TensorProto
+
+
+def type_in_file(dtype: Any) -> np.dtype[Any]:
+    """Return the type in which the file computes with numbers of this `dtype`."""
+    return np.dtype(dtype) if np.dtype(dtype) == np.float64 else TYPES[np.dtype(dtype).kind]
 
 
 class Node(NamedTuple):
@@ -36,12 +41,17 @@ class Node(NamedTuple):
 
 
 class OnnxGraph:
-    """The `nodes` of a forward. Its numbers are float32 or int64. Names of values begin with the `prefix`."""
+    """The `nodes` of a forward. Names of values begin with the `prefix`.
+
+    Attributes:
+        promotes: The running code gets plain arrays in `predict`, so constants widen them, as in NumPy.
+    """
 
     def __init__(self, prefix: str = "") -> None:
         self._prefix = prefix
         self.nodes: list[Node] = []
         self.refusal: UsageError | None = None
+        self.promotes = False
 
     def add(self, operator: str, *inputs: Any, output: int = 0, **attributes: Any) -> str:
         """Append a node, and return the name of one `output`. An input is a name, or else a constant."""
@@ -55,7 +65,7 @@ class OnnxGraph:
 
 def _constant(value: Any) -> np.ndarray:
     array = np.asarray(value, np.int64 if isinstance(value, tuple | list) else None)
-    return array.astype(TYPES[array.dtype.kind], copy=False)
+    return array.astype(np.float32 if type(value) is float else type_in_file(array.dtype), copy=False)
 
 
 def model_of(
@@ -132,17 +142,17 @@ def _for_any_size(graph: OnnxGraph, node: Node, small: Any, large: Any) -> str |
     """Return an input of a `node`, given what it was in both recordings. What differs is linear in the size."""
     if isinstance(small, str) or np.array_equal(small, large, equal_nan=True):
         return small
-    kind, (few, more) = small.dtype.kind, RECORDED_SIZES
+    kind, (few, more) = small.dtype.name, RECORDED_SIZES
 
     def line(first: np.ndarray, step: np.ndarray, at: str) -> str:
-        at = graph.add("Cast", at, to=TYPE_NUMBERS[step.dtype.kind])
+        at = graph.add("Cast", at, to=TYPE_NUMBERS[step.dtype.name])
         return graph.add("Cast", graph.add("Add", graph.add("Mul", at, step), first), to=TYPE_NUMBERS[kind])
 
     def rise(low: np.ndarray, high: np.ndarray) -> np.ndarray:
         with np.errstate(invalid="ignore"):
             return np.where(low == high, 0, high - low)
 
-    small, large = (one.astype(np.int64) if kind == "b" else one for one in (small, large))
+    small, large = (one.astype(np.int64) if kind == "bool" else one for one in (small, large))
     if small.shape == large.shape:
         if node.operator == "Reshape" and np.count_nonzero(small != large) == 1 and 0 not in small:
             return np.where(small == large, small, -1)

@@ -5,6 +5,7 @@ Our channels are last, and those of ONNX first. Runtimes remove the transposes b
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, reduce
 from typing import Any
 
@@ -48,7 +49,12 @@ def through(layer: Layer, x: Any) -> Any:
     recording.like = np.empty(0, np.float32)
     token = RECORDING.set(recording)
     try:
-        return layer._apply(x) if hasattr(layer, "_apply") else Layer.__call__(layer, x)
+        if hasattr(layer, "_apply"):
+            return layer._apply(x)
+        is_wide = any(one.dtype == np.float64 for one in recorded_in(x))
+        if type(layer) is Sequential or (is_wide and type(layer).forward not in RULES):
+            return _ByRule(layer).forward(x, INFERENCE)[0]  # a call would cast to float32, as only a module does
+        return Layer.__call__(layer, x)
     finally:
         RECORDING.reset(token)
 
@@ -65,13 +71,16 @@ class _ByRule(Layer):
             return layer.forward(x, call)
         if call.mask is not None:
             raise NoOperator(named(layer), "gets a padding mask, expected none for ONNX; export for one length")
-        if forward in RULES and (y := RULES[forward](layer, x)) is not None:
-            return y, None
+        graph = recorded_in(x)[0].graph
+        promotes, graph.promotes = graph.promotes, forward not in RULES
         try:
-            if forward not in RULES and not is_built_in(layer):
-                return layer.forward(x, call)[0], None
-        except (TypeError, AttributeError, ValueError):  # it does more than to call NumPy's functions
-            pass
+            if forward in RULES and (y := RULES[forward](layer, x)) is not None:
+                return y, None
+            with suppress(TypeError, AttributeError, ValueError):  # it does more than to call NumPy's functions
+                if forward not in RULES and not is_built_in(layer):
+                    return layer.forward(x, call)[0], None
+        finally:
+            graph.promotes = promotes
         raise NoOperator(named(layer), f"has no operator in ONNX, {LISTED}; or write it as an nn.Module")
 
 

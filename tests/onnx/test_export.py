@@ -76,12 +76,14 @@ WITHOUT_OPERATOR = re.compile(
 @pytest.mark.parametrize(
     "case", [pytest.param(one, marks=[pytest.mark.thorough] * (at % 5 > 0)) for at, one in enumerate(CASES)], ids=str
 )
-def test_functions_have_the_results_of_numpy_or_are_refused(case, tmp_path):
+@pytest.mark.parametrize("dtype", ["float32", pytest.param("float64", marks=pytest.mark.thorough)])
+def test_functions_have_the_results_of_numpy_or_are_refused(case, dtype, tmp_path):
     names = arrays_of((3, 4, 5), np.float32)
     parts = [part(names[letter]) for letter in case.letters for part in (np.real, np.imag)]
     ends = np.cumsum([one.size for one in parts])
 
     def function(x):
+        x = x.astype(dtype)
         given = [one.reshape(like.shape) for one, like in zip(np.split(x[-1], ends[:-1]), parts, strict=True)]
         arrays = {
             letter: real + 1j * imag if np.iscomplexobj(names[letter]) else real
@@ -99,6 +101,10 @@ def test_functions_have_the_results_of_numpy_or_are_refused(case, tmp_path):
     mpitrain.export_onnx(Function(function), x, tmp_path / "net.onnx")
     real, imag = run(tmp_path / "net.onnx", x)[0][0]
     np.testing.assert_allclose(real + 1j * imag, by_numpy(case, names), rtol=2e-4, atol=2e-4)
+    if dtype == "float64":
+        fine = Function(lambda x: np.sin(1e5 * function(x)))  # which shows the digits that float32 lacks
+        mpitrain.export_onnx(fine, x, tmp_path / "net.onnx")
+        np.testing.assert_allclose(run(tmp_path / "net.onnx", x)[0], fine.predict(x), atol=1e-5)
 
 
 def written(x):
@@ -232,3 +238,38 @@ def test_a_file_that_would_be_wrong_is_not_written(function, tmp_path):
 def test_inputs_that_cannot_be_recorded(inputs, told, tmp_path):
     with pytest.raises(UsageError, match=told):
         mpitrain.export_onnx(Function(np.sin), inputs, tmp_path / "net.onnx")
+
+
+OTHER_TYPES = {
+    "a tiny number": (Function, lambda x: np.log(np.exp(9 * -abs(x.astype(float))) + 1e-300)),
+    "int32": (Function, lambda x: x.astype(np.int32) * 100_000_000 / 2),
+    "astype": (Function, lambda x: np.log(1 + np.exp(x.astype(float)))),
+    "a sum": (Function, lambda x: np.log(np.exp(x.sum(1, dtype=float)))),
+    "zeros": (Function, lambda x: np.log(np.cosh(np.zeros_like(x, float) + x))),
+    "integers": (Function, lambda x: np.log(np.exp(x.astype(int) / 2))),
+    "complex": (Function, lambda x: np.log(abs(np.exp(x.astype(complex))))),
+    "a comparison": (Function, lambda x: x * (np.exp(x.astype(float)) < 1e45) + np.isinf(np.exp(x.astype(float)))),
+    "a scalar in a layer": (OwnBackward, lambda x: np.log(np.exp(x / np.sqrt(2)) * 2)),
+    "an array in a layer": (OwnBackward, lambda x: np.log(np.exp(x @ np.eye(4)).sum(axis=1))),
+}
+
+
+@pytest.mark.parametrize("name", OTHER_TYPES)
+def test_the_file_has_the_range_of_numpys_type(name, tmp_path):
+    kind, function = OTHER_TYPES[name]
+    mpitrain.export_onnx(nn.Sequential(kind(function)), ROWS, tmp_path / "net.onnx")
+    (found,) = run(tmp_path / "net.onnx", 100 * ROWS)
+    assert found.dtype == np.float32
+    np.testing.assert_allclose(found, function(100 * ROWS), rtol=1e-6, atol=1e-6)
+
+
+def test_float64_passes_from_one_custom_layer_to_the_next(tmp_path):
+    model = nn.Sequential(OwnBackward(lambda x: np.exp(x.astype(float))), OwnBackward(np.log))
+    mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx")
+    np.testing.assert_allclose(run(tmp_path / "net.onnx", 100 * ROWS)[0], 100 * ROWS, rtol=1e-6)
+
+
+@pytest.mark.parametrize("name", ["longdouble", "float16"])
+def test_other_floats_are_refused_by_name(name, tmp_path):
+    with pytest.raises(UsageError, match=rf"astype\({np.dtype(name)}\)"):
+        mpitrain.export_onnx(Function(lambda x: x.astype(name) * 2), ROWS, tmp_path / "net.onnx")
