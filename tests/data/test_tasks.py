@@ -108,6 +108,12 @@ def test_the_other_tags_show_whether_a_line_is_a_comment(read, line, tags, is_wo
     assert ("3 lines with # could be comments or words" in str(samples.report.notes)) == is_noted
 
 
+@pytest.mark.parametrize(("line", "is_noted"), [("My corpus", True), ("Export 2024", True), ("Ivo B-PER", False)])
+def test_a_title_that_is_read_as_a_word_gets_a_note(read, line, is_noted):
+    samples = read("bert", "a.conll", f"{line}\n\n" + "tea B-X\nis O\n\n" * 3)
+    assert ("if that is a title" in str(samples.report.notes)) == is_noted
+
+
 def test_a_run_that_took_comments_for_words_goes_on_so(read):
     new = read("bert", "a.conll", "# DOC-A\ntea B-X\nis O\n\n" * 3).schema
     old = replace(new, target_spelling="", classes=(*new.classes, "DOC-A"))

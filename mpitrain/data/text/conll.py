@@ -8,7 +8,7 @@ The first sentences show which column has what. The schema stores their numbers,
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import dropwhile, groupby, islice
 from pathlib import Path
@@ -197,7 +197,7 @@ def _comments(request: Request, path: Path, columns: TagColumns | None) -> tuple
     """Return the line numbers of a file's comments, and notes on doubtful lines. None unless the words stand first."""
     if (columns := _own_columns(request, path, columns)) is None or columns.word:
         return None, []
-    tags, marked = set[str](), list[tuple[int, list[str], bool]]()
+    tags, marked = Counter[str](), list[tuple[int, list[str], bool]]()
     is_leading = True
     for number, line in enumerate(lines_of(request, path), 1):
         if _is_comment(line):
@@ -207,24 +207,28 @@ def _comments(request: Request, path: Path, columns: TagColumns | None) -> tuple
         elif not line.strip():
             is_leading = True
         elif len(row) == columns.width and (tags or not HEADER.fullmatch(" ".join(row))):
-            tags.add(row[columns.tag])
+            tags[row[columns.tag]] += 1
             is_leading = False
     comments, doubts = list[int](), dict[bool, list[str]]()
     for number, row, is_leading in marked:
-        is_comment, is_certain = _judge(row, is_leading, columns, tags)
+        is_comment, is_certain = _judge(row, is_leading, columns, tags.keys())
         comments += [number] * is_comment
         if not is_certain:
             doubts.setdefault(is_comment, []).append(f"line {number:,}: {shortened(' '.join(row), 40)!r}")
     where = "" if path == request.path else f"{path.name}: "
-    return comments, [
+    notes = [
         f"{where}{counted(len(lines), 'line')} with # could be comments or words; taken as "
         f"{'comments' if is_comment else 'words'}, such as {lines[0]}; write a comment as '# name = value', or number "
         f"the words in a first column"
         for is_comment, lines in doubts.items()
     ]
+    first = next(iter(tags), "O")
+    if tags[first] == 1 and not (ENTITY_TAG.fullmatch(first) or OTHER_TAG.fullmatch(first)):
+        notes.append(f"{where}only the first word has the tag {shortened(first, 40)!r}; if that is a title, remove it")
+    return comments, notes
 
 
-def _judge(row: list[str], is_leading: bool, columns: TagColumns, tags: set[str]) -> tuple[bool, bool]:
+def _judge(row: list[str], is_leading: bool, columns: TagColumns, tags: Collection[str]) -> tuple[bool, bool]:
     """Return whether a line with # is a comment, and whether that is certain, given the `tags` of the other words."""
     is_setting = bool(re.match(r"#+ ?[\w.-]+ ?=", " ".join(row[: columns.tag or None])))
     if len(row) != columns.width:  # inside a sentence it is refused
