@@ -228,16 +228,16 @@ WRITTEN_TOGETHER = ({"failures", "useful_share", "snapshot_seconds"}, {"details"
 """Keys that we write into a summary all or none."""
 
 
-def _keys_of_callbacks(summary: dict[str, Any]) -> set[str]:
-    """Return the keys that are named like ours, but must be a callback's. Up to 0.5.0, a summary did not list those."""
-    partial = {key for keys in WRITTEN_TOGETHER if not keys <= summary.keys() for key in keys}
-    return partial | {key for key in ("best", "judged_by") if not isinstance(summary.get(key), dict | None)}
+def _without_clashes(summary: dict[str, Any]) -> dict[str, Any]:
+    """Drop the entries that are named like ours, but must be a callback's. Up to 0.5.0, a summary did not list them."""
+    foreign = {key for keys in WRITTEN_TOGETHER if not keys <= summary.keys() for key in keys}
+    foreign |= {key for key in ("best", "judged_by") if not isinstance(summary.get(key), dict | None)}
+    return {key: value for key, value in summary.items() if key not in foreign}
 
 
 def migrate_summary(summary: dict[str, Any]) -> dict[str, Any]:
     """Return the content of a summary.json with what earlier formats lack and can be known."""
-    foreign = _keys_of_callbacks(summary)
-    summary = {key: value for key, value in summary.items() if key not in foreign}
+    summary = _without_clashes(summary)
     for score in (task.score for task in (CLASSES, NEXT_BYTE, NUMBERS) if "mesh" not in summary):
         if f"test_{score.key}" in summary:
             shown = {"score": score.label, "shown_score": score.shown(summary[f"test_{score.key}"])}

@@ -114,7 +114,6 @@ def test_a_callback_may_use_all_our_keys_in_the_summary(here, capsys, order):
         "shares",
         "learners",
         "expert_loads",
-        "gain_by_int16",
         "test_note",
     ]
     entries = dict.fromkeys({*ours, *optional} - {"folder"}, "not ours") | {"test_auc": 0.8125}

@@ -30,8 +30,8 @@ SWEEPS = {
     for path in sorted(HERE.glob("*/sweeps.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in run}
-"""The programs that print notes on their models or data before they train."""
+WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in run or "forecast" in run}
+"""The programs and options that print notes on their models or data before they train."""
 
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
 QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
