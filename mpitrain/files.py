@@ -8,7 +8,7 @@ import os
 import tomllib
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -135,6 +135,15 @@ def read(path: Path, expected: str) -> bytes:
             raise unreadable(path, fault, expected) from None
 
 
+def first_bytes(path: Path) -> bytes:
+    """Return the first 64 bytes of a regular file; none if there is no such file, or it cannot be read."""
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(64)
+    return b""
+
+
 def size(path: Path, expected: str) -> int:
     """Bytes of a file that can be opened."""
     try:
@@ -180,12 +189,6 @@ def write_at_once(
 def private_name(path: Path) -> Path:
     """Return a name under which to begin a file, which another job that writes the same file does not use."""
     return path.with_name(f"{path.name[:50]}.{os.urandom(4).hex()}.unfinished")
-
-
-def check_writable(option: str, path: Path) -> None:
-    """`UsageError`, naming the option, where a file cannot be written."""
-    if path.is_dir() or not os.access(path.absolute().parent, os.W_OK):
-        raise UsageError(f"{option} {path}: expected a file in a folder where you can write")
 
 
 def write_asked(option: str, path: Path, content: str | Iterable[bytes | memoryview]) -> None:

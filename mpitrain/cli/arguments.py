@@ -13,7 +13,6 @@ from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed, own_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable
 from mpitrain.sizes import parse_size
 from mpitrain.training.command.flags import Whole
 
@@ -75,7 +74,6 @@ def sizes_of(texts: Iterable[str]) -> list[int]:
 
 def check_picture(path: Path) -> None:
     """`UsageError` where --plot cannot draw."""
-    check_writable("--plot", path)
     if path.suffix not in (".svg", ".png", ".pdf"):
         raise UsageError(f"--plot {path}: expected a name that ends in .svg, .png or .pdf")
     if find_spec("matplotlib") is None:

@@ -14,15 +14,17 @@ from mpitrain.cli.arguments import Sizes, check_picture, find_typed, sizes_of
 from mpitrain.cli.bench_memory import memory
 from mpitrain.cli.bench_step import step
 from mpitrain.cli.explain import explained
+from mpitrain.cli.inputs import algorithm_files, tuning_file
 from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_json
+from mpitrain.files import write_json
 from mpitrain.measure.alternating import environment
 from mpitrain.measure.contenders import (
     BENCHED,
 )
 from mpitrain.measure.records import Measurement, Record, records_of
+from mpitrain.outputs import check_outputs
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 
@@ -133,8 +135,9 @@ DEFAULTS = Options()
 def check_place(world: World, options: Options) -> None:
     """`UsageError` where there is no room for the largest data, or a file cannot be written."""
     check_room(world, max(options.sizes))
-    if options.json is not None and world.rank == 0:
-        check_writable("--json", options.json)
+    if world.rank == 0:
+        inputs = [tuning_file(options.tuning), options.predict, *algorithm_files(options.algorithm)]
+        check_outputs({"--json": options.json, "--plot": options.plot}, inputs)
     if options.plot is not None and world.rank == 0:
         check_picture(options.plot)
 

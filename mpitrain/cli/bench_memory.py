@@ -12,12 +12,14 @@ from cyclopts import Parameter
 from rich.table import Table
 
 from mpitrain.array import Array
+from mpitrain.cli.inputs import training_files
 from mpitrain.console import Console
 from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool
 from mpitrain.nn.cost import counting, owned
+from mpitrain.outputs import check_outputs
 from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
@@ -136,7 +138,7 @@ def memory(
     config = options.completed()
     if config.device != "cpu":
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
-    from mpitrain.engines.agreement import agreed
+    from mpitrain.engines.agreement import agreed, from_rank_0
     from mpitrain.engines.init import init
     from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for
@@ -144,6 +146,7 @@ def memory(
     with init(config.engine, tuning=config.tuning) as world:
         config = with_model(world, config)
         dataset = samples_for(world, config)
+        from_rank_0(world, lambda: check_outputs({"--json": json}, training_files(options, dataset)))
         measured = footprint(world, config.suited(dataset), dataset)
         if world.rank == 0:
             Console().print(table(measured, top))

@@ -10,9 +10,11 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
+from mpitrain.cli.inputs import training_files
 from mpitrain.console import Console
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
+from mpitrain.outputs import check_outputs
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
 from mpitrain.training.description.options import Engine
@@ -58,10 +60,11 @@ def step(
         Write the numbers to this file.
     """
     options = lasting(MEASURED[model], steps, algorithm=algorithm, engine=engine, bucket_bytes=bucket_bytes, seed=seed)
-    from mpitrain.engines.agreement import agreed
+    from mpitrain.engines.agreement import agreed, from_rank_0
     from mpitrain.engines.init import init
 
     with init(engine) as world:
+        from_rank_0(world, lambda: check_outputs({"--json": json}, training_files(options)))
         measured = measure(world, options, steps)
         if world.rank == 0:
             Console().print(_table(measured))

@@ -6,15 +6,17 @@ import numpy as np
 
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.cli.bench import check_room, room
+from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.shared.tables import TILE
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, read, write_asked
+from mpitrain.files import read, write_asked
 from mpitrain.measure.alternating import machine_of, method_of
 from mpitrain.measure.calibration import MEASURED, flat_network, measure, network_text
 from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
 from mpitrain.measure.costs.model import CostModel, Sample, fit
 from mpitrain.measure.costs.terms import COUNTED
+from mpitrain.outputs import check_outputs
 from mpitrain.sizes import KIB, MIB, format_size
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
@@ -74,7 +76,7 @@ def _check(world: World, out: Path, sizes: list[int]) -> tuple[Calibration, ...]
     if world.rank != 0:
         return ()
     for path in (out, out.with_suffix(".toml")):
-        check_writable("--out", path)
+        check_outputs({"--out": path}, [tuning_file()])
     if out.suffix == ".toml" or not out.is_file() or b"\ntopology = " in read(out, "a calibration"):
         return ()  # 0.2.0 wrote the flat network under any name
     return read_calibrations(out, "--out")

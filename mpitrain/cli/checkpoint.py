@@ -14,10 +14,11 @@ from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.nn.notes import annotate
+from mpitrain.outputs import check_outputs
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_network, saved_run, weights_of
@@ -134,7 +135,7 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
 def _export_onnx(run: Path, output: Path, best: bool) -> int:
     from mpitrain.onnx.export import PRETRAINED, export_onnx, random_samples
 
-    check_writable("--output", output)
+    check_outputs({"--output": output}, inputs=())
     if RunFolder(run).pretrained.exists():
         raise UsageError(f"{run}: {PRETRAINED}")
     if not RunFolder(run).config.exists() and RunFolder(run).saved_steps:
@@ -153,7 +154,7 @@ def _export_onnx(run: Path, output: Path, best: bool) -> int:
 
 
 def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
-    check_writable("--output", output)
+    check_outputs({"--output": output}, inputs=())
     arrays: Mapping[str, np.ndarray]
     if layout == "mpitrain":
         saved = newest_in(run)

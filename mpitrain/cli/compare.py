@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from mpitrain.cli.train import on_ranks
+from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import Diverged, UsageError
@@ -39,6 +39,7 @@ def compare(
     """
     trials = [Trial(name, configured(options, name)) for name in dict.fromkeys(listed(strategies))]
     signals = TrialSignals()
+    check_trace([trial.config for trial in trials])
     return for_launcher(on_ranks(trials[0].config, partial(_train, trials, signals), signals))
 
 

@@ -13,6 +13,7 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
+from mpitrain.cli.inputs import tuning_file
 from mpitrain.console import Console, styled
 from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
 from mpitrain.doctor.facts import PROBES, Facts, look
@@ -24,6 +25,7 @@ from mpitrain.files import write_json
 from mpitrain.launch.environment import HEAD_START, environment_rank, extra_start_seconds, stdout_terminal
 from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import wrong_launcher
+from mpitrain.outputs import check_outputs
 
 if TYPE_CHECKING:
     from mpitrain.doctor.evidence import Evidence
@@ -64,13 +66,19 @@ def doctor(
         evidence.meet(here, has_mpi)
     report = _report_alone(here) if alone else _report_of_ranks(here)
     findings = [] if report is None else diagnose(report)
+    refusal = ""  # raised at the end, when no other rank waits for this one
     if report is not None:
         if json_file is not None and speaks:
-            write_json(json_file, {
+            content = {
                 "findings": [finding._asdict() for finding in findings],
                 "ranks": list(report.ranks),
                 "launch": report.trial._asdict() if report.trial else None,
-            })  # fmt: skip
+            }
+            try:
+                check_outputs({"--report": report_file, "--json": json_file}, [tuning_file()])
+                write_json(json_file, content)
+            except UsageError as error:
+                refusal = str(error)
         ranks = f"{len(report.ranks)} ranks" if len(report.ranks) > 1 else "one process"
         _console().print(styled(f"mpitrain {here['mpitrain']} on {here['host']}, {ranks}\n", "bold"))
         _show(findings)
@@ -91,6 +99,8 @@ def doctor(
     _console().print(styled(f"\n{text}{'.' * bool(failed and where)}{where}", STYLES[FAIL if failed else OK]))
     if not alone and not here["library"]:
         abort_without_mpi(1)
+    if refusal:
+        raise UsageError(refusal, agreed=True)
     return int(bool(failed))
 
 

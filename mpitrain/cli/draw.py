@@ -6,10 +6,12 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, ranks_for, ring_of_sequence
+from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
+from mpitrain.outputs import check_outputs
 from mpitrain.training.command.flags import Whole
 
 
@@ -52,8 +54,7 @@ def draw(
     """
     if network is not None and (html is None or collective == "pipeline"):
         raise UsageError("draw --network: expected --html too, and no pipeline: it sets the times that a page shows")
-    if html is not None:
-        check_writable("--html", html)
+    check_outputs({"--html": html}, [network, *algorithm_files(algorithm)])
     if collective == "pipeline":
         draw_pipelines(algorithm, ranks_for([], ranks, 4), microbatches, html, code)
         return

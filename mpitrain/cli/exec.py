@@ -16,13 +16,15 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.arguments import nbytes_of
+from mpitrain.cli.inputs import algorithm_files, tuning_file
 from mpitrain.cli.train import network_of
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
-from mpitrain.files import check_writable, write_json
+from mpitrain.files import write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
 from mpitrain.training.loop.signals import TRY_AGAIN
@@ -115,9 +117,7 @@ def exec(
         return on_real_ranks(command, algorithm, torch, report, json)
     if torch or algorithm != "auto":
         raise UsageError("exec --virtual: expected no --algorithm or --torch, which are for real ranks")
-    for option, path in (("--json", json), ("--trace", trace)):
-        if path is not None:
-            check_writable(option, path)
+    check_outputs({"--json": json, "--trace": trace}, [network, *_named_files(command)])
     config = Config(virtual=virtual, network=network, slow=slow).completed()
     config.check(Ranks(virtual))
     found = network_of(config)
@@ -149,10 +149,16 @@ def exec(
     return 0
 
 
+def _named_files(command: Sequence[str]) -> list[str]:
+    """Return the words of a program's command line that may be files which it reads, and the program itself."""
+    module = [f"{name.replace('.', '/')}.py" for name in command[1:2] if command[0] == "-m"]
+    return [*module, *command, *(word.partition("=")[2] for word in command)]
+
+
 def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: bool, json: Path | None) -> int:
     """As many as mpirun has started; one without it."""
     from mpitrain.programs.real_ranks import Meter, stand_in  # isort: skip - starts MPI, before what ends it
-    from mpitrain.engines.agreement import agreed
+    from mpitrain.engines.agreement import agreed, from_rank_0
     from mpitrain.engines.init import init
     from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.programs.run import program_of
@@ -170,6 +176,9 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
     os.register_at_fork(after_in_child=ignore_warning)
     program, sys.argv = agreed(world, lambda: program_of(command))
+    if json is not None:  # whose folder the program may yet make
+        inputs = [*_named_files(command), *algorithm_files(algorithm), tuning_file()]
+        from_rank_0(world, lambda: check_nothing_lost({"--json": json}, inputs))
     if launched is None:
         virtual = "" if torch else f"exec --virtual 4 {command[0]}, or "
         what = f"{command[0]} runs on one rank; for more: {virtual}mpitrain run -n 4 {command[0]}"

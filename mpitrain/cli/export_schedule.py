@@ -3,12 +3,14 @@
 from pathlib import Path
 
 from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, ranks_for
+from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Opaque, segments_of
 from mpitrain.collectives.formats.goal import to_goal
 from mpitrain.collectives.formats.msccl_export import to_msccl
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
+from mpitrain.outputs import check_outputs
 
 MOST_RANKS = 1 << 16
 
@@ -50,7 +52,7 @@ def export_schedule(
         raise UsageError(f"--output {output}: expected a name that ends in .xml for MSCCL, or in .goal for LogGOPSim")
     if suffix == ".goal" and nbytes is None:
         raise UsageError(f"--output {output}: GOAL lists the bytes of each message: expected --nbytes, such as 1M")
-    check_writable("--output", output)
+    check_outputs({"--output": output}, algorithm_files(algorithm))
     found, *others = algorithms(collective, algorithm).values()
     if others:
         raise UsageError(f"--algorithm {algorithm}: expected one algorithm, since a file holds one")

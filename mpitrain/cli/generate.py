@@ -12,14 +12,16 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.cli.inputs import files_in
 from mpitrain.cli.launched import ranks_of_command
 from mpitrain.data.text.prompts import Record, read_prompts, record_of
 from mpitrain.data.text.tokenizer import Tokenizer
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.launch.environment import stdout_terminal
+from mpitrain.outputs import check_outputs
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, Whole
 from mpitrain.training.command.generation import Answered, LanguageModel, check_drawing, check_memory
@@ -83,7 +85,7 @@ def generate(
     texts, notes = prompt or ("The ",), list[str]()
     with ranks_of_command() as hosts, on_device(hosts, device) as (world, own_device):
         if output is not None:
-            from_rank_0(world, lambda: _check_output(output, prompts))
+            from_rank_0(world, lambda: _check_output(output, prompts, tokenizer))
         if prompts is not None:
             agreed(world, lambda: next(read_prompts(prompts, encoding, notes)))
         saved = saved_network(world, run, best=best)
@@ -113,12 +115,10 @@ def generate(
     return 0
 
 
-def _check_output(output: Path, prompts: Path | None) -> None:
-    check_writable("--output", output)
+def _check_output(output: Path, prompts: Path | None, tokenizer: str | None) -> None:
+    check_outputs({"--output": output}, [prompts, *files_in(tokenizer)])
     if output.suffix.lower() in (".nc", ".onnx", ".npy", ".csv", ".tsv", ".xlsx", ".parquet"):
         raise UsageError(f"--output {output}: expected a name for JSON Lines, such as {output.stem}.jsonl")
-    if prompts is not None and prompts.exists() and output.exists() and output.samefile(prompts):
-        raise UsageError(f"--output {output}: expected another file than the prompts, which would be lost")
 
 
 def _line(record: Record, answer: str) -> str:

@@ -11,11 +11,11 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from cyclopts import Parameter
 
+from mpitrain.cli.inputs import files_in
 from mpitrain.cli.launched import ranks_of_command
 from mpitrain.cli.options import with_other_data
 from mpitrain.cli.prediction_output import Answers, check_format, show
 from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.loading.folders import STORES, ending, stores_in
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
@@ -23,12 +23,12 @@ from mpitrain.data.wording import counted
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once
 from mpitrain.ops.product_precision import enough_samples
+from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
@@ -92,11 +92,12 @@ def predict(
     run, file, options = _run_and_file(run, file, options)
     with ranks_of_command() as hosts, on_device(hosts, device) as (world, own_device):
         if output is not None:
-            from_rank_0(world, lambda: _check_output(output, file))
+            from_rank_0(world, lambda: check_outputs({"--output": output}, [file]))
         readings = _readings(world, _runs_in(world, run), best, file, options)
         answers, samples = Answers(readings[0].schema, ensemble=len(readings) > 1), readings[0].samples
         agreed(world, lambda: _check_ensemble(readings))
         if output is not None:
+            from_rank_0(world, lambda: check_nothing_lost({"--output": output}, files_in(file, samples)))
             agreed(world, lambda: check_format(output, answers.schema))
         for note in notes_of(samples) if world.rank == 0 else ():
             print(note, file=sys.stderr)
@@ -152,13 +153,6 @@ def _run_and_file(run: Path | None, file: Path | None, options: FileFlags) -> tu
     if len(words) != 2:
         raise UsageError("predict: expected a run and a file or folder of samples, as in predict RUN new.csv")
     return words[1], words[0], replace(options, inputs=None)
-
-
-def _check_output(output: Path, file: Path) -> None:
-    check_writable("--output", output)
-    sources = [file, *(stores_in(file) if ending(output) in STORES else ())]
-    if output.exists() and any(one.exists() and output.samefile(one) for one in sources):
-        raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
 
 
 def _runs_in(world: World, path: Path) -> list[Path]:

@@ -19,6 +19,7 @@ from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
 from mpitrain.analysis.price.walk import Sample
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ranks_for, ring_of_sequence
+from mpitrain.cli.inputs import algorithm_files
 from mpitrain.cli.price_table import PriceRow, Prices, Quote, records, show, time_range
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
@@ -27,9 +28,10 @@ from mpitrain.console import Console
 from mpitrain.engines.virtual import dry_run
 from mpitrain.errors import Deadlock, RankFailed, ScheduleError, UsageError
 from mpitrain.escaping import csv_text
-from mpitrain.files import check_writable, write_asked, write_json
+from mpitrain.files import write_asked, write_json
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Flat, Torus
+from mpitrain.outputs import check_outputs
 
 RANKS, MOST_RANKS = 8, 1 << 18
 
@@ -103,9 +105,7 @@ def price(
         found.check_ranks(ranks)
     except ValueError as error:
         raise UsageError(f"--ranks {ranks}: {error}" if given else f"{ranks} ranks, without --ranks: {error}") from None
-    for option, path in (("--csv", csv), ("--json", json)):
-        if path is not None:
-            check_writable(option, path)
+    check_outputs({"--csv": csv, "--json": json}, [network, *algorithm_files(algorithm)])
     quote = partial(_row, ranks, found, list(sizes.values()), simulate)
     if collective == "sequence":
         _write(_show_sequence(ranks, found, sizes, list(map(quote, ring_of_sequence(algorithm)))), found, csv, json)

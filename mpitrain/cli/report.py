@@ -8,7 +8,7 @@ from cyclopts import Parameter
 from mpitrain.cli.draw import write_page
 from mpitrain.cli.runs import by_age, incomparable, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable
+from mpitrain.outputs import check_outputs
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.sweep_folder import SweepFolder
@@ -40,7 +40,7 @@ def report(
     from mpitrain.pages.report import report_page
     from mpitrain.pages.run_data import RunData
 
-    check_writable("--out", out)
+    check_outputs({"--out": out}, [*runs, predict])
     network = None if predict is None else read(predict, "--predict")
     found = []
     for path in runs or by_age(Path("runs"))[-1:]:

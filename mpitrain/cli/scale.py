@@ -13,12 +13,14 @@ from rich.table import Table
 
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import SEVERAL, check_picture, nbytes_of
+from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.console import Console, styled
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import write_json
 from mpitrain.interconnect import read
+from mpitrain.outputs import check_outputs
 from mpitrain.scaling import assumptions
 from mpitrain.scaling.assumptions import Assumption
 from mpitrain.scaling.step import Load, Point, Priced, cheapest, load, sweep
@@ -90,6 +92,8 @@ def check(options: Options) -> None:
         raise UsageError(f"--bucket-bytes {options.bucket_bytes}: expected 1 byte or more")
     if not 0 <= options.cycle < float("inf"):
         raise UsageError(f"--cycle {options.cycle}: expected seconds, 0 or more")
+    inputs = [options.network, *algorithm_files(options.algorithm)]
+    check_outputs({"--json": options.json, "--plot": options.plot}, inputs)
     if options.plot is not None:
         check_picture(options.plot)
 

@@ -13,7 +13,7 @@ from cyclopts import Argument, ArgumentCollection, CycloptsError, Group, Paramet
 from mpitrain.cli import MEANT, app
 from mpitrain.cli.options import Asked
 from mpitrain.cli.runs import print_sweep
-from mpitrain.cli.train import on_ranks
+from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.engines.agreement import text_of
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
@@ -69,6 +69,7 @@ def sweep(
         First check that all ranks run the same, and that messages pass between the nodes.
     """
     planned, signals = _planned(vary, folder, trials, ranks_per_trial, options), TrialSignals()
+    check_trace([planned.job, *(trial.config for trial in planned.trials)], config)
     return for_launcher(on_ranks(planned.job, partial(_train, planned, signals), signals, preflight))
 
 

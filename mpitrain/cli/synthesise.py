@@ -4,8 +4,9 @@ from pathlib import Path
 
 from mpitrain.cli.arguments import Ranks, check_ranks, nbytes_of
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.interconnect import read
+from mpitrain.outputs import check_outputs
 
 MOST_RANKS = 256
 
@@ -43,6 +44,7 @@ def synthesise(
     if collective not in search.PHASES:
         raise UsageError(f"cannot synthesise {collective!r}: expected one of {', '.join(search.PHASES)}")
     output = _checked_output(output, collective)
+    check_outputs({"--output": output}, [network])
     size, found = nbytes_of(nbytes), read(network)
     if ranks is None:
         ranks = found.topology.ranks or 8
@@ -83,5 +85,4 @@ def _checked_output(output: Path | None, collective: str) -> Path:
             raise UsageError(f"{output} exists: expected --output with another name, or with this one to replace it")
     if output.suffix not in (".xml", ".XML"):
         raise UsageError(f"--output {output}: expected a name that ends in .xml")
-    check_writable("--output", output)
     return output

@@ -11,7 +11,8 @@ from cyclopts import Parameter
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
+from mpitrain.outputs import check_outputs
 from mpitrain.teach.grading import Graded, as_csv, grade_folder
 from mpitrain.teach.lessons import LESSONS, Lesson, lesson_of
 from mpitrain.teach.marking import Mark
@@ -86,8 +87,7 @@ def start(lesson: Lesson) -> int:
 def check(path: Path, html: Path | None) -> int:
     """0 if all is right."""
     lesson = LESSONS[lesson_of(path)]
-    if html is not None:
-        check_writable("--html", html)
+    check_outputs({"--html": html}, [path])
     marks = lesson.mark(path)
     print(f"{lesson.title}: {path}")
     width, drawn, before = max(len(found.task) for found in marks), False, ""
@@ -153,8 +153,7 @@ def show_pipeline(found: Mark, pipeline: Pipeline, html: Path | None) -> None:
 
 def grade(folder: Path, json_file: Path | None, csv_file: Path | None) -> int:
     outputs = {option: path for option, path in (("--json", json_file), ("--csv", csv_file)) if path is not None}
-    for option, path in outputs.items():
-        check_writable(option, path)
+    check_outputs(outputs, (path for path in folder.rglob("*") if path.suffix.lower() in (".py", ".ipynb")))
     found = grade_folder(folder, outputs.values())
     if json_file is not None:
         write_asked("--json", json_file, f"{json.dumps([one.as_json() for one in found], indent=2)}\n")

@@ -3,20 +3,23 @@
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 from cyclopts import Parameter
 
+from mpitrain.cli.inputs import training_files
 from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable
+from mpitrain.files import first_bytes
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import GROUPS
 from mpitrain.training.command.train import train as train_all
@@ -71,7 +74,19 @@ def train(
     def program(world: World) -> bool:
         return train_all(world, checked, resume, signals, folder, first_ranks=first_ranks) is not None
 
+    check_trace([checked], config)
     return for_launcher(on_ranks(checked, program, signals, preflight))
+
+
+def check_trace(trainings: Sequence[Config], config_file: Path | None = None) -> None:
+    """Raise `UsageError` if --trace cannot be written, or would replace a file that one of the `trainings` reads."""
+    if (trace := trainings[0].trace) is not None:
+        from mpitrain.engines.perfetto import HEAD
+
+        is_earlier_trace = first_bytes(trace).startswith(HEAD)  # which may lie in the folder of the data
+        check_outputs(
+            {"--trace": trace}, () if is_earlier_trace else chain([config_file], *map(training_files, trainings))
+        )
 
 
 def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals, preflight: bool = False) -> int:
@@ -127,8 +142,6 @@ def _on_virtual_ranks(config: Config, program: Callable[[World], bool], signals:
     """Run the program in this process, print what its world cost, and return the exit code."""
     from mpitrain.engines.virtual.run import run
 
-    if config.trace is not None:
-        check_writable("--trace", config.trace)
     network = network_of(config)
     assert config.virtual is not None
     print(f"{config.virtual} virtual ranks, {network}; {network.speed / 1e9:g} Gflop/s a rank", flush=True)
@@ -143,6 +156,7 @@ def _on_virtual_ranks(config: Config, program: Callable[[World], bool], signals:
     if config.trace is not None:
         from mpitrain.engines.perfetto import write_trace
 
+        check_nothing_lost({"--trace": config.trace}, inputs=())  # only now is the new run there
         write_trace(config.trace, outcome.activities)
     return 0 if any(outcome.results) else signals.code
 

@@ -9,11 +9,13 @@ from cyclopts import Parameter
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.cli.bench import check_room
 from mpitrain.cli.explain import collectives_of
+from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.measure.alternating import machine_of, method_of
 from mpitrain.measure.search import measure
+from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import Candidate
 from mpitrain.tuning.measured import Measured, PlaceTable, as_text, merged, read_tables
@@ -83,9 +85,9 @@ def _check(world: World, out: Path, sizes: list[int], export: tuple[str, Path] |
         check_library()
     if world.rank != 0:
         return ()
-    check_writable("--out", out)
-    if export is not None:
-        check_writable("--export openmpi", export[1])
+    rules = {"--export openmpi": export[1] if export else None}
+    check_outputs({"--out": out, **rules}, inputs=())  # the tables that --out holds are kept
+    check_nothing_lost(rules, [tuning_file()])
     return read_tables(out, "--out") if out.exists() else ()
 
 

@@ -329,6 +329,7 @@ def _read_as(format: str, request: Request) -> DescribedSamples:
     If a text has a token that only the model's tokenizer knows, it is read again, for a table of tokens that grows.
     """
     reader, notes = function_named(FORMATS[format][0]), list(request.notes)
+    request.reader = format
     request.format = FORMATS[format][1]
     try:
         samples = reader(request)

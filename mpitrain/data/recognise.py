@@ -5,6 +5,7 @@ from collections import Counter
 from itertools import islice
 from pathlib import Path
 
+from mpitrain.data.loading.cache import files_of
 from mpitrain.data.loading.folders import HDF5_ENDINGS, ending, is_pattern, is_zarr, part_named, stores_in, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
@@ -39,6 +40,16 @@ BY_ENDING = {
     ".bin": "tokens",
 }
 
+KINDS_OF_FILES = {
+    **{reader: (reader,) for reader in ("npy", "pictures", "tokens")},
+    **dict.fromkeys(("conll", "lines", "text", "text classes"), ("table", "text")),
+    **dict.fromkeys(("idx", "ts"), ("text",)),
+    **dict.fromkeys(("cifar10", "cifar100"), ("tokens", "text")),
+    "sounds": ("sounds", "text"),
+    "speech": ("sounds", "table", "text"),
+}
+"""Which files of a folder a reader may take, as `BY_ENDING` names them; "text" stands for all other endings."""
+
 OTHERS = {
     b"CDF": "NetCDF-3, expected NetCDF-4; convert it with: nccopy -k nc4 OLD NEW",
     b"\xd0\xcf\x11\xe0": "an old Excel file, or one with a password, expected xlsx or CSV; save it as such",
@@ -67,6 +78,21 @@ def recognise(request: Request) -> str:
     if run and found != "table" and not (found := run.other_formats.get(found, "")):
         raise UsageError(f"{path}: expected {run.needs}, as in the run")
     return str(found)
+
+
+def files_read(source: Path, reader: str = "") -> list[Path]:
+    """Return the files of a path, folder or pattern, without those that this `reader` is known to pass over."""
+    if reader in ("files", "forecast"):
+        return [file for store in stores_in(source) for file in files_read(store)]
+    names = list(files_of(source))
+    if reader == "table" and source.is_dir():
+        shown = [name for name in names if not Path(name).name.startswith(".")]
+        unmarked = [name for name in shown if not Path(name).name.startswith("_")]  # by Spark
+        endings = opening.usual_ending(shown), opening.usual_ending(unmarked)
+        names = [name for name in shown if ending(name) in endings or name in opening.MOVIELENS]
+    elif reader in KINDS_OF_FILES and source.is_dir():
+        names = [name for name in names if BY_ENDING.get(ending(name), "text") in KINDS_OF_FILES[reader]]
+    return [source / name for name in names]
 
 
 def _of_pattern(request: Request) -> str:

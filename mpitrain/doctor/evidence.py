@@ -30,10 +30,12 @@ from mpitrain.engines.agreement import first_text
 from mpitrain.engines.init import init
 from mpitrain.engines.watch.endings import say_last
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.measure.alternating import cpu_model
 from mpitrain.measure.records import Record
+from mpitrain.outputs import check_outputs
 from mpitrain.pages.doctor import doctor_page
+from mpitrain.tuning.measured import VARIABLE
 from mpitrain.world import World
 
 RANKS, NODES = "2 or more ranks", "2 or more nodes"
@@ -86,7 +88,7 @@ class Evidence:
         self._refusal = ""  # which the other ranks hear of when MPI has started
         try:
             for file in (page, page.with_suffix(".json")) * writes:
-                check_writable("--report", file)
+                check_outputs({"--report": file}, [os.environ.get(VARIABLE)])
             self._begin(START)
         except UsageError as error:
             self._refusal, self._writes = str(error), False

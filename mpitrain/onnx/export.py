@@ -13,8 +13,9 @@ from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.graph import Graph
+from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants, joined, leaves
@@ -25,6 +26,7 @@ from mpitrain.onnx import functions as functions  # which fills the table
 from mpitrain.onnx.array import Recorded, value_of
 from mpitrain.onnx.graph import RECORDED_SIZES, TYPE_NUMBERS, TYPES, Node, OnnxGraph, model_of
 from mpitrain.onnx.layers import through
+from mpitrain.outputs import check_outputs, mapped_files
 from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.store.export_metadata import metadata_of
@@ -99,7 +101,7 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         UsageError: The model has a step that ONNX lacks, or branches on its data; or the check fails.
     """
     runtime, scaling = library("onnxruntime", "ONNX"), notes_on(model).scaling or Scaling()
-    check_writable("path", Path(path))
+    check_outputs({"path": Path(path)}, mapped_files(flattened(inputs)[0]))
     examples, model = _examples(model, inputs, scaling), unrolled(model, scaling.forecast)
     annotate(model, scaling=notes_on(model).scaling or scaling)
     try:
@@ -144,7 +146,14 @@ def _checked(runtime: Any, model: Layer, scaling: Scaling, examples: Any, floats
     )
     most = max(CHECKED_SIZES[1], samples_at_once(CHECKED_SIZES[-1], pixels_in(examples)))
     batches = (_rows(examples, np.resize(order, size)) for size in CHECKED_SIZES if size <= most)
-    return proto, max(_difference(session, model, scaling, batch, typed(batch)) for batch in batches)
+    worst = max(_difference(session, model, scaling, batch, typed(batch)) for batch in batches)
+    if small.narrowed:
+        logger.warning(
+            "export_onnx: the file rounds float64 to float32 %s, and predict does not; to get the same results for "
+            "huge numbers, let your layer return float32",
+            small.narrowed[0],
+        )
+    return proto, worst
 
 
 def random_samples(form: Form) -> Any:
@@ -211,6 +220,7 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
         raise UsageError(f"export_onnx: outputs named {', '.join(found)}, expected other names than the inputs have")
     if not all(isinstance(y, Recorded) and y.dtype.kind in TYPES for y in found.values()):
         raise UsageError("export_onnx: an output is complex or does not depend on the inputs, expected neither")
+    graph.narrowed += [f"in {name!r}" for name, y in found.items() if y.dtype == np.float64]
     return graph, given, {name: (value_of(y, TYPES[y.dtype.kind]), y.local) for name, y in found.items()}
 
 

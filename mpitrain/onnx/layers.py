@@ -54,6 +54,8 @@ def through(layer: Layer, x: Any) -> Any:
         is_wide = any(one.dtype == np.float64 for one in recorded_in(x))
         if type(layer) is Sequential or (is_wide and type(layer).forward not in RULES):
             return _ByRule(layer).forward(x, INFERENCE)[0]  # a call would cast to float32, as only a module does
+        if is_wide:
+            recorded_in(x)[0].graph.narrowed.append(f"before {named(layer)}")
         return Layer.__call__(layer, x)
     finally:
         RECORDING.reset(token)

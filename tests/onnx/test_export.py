@@ -273,3 +273,12 @@ def test_float64_passes_from_one_custom_layer_to_the_next(tmp_path):
 def test_other_floats_are_refused_by_name(name, tmp_path):
     with pytest.raises(UsageError, match=rf"astype\({np.dtype(name)}\)"):
         mpitrain.export_onnx(Function(lambda x: x.astype(name) * 2), ROWS, tmp_path / "net.onnx")
+
+
+@pytest.mark.parametrize(
+    ("last", "place"), [([], "in 'output'"), ([nn.Tanh()], "before"), ([Function(lambda x: x.astype(float))], None)]
+)
+def test_a_warning_says_where_the_file_drops_the_float64_of_predict(last, place, tmp_path, caplog):
+    model = nn.Sequential(OwnBackward(lambda x: x.astype(float) if place else x), *last)
+    mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx")
+    assert caplog.text.count(f"rounds float64 to float32 {place or ''}") == (model.predict(ROWS).dtype == np.float64)

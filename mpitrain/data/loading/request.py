@@ -68,6 +68,7 @@ class Request:
     format: str = ""
     notes: list[str] = field(default_factory=list)
     roles: Roles = field(default_factory=Roles)
+    reader: str = ""
 
     @property
     def team(self) -> Team:
@@ -135,4 +136,4 @@ class Request:
 
     def report(self, split: str, class_counts: Sequence[int] = (), keys: Keys | None = None) -> Report:
         """Return the report of this reading."""
-        return Report(self.format, split, tuple(self.notes), tuple(class_counts), keys)
+        return Report(self.format, split, tuple(self.notes), tuple(class_counts), keys, reader=self.reader)

@@ -37,6 +37,7 @@ class Report(NamedTuple):
     class_counts: tuple[int, ...] = ()
     keys: Keys | None = None
     grid: Callable[[], Grid] | None = None  # reads the coordinates of the held-out samples, for `predict`
+    reader: str = ""  # its key in `catalogue.FORMATS`
 
 
 class Predictions(NamedTuple):

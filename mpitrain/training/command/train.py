@@ -9,7 +9,7 @@ from typing import Any
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import notes_of
 from mpitrain.device import Device
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.hub import FOLDER, write_note
@@ -91,6 +91,8 @@ def _train_on(
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(_new_folder, config))
+        elif saved is None:
+            from_rank_0(world, folder.files.keep_given_config)
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer, score = Announcer(config, new=folder.saved is None), trainer.task._judged_by.key

@@ -23,7 +23,7 @@ from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import find
 from mpitrain.engines.agreement import agreed, from_rank_0, texts, vector_from
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable, write_asked
+from mpitrain.files import write_asked
 from mpitrain.graph import Graph, arrays_of
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.layer import Layer
@@ -36,6 +36,7 @@ from mpitrain.nn.predict import (
     rows_of,
     samples_at_once,
 )
+from mpitrain.outputs import check_outputs, mapped_files
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.tensor_files import releasable, release_pages
@@ -211,7 +212,4 @@ class Predictor:
 def _check_npy(path: Path, inputs: Any) -> None:
     if path.suffix.lower() != ".npy":
         raise UsageError(f"output={path}: expected a name that ends in .npy; `mpitrain predict` writes other formats")
-    check_writable("output", path)
-    sources = [Path(name) for one in flattened(inputs)[0] if (name := getattr(one, "filename", None))]
-    if path.exists() and any(source.exists() and path.samefile(source) for source in sources):
-        raise UsageError(f"output={path}: expected another file than the inputs, which would be lost")
+    check_outputs({"output": path}, mapped_files(flattened(inputs)[0]))

@@ -15,7 +15,8 @@
         .lock                 while the run is running, and after it was killed
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
-Files appear whole or not at all: they are written under another name and then renamed.
+Files appear whole or not at all: they are written under another name and then renamed. A new kind of file needs
+an entry in `FILE_OF_A_RUN` of mpitrain/outputs.py, so that no command's output replaces it.
 """
 
 import errno
@@ -25,12 +26,15 @@ import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any, TextIO
 
 from mpitrain.compat.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
+from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
+from mpitrain.log import logger
 from mpitrain.models.published.files import (
     ADAPTER_TRAINING,
     COMPANIONS,
@@ -40,6 +44,7 @@ from mpitrain.models.published.files import (
     TYPES,
     matches,
 )
+from mpitrain.outputs import METRICS_BEGIN
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
@@ -64,8 +69,6 @@ UNSEALED = re.compile(
 
 SWEEP = "sweep.json"
 """The file by which the folder of a sweep is known."""
-
-METRICS_BEGIN = b'{"kind": "'
 
 EVENTS_BEGIN = tuple(f'{{"kind": "{kind}"' for kind in EVENTS)
 
@@ -184,13 +187,23 @@ class RunFolder:
         found += [path for path, name in names.items() if not matches(name.removesuffix(".unfinished"), copied)]
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
-        with suppress(FileNotFoundError), self.metrics.open("rb") as file:
-            found += [] if METRICS_BEGIN.startswith(file.read(len(METRICS_BEGIN))) else [self.metrics]
+        found += [path for path in sorted(self.calls.glob("[!.]*")) if path.suffix != ".calls"]
+        for path, begin in ((self.metrics, METRICS_BEGIN), (self.timeline, TIMELINE_BEGIN)):
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                found += [] if begin.startswith(file.read(len(begin))) else [path]
         if found:
             raise UsageError(
                 f"{self.path} holds {found[0].relative_to(self.path)}, but no checkpoint that this mpitrain can "
                 f"continue: expected a new folder, or a run that has saved itself; choose another folder"
             )
+
+    def keep_given_config(self) -> None:
+        """Copy a config.toml that no run has written, before the first run in this folder writes its own there."""
+        if self.config.exists() and not self.metrics.exists():
+            names = (self.path / f"config-given-{number}.toml" for number in count(1))
+            copy = next(path for path in names if not path.exists())
+            write_whole(copy, [read(self.config, "options")])
+            logger.warning("%s gets all options of the run; your file is kept as %s", self.config, copy.name)
 
     def keep_format1(self) -> None:
         """Copy the files that a resumed run will replace into the folder of the checkpoint of format 1, once."""

@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +40,12 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
     return files
 
 
+def usual_ending(names: Iterable[str]) -> str | None:
+    """Return the ending that most tables among these files have; .json comes last, since it often describes data."""
+    endings = Counter(ending(name) for name in names if ending(name) in ENDINGS or "_TRAIN" in name)
+    return max(endings, key=lambda kind: (kind != ".json", endings[kind]), default=None)
+
+
 def _names(request: Request) -> list[list[str]]:
     """Return the files to train on and those held out, if they come split; else all as one part."""
     if not request.path.is_dir():
@@ -49,10 +55,8 @@ def _names(request: Request) -> list[list[str]]:
     if rated := [name for name in MOVIELENS if name in names]:
         request.note(f"of {request.path.name}, only {rated[0]} is read")
         return [rated[:1]]
-    endings = Counter(ending(name) for name in names if ending(name) in ENDINGS or "_TRAIN" in name)
-    if not endings:
+    if (chosen := usual_ending(names)) is None:
         raise UsageError(f"{request.path}: no tables, expected CSV, JSON Lines, Parquet or xlsx files")
-    chosen = max(endings, key=lambda kind: (kind != ".json", endings[kind]))  # .json often only describes the data
     note_others([name for name in names if ending(name) != chosen], f"{chosen} files", request.note)
     names = [name for name in names if ending(name) == chosen]
     return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]

@@ -1,0 +1,44 @@
+"""The files that the options of a command name, for the check that no output replaces one (mpitrain/outputs.py)."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mpitrain.collectives.catalogue import listed, own_file
+
+if TYPE_CHECKING:
+    from mpitrain.training.description.options import Options
+
+
+def algorithm_files(names: str | None) -> list[str]:
+    """Return the files in a list of algorithms or strategies, such as `ring,mine.py:fast`."""
+    return [file for name in listed(names or "") if (file := own_file(name))]
+
+
+def tuning_file(given: Path | None = None) -> str | Path | None:
+    """Return the tuning table that an option or the environment names."""
+    from mpitrain.tuning.measured import VARIABLE
+
+    return given or os.environ.get(VARIABLE)
+
+
+def files_in(source: str | Path | None, samples: object = None) -> Iterator[Path]:
+    """Yield the files of a path, folder or pattern. If `samples` were read from it, omit what their reader ignores."""
+    from mpitrain.data.recognise import files_read
+
+    if source is not None:
+        reader = getattr(getattr(samples, "report", None), "reader", "")
+        yield from files_read(Path(os.path.expanduser(source)), reader)
+
+
+def training_files(options: "Options", samples: object = None) -> Iterator[str | Path | None]:
+    """Yield the files that a training with these options reads. `samples` are its data, if they have been read."""
+    from mpitrain.data import NAMES
+    from mpitrain.models import MODELS
+
+    yield from (options.network, options.init_weights, tuning_file(options.tuning))
+    yield from algorithm_files(f"{options.algorithm},{options.strategy}")
+    yield from files_in(options.tokenizer)
+    yield from files_in(None if options.model in MODELS else options.model)
+    yield from files_in(options.data_dir if options.data in (*NAMES, None) else options.data, samples)
