@@ -49,9 +49,10 @@ def through(layer: Layer, x: Any) -> Any:
     recording.like = np.empty(0, np.float32)
     token = RECORDING.set(recording)
     try:
-        if hasattr(layer, "_apply"):
-            return layer._apply(x)
         is_wide = any(one.dtype == np.float64 for one in recorded_in(x))
+        if hasattr(layer, "_apply"):  # a module's results have the type of its weights, or else of its input
+            y = layer._apply(x)
+            return y if is_wide and not layer.parameters() else mapped(_in_float32, y, False)
         if type(layer) is Sequential or (is_wide and type(layer).forward not in RULES):
             return _ByRule(layer).forward(x, INFERENCE)[0]  # a call would cast to float32, as only a module does
         if is_wide:
@@ -59,6 +60,10 @@ def through(layer: Layer, x: Any) -> Any:
         return Layer.__call__(layer, x)
     finally:
         RECORDING.reset(token)
+
+
+def _in_float32(x: Any) -> Any:
+    return x.astype(np.float32) if recorded_in(x) and x.dtype == np.float64 else x
 
 
 class _ByRule(Layer):
