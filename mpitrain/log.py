@@ -14,7 +14,7 @@ from mpitrain.escaping import for_terminal
 
 logger = logging.getLogger("mpitrain")
 
-_SPARES_STDOUT = ContextVar("spares_stdout", default=False)
+_HIDES_NOTES = ContextVar("hides_notes", default=False)
 
 
 class _Fallback(logging.Handler):
@@ -23,8 +23,10 @@ class _Fallback(logging.Handler):
     always = False
 
     def emit(self, record: logging.LogRecord) -> None:
+        if record.levelno < logging.WARNING and _HIDES_NOTES.get():
+            return
         if self.always or not self._has_others(logging.getLogger(record.name)):
-            stream = sys.stderr if record.levelno >= logging.WARNING or _SPARES_STDOUT.get() else sys.stdout
+            stream = sys.stderr if record.levelno >= logging.WARNING else sys.stdout
             print(for_terminal(record.getMessage()), file=stream, flush=True)
 
     def _has_others(self, source: logging.Logger | None) -> bool:
@@ -53,10 +55,10 @@ def printing() -> Iterator[None]:
 
 
 @contextmanager
-def notes_on_stderr() -> Iterator[None]:
-    """Print the notes of this thread or virtual rank on stderr while this lasts, so that stdout is the program's."""
-    token = _SPARES_STDOUT.set(True)
+def notes_hidden() -> Iterator[None]:
+    """Print no notes of this thread or virtual rank while this lasts. A program's own handlers still get them."""
+    token = _HIDES_NOTES.set(True)
     try:
         yield
     finally:
-        _SPARES_STDOUT.reset(token)
+        _HIDES_NOTES.reset(token)

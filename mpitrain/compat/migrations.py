@@ -241,7 +241,7 @@ def migrate_summary(summary: dict[str, Any]) -> dict[str, Any]:
     for score in (task.score for task in (CLASSES, NEXT_BYTE, NUMBERS) if "mesh" not in summary):
         if f"test_{score.key}" in summary:
             shown = {"score": score.label, "shown_score": score.shown(summary[f"test_{score.key}"])}
-            summary = shown | {"mesh": f"data={summary.get('ranks')}", "bytes_a_step": 0} | summary
+            summary = {**shown, "mesh": f"data={summary.get('ranks')}", "bytes_a_step": 0, **summary}
     key = next((key for key in JUDGES if isinstance(summary.get(f"test_{key}"), float)), None)
     if "judged_by" in summary or key is None:
         return summary

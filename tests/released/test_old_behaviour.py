@@ -141,9 +141,8 @@ def test_without_progress_nothing_goes_to_stdout(tmp_path, capsys, monkeypatch):
         fit(training, "run", progress=progress)
         return capsys.readouterr()
 
-    for steps, note in ((1, "target: kind"), (2, "continues at step 1"), (2, "nothing left to do")):
-        out, err = printed(steps, "none")
-        assert out == "" and note in err
+    assert printed(1, "none") == printed(2, "none") == ("", "")
+    assert printed(2, "none") == ("", "run is at step 2, the run ends at 2: there is nothing left to do\n")
     assert "continues at step 2" in printed(3, "plain").out
 
 

@@ -125,7 +125,7 @@ def test_replicas_with_their_own_models_stop_together(tmp_path, strategy):
 def test_a_stopped_run_stays_stopped_until_its_callback_changes(tmp_path, capsys):
     fit(trainer(), tmp_path, callbacks=[StopAt(6)])
     assert fit(again := trainer(), tmp_path, callbacks=[StopAt(6)])["steps"] == again.done == 6
-    assert f"{tmp_path} was stopped at step 6: enough; to go on, change what stopped it" in capsys.readouterr().out
+    assert f"{tmp_path} was stopped at step 6: enough; to go on, change what stopped it" in capsys.readouterr().err
     (tmp_path / "summary.json").unlink()  # as if it had been killed after its last checkpoint
     assert fit(trainer(), tmp_path, callbacks=[StopAt(6)])["stopped"] == "enough"
     assert fit(trainer(), tmp_path, callbacks=[StopAt(9)])["steps"] == 9

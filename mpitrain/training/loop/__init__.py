@@ -1,5 +1,6 @@
 """`fit`: a run from its start to its summary. The command line calls it, too."""
 
+import logging
 import signal
 import threading
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.log import logger, notes_on_stderr
+from mpitrain.log import logger, notes_hidden
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -79,8 +80,9 @@ def fit(
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
         at_the_end.enter_context(np.errstate(over="ignore", invalid="ignore"))  # NaN is found, and reported once
-        if progress == "none" and trainer.description.caller == "program":
-            at_the_end.enter_context(notes_on_stderr())
+        is_quiet = progress == "none" and trainer.description.caller == "program"
+        if is_quiet:
+            at_the_end.enter_context(notes_hidden())
         virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
         given = path.signals if isinstance(path, OpenFolder) else None
         signals = given or Signals()
@@ -93,7 +95,7 @@ def fit(
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
         changes = resume(trainer, folder)
         run = TrainingLoop(trainer, folder, callbacks)
-        if (summary := _ended_before(run, folder, changes)) is not None:
+        if (summary := _ended_before(run, folder, changes, is_quiet)) is not None:
             return summary | {"folder": str(run.folder)}
         agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
         folder.network = folder.network or ("as modelled" if virtual else None)
@@ -118,8 +120,11 @@ def _listening(world: World, signals: Signals) -> Iterator[None]:
             raise Interrupted(signals.code) from None
 
 
-def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str]) -> dict[str, Any] | None:
-    """Return the stored summary if nothing is left to do, and say so. Else None. Collective."""
+def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:
+    """Return the stored summary if nothing is left to do, and say so. Else None. Collective.
+
+    A run that `is_quiet` says so in a warning, since its notes are hidden.
+    """
     done, last = run.step, run.trainer.batches.last
     if folder.saved is None or (done < last and run.stopped is None):
         return None
@@ -136,7 +141,7 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str]) -> dict[
         state = f"is at step {done}, the run ends at {last}: there is nothing left to do"
         if run.stopped is not None:
             state = f"was stopped at step {done}: {run.stopped}; to go on, change what stopped it, such as the patience"
-        logger.info("%s %s", run.folder, state)
+        logger.log(logging.WARNING if is_quiet else logging.INFO, "%s %s", run.folder, state)
     return summary or {}
 
 
