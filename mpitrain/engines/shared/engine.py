@@ -52,6 +52,16 @@ DECLINED: Offer = (-1, -1)
 """The offer of a rank that would rather let the MPI library make the call."""
 
 
+@lru_cache(1)
+def _is_intel() -> bool:
+    """Return whether Intel has made the processor. Reads only the first core's entry, which Linux makes on demand."""
+    try:
+        with open("/proc/cpuinfo", "rb", buffering=0) as file:
+            return b"GenuineIntel" in file.read(128)
+    except OSError:
+        return False
+
+
 class SharedEngine(Engine):
     """The channels of some ranks of one node. Collective to make; `allgather` returns a value of each of these ranks.
 
@@ -71,7 +81,8 @@ class SharedEngine(Engine):
         super().__init__(rank, len(processes), progress)
         self.allgather, self._settings = allgather, (crowded, fence, mismatch, [each.number for each in processes])
         self.buffer_bytes = max(CROWDED_BUFFER_BYTES if crowded else BUFFER_BYTES, CELL_BYTES * self.size)
-        self.limits = Limits(self.buffer_bytes, all(allgather(all(map(arena.may_transfer, processes)))), crowded)
+        transfers, intel = zip(*allgather((all(map(arena.may_transfer, processes)), _is_intel())), strict=True)
+        self.limits = Limits(self.buffer_bytes, all(transfers), crowded, all(intel))
         self.arrays_at = lru_cache(256)(partial(_arrays_at, self.arena))
         self.channel = self.new_channel(DEPTH, self.buffer_bytes)
 

@@ -44,23 +44,28 @@ TILE = 256 << 10
 """Bytes of a chunk that actions in place go through together, while they are in the cache."""
 
 STREAMED_FROM = 8 << 20
-"""Bytes of a result from which it is written past the caches, if the call has not read that memory just before."""
+"""Bytes of a result from which it may be written past the caches, if the call has not just read that memory."""
 
 TRANSFERRED_FROM = 32 << 10
 """Bytes of a chunk from which one copy by the operating system takes less than two of ours; four times as many where
 ranks outnumber cores. Between cores that share a cache ours are a little faster; between others, half as fast."""
+
+LATER_ON_INTEL = {"allgather": 6, "alltoall": 6}
+"""Factors of that size on Intel's processors. On a Xeon, the system call and the pinning of pages cost more than a
+second copy as long as the data fit the second-level cache."""
 
 
 class Limits(NamedTuple):
     """What a node allows a table to use.
 
     `buffer_bytes`: of one staging buffer. `transfer`: the operating system copies between the ranks' processes.
-    `crowded`: ranks outnumber cores.
+    `crowded`: ranks outnumber cores. `intel`: Intel has made the processor.
     """
 
     buffer_bytes: int
     transfer: bool = False
     crowded: bool = False
+    intel: bool = False
 
 
 def ordinary_table(shape: Shape, limits: Limits, shifts: tuple[int, int] = (0, 0)) -> Table:
@@ -71,7 +76,8 @@ def ordinary_table(shape: Shape, limits: Limits, shifts: tuple[int, int] = (0, 0
     """
     kind, builder = shape.algorithm.kind, _Builder(shape, 0, 0, shifts, transfers=True)
     one_reader = shape.op is None and (shape.size == 2 or not kind.in_place)
-    if limits.transfer and one_reader and builder.longest >= TRANSFERRED_FROM * (4 if limits.crowded else 1):
+    later = LATER_ON_INTEL.get(shape.algorithm.collective, 1) if limits.intel else 1
+    if limits.transfer and one_reader and builder.longest >= TRANSFERRED_FROM * (4 if limits.crowded else later):
         listing, only_results = _in_place_listing(shape.algorithm, shape.size, shape.lengths.root, shape.rank)
         if only_results:
             first = _copy_own_block(shape) if kind.by_blocks and kind.in_place else ()
