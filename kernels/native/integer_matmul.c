@@ -107,7 +107,7 @@ INLINE void integer_tile(const IntegerProduct *p, Size row, Size column, const c
     Vector results[INTEGER_ROWS][2];
 #pragma GCC unroll 16
     for (int n = 0; n < 2 * INTEGER_ROWS; n++) {
-        Vector sum = __builtin_convertvector((Integers)sums[n / 2][n % 2], Vector) * 0x1p-30f;
+        Vector sum = CONVERTED((Integers)sums[n / 2][n % 2], Vector) * 0x1p-30f;
         results[n / 2][n % 2] = sum * p->a.scales[row + n / 2] * load(p->b.scales + column + n % 2 * LANES, LANES);
     }
     if (rows >= INTEGER_ROWS && columns >= INTEGER_COLUMNS) {

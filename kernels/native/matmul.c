@@ -15,14 +15,22 @@
 enum {
     GROUP_ROWS = 8 * TILE_ROWS, /* of a, looked up and packed at a time */
     MOST_DEPTH = 384,           /* of a block: a strip of a and a panel of b share the first-level cache */
-    PACKED_B = 288 << 10,       /* elements of a block of b: the wider it is, the fewer times a is packed */
-    CACHED_B = 48 << 10,        /* of these at a time for a group: they fit a second-level cache of 512 KiB */
+    SMALL_B = 48 << 10,         /* elements of b that fit a second-level cache of 512 KiB */
     MOST_ROWS = 2048,           /* of a block */
     FEW_ROWS = 128,             /* below which b is hardly used before its next block is due: blocks are smaller then */
     LEAST_TASK = 1 << 18,       /* multiply-adds */
     SMALL_RESULT = 1 << 15,     /* elements; for a smaller one, threads also share the depth */
     MOST_PARTS = 16,
 };
+
+/* A block of b has PACKED_B elements, and a group of rows runs along CACHED_B of them at a time. The wider a block is,
+   the fewer times a is packed. But processors with AVX-512 have a second-level cache of 1 MiB or more: there it is
+   faster to keep a whole block in it, and to read the rows of a where they are. */
+#if LANES == 16
+enum { PACKED_B = 128 << 10, CACHED_B = PACKED_B, PACKS_ROWS = false };
+#else
+enum { PACKED_B = 288 << 10, CACHED_B = SMALL_B, PACKS_ROWS = true };
+#endif
 
 /* Some axes of an array, counted through as one. */
 typedef struct {
@@ -114,7 +122,7 @@ typedef uint32_t FourWords __attribute__((vector_size(16)));
 INLINE Vector load_bfloat16(const uint16_t *from) {
     Halves halves;
     memcpy(&halves, from, sizeof halves);
-    return (Vector)(__builtin_convertvector(halves, Words) << 16);
+    return (Vector)(CONVERTED(halves, Words) << 16);
 }
 
 /* Copy 8 adjacent numbers of each of 4 columns into 8 rows of a panel. They are transposed in pairs. */
@@ -357,7 +365,7 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->part_depth = divide_up(depth_blocks, parts) * p->block_depth;
     p->parts = divide_up(p->depth, p->part_depth);
 
-    Size widest = larger((few ? CACHED_B : PACKED_B) / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
+    Size widest = larger((few ? (Size)SMALL_B : PACKED_B) / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
     Size across = divide_up(p->columns, widest), down = divide_up(p->rows, MOST_ROWS), threads = thread_count();
     Size wanted = threads == 1 ? 1 : smaller(4 * threads, (double)result * p->depth / LEAST_TASK);
     while (stacks * p->parts * across * down < wanted) {
@@ -373,7 +381,7 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->row_blocks = divide_up(p->rows, p->block_rows);
     p->tasks = stacks * p->parts * p->row_blocks * p->column_blocks;
     /* Else packing costs more than it saves. */
-    p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (transposed || in_fours);
+    p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (transposed || (PACKS_ROWS && in_fours));
 }
 
 /* Fill in the axes and sizes of a product. Return NULL, or what does not fit. */

@@ -50,7 +50,7 @@ typedef struct {
 INLINE Vector upper_float16(Words words) {
     Integers magnitude = (Integers)(words >> 16 & 0x7FFF);
     Vector normal = (Vector)((magnitude << 13) + EXPONENT_SHIFT);
-    Vector size = where(magnitude < 0x400, __builtin_convertvector(magnitude, Vector) * 0x1p-24f, normal);
+    Vector size = where(magnitude < 0x400, CONVERTED(magnitude, Vector) * 0x1p-24f, normal);
     return (Vector)((Words)size | (words & 0x80000000u));
 }
 

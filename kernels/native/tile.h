@@ -85,6 +85,8 @@ INLINE void tile(const Strip *strip, Size column, const float *b, float *const *
     for (int i = 0; i < rows; i++) {
         a[i] = kind == PACKED ? strip->a[0] + i : strip->a[i];
         __builtin_prefetch(c[i] + vectors * LANES - 1, 1);
+        if (sizeof(Vector) == CACHE_LINE) /* then a row of the tile has several lines */
+            for (int j = 0; j < vectors; j++) __builtin_prefetch(c[i] + j * LANES, 0, 2);
 #pragma GCC unroll 4
         for (int j = 0; j < vectors; j++) sums[i][j] = splat(0);
     }
@@ -190,6 +192,44 @@ INLINE bool are_four_in_a_row(const Size *at) { return at[1] == at[0] + 1 && at[
 
 INLINE Size panel_size(Size depth) { return depth * TILE_COLUMNS; }
 
+#if LANES == 16
+#ifdef __clang__
+#define SHUFFLE_LANES __builtin_shufflevector
+#else
+#define SHUFFLE_LANES(a, b, ...) __builtin_shuffle(a, b, (Integers){__VA_ARGS__})
+#endif
+
+/* Interleave the numbers of a square's upper half with those of its lower half. That rotates the 8 bits of each
+   number's index by one, so four times swap its row and its column. */
+INLINE void interleave_halves(const Vector *from, Vector *to) {
+#pragma GCC unroll 8
+    for (int i = 0; i < 8; i++) {
+        Vector upper = from[i], lower = from[8 + i];
+        to[2 * i] = SHUFFLE_LANES(upper, lower, 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23);
+        to[2 * i + 1] = SHUFFLE_LANES(upper, lower, 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31);
+    }
+}
+
+/* Copy 16 contiguous columns of at least 16 numbers into a panel, square by square. The last two may overlap. */
+static void pack_sixteen_columns(const float *b, Size depth, Size step, float *panel) {
+    for (Size k = 0; k < depth; k += 16) {
+        k = smaller(k, depth - 16);
+        Vector square[16], other[16];
+        for (int j = 0; j < 16; j++) {
+            square[j] = load(b + j * step + k, LANES);
+            __builtin_prefetch((const void *)((uintptr_t)(b + j * step + k) + step * sizeof(Vector)), 0, 2);
+        }
+        interleave_halves(square, other);
+        interleave_halves(other, square);
+        interleave_halves(square, other);
+        interleave_halves(other, square);
+        for (int i = 0; i < 16; i++) store(panel + (k + i) * TILE_COLUMNS, square[i], LANES);
+    }
+}
+#endif
+
+INLINE Size column_in_panels(Size j, Size depth) { return j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS; }
+
 /* Copy b[offsets[k] + j * step] into panels of depth x TILE_COLUMNS. Zeros fill the last vector of each row. */
 static void pack_panels(const float *b, const Size *offsets, Size depth, Size step, Size columns, float *panels) {
     if (step == 1) {
@@ -205,8 +245,15 @@ static void pack_panels(const float *b, const Size *offsets, Size depth, Size st
         }
         return;
     }
-    for (Size j = 0; j < round_up(columns, LANES); j += 4) {
-        float *to = panels + j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS;
+    Size j = 0;
+#if LANES == 16
+    Size run = 1;
+    while (run < depth && offsets[run] == offsets[0] + run) run++;
+    for (; run == depth && depth >= 16 && j + 16 <= columns; j += 16)
+        pack_sixteen_columns(b + offsets[0] + j * step, depth, step, panels + column_in_panels(j, depth));
+#endif
+    for (; j < round_up(columns, LANES); j += 4) {
+        float *to = panels + column_in_panels(j, depth);
         for (Size k = 0; k < depth;) {
             const Size *at = offsets + k;
             if (j + 4 <= columns && k + 4 <= depth && are_four_in_a_row(at)) {

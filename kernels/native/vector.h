@@ -17,6 +17,20 @@ typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
         if ((n = end_ - i) > 0) __VA_ARGS__                                                                            \
     } while (0)
 
+/* Convert a vector to another type, lane by lane. */
+#if defined(__clang__) || __GNUC__ >= 9
+#define CONVERTED __builtin_convertvector
+#else
+#define CONVERTED(vector, Type)                                                                                        \
+    ({                                                                                                                 \
+        __typeof__(vector) from_ = (vector);                                                                           \
+        Type to_;                                                                                                      \
+        PRAGMA(GCC unroll 1)                                                                                           \
+        for (int lane_ = 0; lane_ < LANES; lane_++) to_[lane_] = from_[lane_];                                         \
+        to_;                                                                                                           \
+    })
+#endif
+
 INLINE Vector splat(float x) { return x - (Vector){0}; }
 
 static __attribute__((noinline, unused)) void copy_few(void *to, const void *from, Size count) {

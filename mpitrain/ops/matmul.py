@@ -22,7 +22,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.native import compiled, kernel_path
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
@@ -61,6 +61,7 @@ CONVERTED = 1 << 20  # numbers of a half type that become float32 at a time, whe
 
 # When kernels/native/sparse_matmul.c is faster than the dense product. With AVX2 the two meet at about half zeros.
 MOST_NONZERO = 0.5  # of the numbers of a
+MOST_NONZERO_AVX512 = 0.35  # wider vectors help the dense product more
 LEAST_SIDE = 32  # rows and columns of a, at least
 LEAST_COLUMNS = 384  # of b, at least: they share the work of finding the zeros
 SAMPLE_STEP = 251  # every so many numbers of a are counted; a prime, so that they lie in all columns
@@ -182,7 +183,8 @@ def _is_sparse(a: Array, b: Array) -> bool:
     if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(len(a), len(b), b.shape[1]):
         return False
     sample = a.ravel("K")[::SAMPLE_STEP]
-    return bool(np.count_nonzero(sample) <= MOST_NONZERO * len(sample))
+    most = MOST_NONZERO_AVX512 if kernel_path().name == "avx512" else MOST_NONZERO
+    return bool(np.count_nonzero(sample) <= most * len(sample))
 
 
 def _has_few_rows(a: Array, b: Array) -> bool:
