@@ -182,9 +182,10 @@ dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 o
 	$(DIST)/bin/python -m pip install --quiet build auditwheel patchelf twine
 	@touch $@
 
-bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about an hour on a quiet machine
+bench: $(VENV)/installed  ## renew this processor's columns in docs/performance.md: about an hour on a quiet machine
 	$(INSTALL_PROGRAM)
-	$(if $(ROOT),@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed)
+	@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed
+	$(if $(filter x86_64,$(MACHINE)),@$(MAKE) --silent MPI=intel VENV=.venv-intel .venv-intel/installed)
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
 gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes its results into docs/gpu.md

@@ -46,7 +46,8 @@ def rows(world: mpitrain.World) -> Iterator[tuple[str, int, np.ndarray]]:
         theirs = calls_of(plain, data, other)
         for name, call in calls_of(ours, data, other).items():
             ways = [theirs[name], call, *([of_world[name]] if name in of_world else [])]
-            yield name, data.nbytes, 1e6 * np.median(take_turns(world, ways, ROUNDS, calls_in_a_row(nbytes)), axis=0)
+            seconds = take_turns(world, ways, ROUNDS, calls_in_a_row(nbytes), written=[[data, other]] * len(ways))
+            yield name, data.nbytes, 1e6 * np.median(seconds, axis=0)
 
 
 def main() -> None:

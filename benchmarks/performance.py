@@ -3,7 +3,7 @@
     python benchmarks/performance.py [--jobs 3] [--only allreduce plain ...]
 
 Every command runs in several jobs, all commands once before any runs again, so that a busy minute does not spoil all
-jobs of one. The page is written once all is measured; what a section is made of stands in it as a command.
+jobs of one. Then this processor's column of each table is renewed; those of other processors stay.
 """
 
 import importlib.util
@@ -21,6 +21,7 @@ import cyclopts
 import performance_tables as tables
 
 from mpitrain.launch.launcher import plan, survey
+from mpitrain.measure.alternating import cpu_model
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parent / "docs" / "performance.md"
@@ -31,6 +32,7 @@ FEW = "--rounds 9"  # there are several jobs
 
 SIZES = "8,64,256,1K,4K,16K,64K,256K,1M,4M,16M,32M"  # of the tables of messages
 MPICH = ".venv-mpich/bin/python"
+LIBRARIES = {"MPICH": MPICH, "Intel MPI": ".venv-intel/bin/python"}
 
 
 class Command(NamedTuple):
@@ -51,23 +53,23 @@ class Command(NamedTuple):
 
 Result = dict[str, Any]
 Results = dict[Command, list[Result]]
+Table = Callable[[Mapping[Any, list[Result]]], tables.Column]
 
 
 class Section(NamedTuple):
-    """`shown` is the command as the page tells it; `table` turns what they measured, by title, into Markdown."""
+    """`shown` is the command as the page tells it; `table` turns what they measured, by title, into a column."""
 
     shown: str
     commands: Mapping[Any, Command]
-    table: Callable[[Mapping[Any, list[Result]]], str]
+    table: Table
 
 
-def by_ranks(program: str, table: Callable[[Mapping[Any, list[Result]]], str], ranks: Sequence[int] = RANKS) -> Section:
-    return Section(f"mpirun -n N python {program}", {number: Command(number, program) for number in ranks}, table)
+def single(command: Command, table: Table) -> Section:
+    """Return the section of one command."""
+    return Section(str(command), {command.ranks: command}, table)
 
 
-def on_two(
-    program: str, choices: Iterable[str], table: Callable[[Mapping[Any, list[Result]]], str], ranks: int = 2
-) -> Section:
+def on_two(program: str, choices: Iterable[str], table: Table, ranks: int = 2) -> Section:
     """`program` has a place for one of the choices."""
     commands = {choice: Command(ranks, program.format(choice)) for choice in choices}
     return Section(str(Command(ranks, program.format("|".join(commands)))), commands, table)
@@ -76,27 +78,29 @@ def on_two(
 def sections() -> dict[str, Section]:
     """All that can be measured here, by name."""
     bench = "-m mpitrain bench"
-    found = {"allreduce": by_ranks(f"{bench} allreduce {FEW}", tables.collective)}
+    found = {"allreduce": single(Command(2, f"{bench} allreduce {FEW}"), tables.collective)}
+    versus_library = Command(2, "benchmarks/versus_library.py")
+    installed = {name: python for name, python in LIBRARIES.items() if (HERE.parent / python).exists()}
+    others = {name: versus_library._replace(python=python) for name, python in installed.items()}
+    found["libraries"] = Section(str(versus_library), {"Open MPI": versus_library, **others}, tables.libraries)
     for title, names, table in (
         ("plain", (*COLLECTIVES, "barrier"), tables.plain),
         ("plans", COLLECTIVES, tables.plans),
     ):
         every = {(name, ranks): Command(ranks, f"{bench} {name} {FEW}") for name in names for ranks in RANKS}
         found[title] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, table)
-    found["empty"] = by_ranks("benchmarks/empty_arrays.py", tables.empty_arrays, (2,))
     types = ("float16", "bfloat16", "float32")
     found["dtypes"] = on_two(
         f"{bench} allreduce --call adhoc --memory foreign --nbytes 1M --dtype {{}}", types, tables.dtypes
     )
-    found["tuning"] = by_ranks("benchmarks/tuning_check.py", tables.tuning, (2,))
+    found["tuning"] = single(Command(2, "benchmarks/tuning_check.py"), tables.tuning)
     found["step"] = on_two(f"{bench} step --model {{}}", ("mlp", "cnn"), tables.steps)
-    numpy = Command(1, "benchmarks/versus_numpy.py")
-    found["versus_numpy"] = Section(str(numpy), {"all": numpy}, tables.versus_numpy)
+    found["versus_numpy"] = single(Command(1, "benchmarks/versus_numpy.py"), tables.versus_numpy)
     networks = ("mlp", "cnn", "resnet20", "gpt", "wav", "dlrm", "drive")
     found["memory"] = on_two(f"{bench} memory --model {{}}", networks, tables.memory, ranks=1)
     if importlib.util.find_spec("torch") is not None:
         versus, models = "benchmarks/versus_torch.py --model {}", ("mlp", "cnn", "resnet20", "gpt", "gpt-small")
-        found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
+        found["versus_torch"] = on_two(f"{versus} --compile", ("mlp-small", *models), tables.versus, ranks=1)
         found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
         found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
     return found | (sections_of_hosts() if os.geteuid() == 0 else {})
@@ -125,14 +129,9 @@ def sections_of_hosts() -> dict[str, Section]:
         found["hosts_ddp"] = Section(f"{steps['mlp']}|cnn", steps, tables.versus)
         if (HERE.parent / MPICH).exists():
             gloo = two._replace(program=f"benchmarks/versus_gloo.py --nbytes {SIZES} {FEW}")
-            peers = {"Open MPI": two, "MPICH": two._replace(python=MPICH), "gloo": gloo}
-            found["hosts_peers"] = Section(str(two), peers, tables.peers)
+            peers = {"MPICH": two._replace(python=MPICH), "gloo": gloo}
+            found["hosts_peers"] = Section(str(two), peers, tables.hosts)
     return found
-
-
-def rewrite(written: Mapping[str, str]) -> None:
-    """Each section, by name, between its markers. `ValueError` for one that has no place."""
-    PAGE.write_text(tables.rewritten(PAGE.read_text(), dict(written)))
 
 
 def run(command: Command, file: Path) -> Result:
@@ -141,6 +140,10 @@ def run(command: Command, file: Path) -> Result:
     if command.hosts:
         python, *hosts = str(command._replace(program="")).split()
         words = [sys.executable if python == "python" else str(HERE.parent / python), *hosts, *words]
+    elif command.python != "python":
+        python = HERE.parent / command.python
+        words = [str(python.with_name("mpiexec")), "-n", str(command.ranks), str(python), *words]
+        environment["I_MPI_FABRICS"] = "shm"
     elif command.ranks > 1:
         launch = plan(os.environ, survey(os.environ), command.ranks, (sys.executable, *words))
         words, environment = [*launch.command], environment | dict(launch.environment)
@@ -180,14 +183,15 @@ def main(
         sys.exit(f"--only {' '.join(unknown)}: expected some of {', '.join(known)}")
     chosen = {name: section for name, section in known.items() if not only or name in only}
     results = measure(list(dict.fromkeys(c for section in chosen.values() for c in section.commands.values())), jobs)
-    written = {
-        name: f"`{shown}`\n\n{table({title: results[command] for title, command in commands.items()})}"
-        for name, (shown, commands, table) in chosen.items()
-    }
+    page = PAGE.read_text()
+    processor = tables.processor_title(cpu_model())
+    for name, (shown, commands, table) in chosen.items():
+        column = table({title: results[command] for title, command in commands.items()})
+        page = tables.renewed(page, name, shown, processor, column)
     if not only:
         facts = results[known["allreduce"].commands[2]][-1]["environment"]
-        written["machine"] = tables.machine(facts, time.strftime("%d %B %Y"), jobs)
-    rewrite(written)
+        page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%d %B %Y"), jobs))
+    PAGE.write_text(page)
 
 
 if __name__ == "__main__":

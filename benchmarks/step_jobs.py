@@ -12,9 +12,10 @@ class Job(NamedTuple):
     turn: int  # steps of a side before the next has its turn
 
 
-JobName = Literal["mlp", "cnn", "resnet20", "gpt", "gpt-small"]
+JobName = Literal["mlp-small", "mlp", "cnn", "resnet20", "gpt", "gpt-small"]
 
 JOBS = {
+    "mlp-small": Job(Config(model="mlp", batch=32), 200, 10),
     "mlp": Job(MEASURED["mlp"], 200, 10),
     "cnn": Job(MEASURED["cnn"], 200, 10),
     "resnet20": Job(Config(model="resnet20", batch=64, batch_norm="local"), 30, 2),

@@ -32,7 +32,8 @@ def main(*, nbytes: str = "8,1K,64K,1M,16M", rounds: int = 9, json: Path | None 
         for size in map(nbytes_of, nbytes.split(",")):
             ours, theirs, calls = np.zeros(size // 4, np.float32), torch.zeros(size // 4), calls_in_a_row(size)
             ways = partial(world.allreduce, ours), partial(torch.distributed.all_reduce, theirs)
-            own, gloo = 1e6 * np.median(take_turns(world, ways, rounds, calls, uncounted(calls)), axis=0)
+            seconds = take_turns(world, ways, rounds, calls, uncounted(calls), written=[[ours], [theirs.numpy()]])
+            own, gloo = 1e6 * np.median(seconds, axis=0)
             records.append({"nbytes": size, "median_us": own, "library_median_us": gloo, "ratio": gloo / own})
             if world.rank == 0:
                 print(f"{size:>12,} bytes: ours {own:,.1f} us, gloo {gloo:,.1f} us, ratio {gloo / own:.2f}", flush=True)

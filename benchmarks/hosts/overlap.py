@@ -42,19 +42,21 @@ def main(*, nbytes: str = "4M", layers: int = 20) -> None:
     """
     with mpitrain.init() as world:
         plans = {}
+        buffers = {}
         for mode in (NONE, LAYERS, THREAD):
             os.environ["MPITRAIN_PROGRESS"] = mode
             own = world.split(0)
             assert own is not None
-            buffer = own.empty(nbytes_of(nbytes) // 4)
+            buffer = buffers[mode] = own.empty(nbytes_of(nbytes) // 4)
             buffer[:] = 0
             plans[mode] = own, own.plan("allreduce", buffer)
         exchange = plans[NONE][1].run
-        seconds = float(np.median(take_turns(world, [exchange], 5)))
+        seconds = float(np.median(take_turns(world, [exchange], 5, written=[[buffers[NONE]]])))
         compute = computation(world, seconds, layers)
         ways: list[Callable[[], object]] = [exchange, lambda: compute(world)]
         ways += [together(own, plan, compute) for own, plan in plans.values()]
-        alone, computing, *both = np.median(take_turns(world, ways, ROUNDS), axis=0).tolist()
+        written = [[buffers[NONE]], [], *([buffer] for buffer in buffers.values())]
+        alone, computing, *both = np.median(take_turns(world, ways, ROUNDS, written=written), axis=0).tolist()
         found = {
             "ranks": world.size, "nodes": world.size // world.node_size, "nbytes": nbytes, "layers": layers,
             "algorithm": plans[NONE][1].algorithm, "engine": plans[NONE][1].engine,

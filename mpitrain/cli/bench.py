@@ -245,9 +245,10 @@ def bench_collective(
 
     First comes the plain call on an ordinary array, with its checks and records; then a plan on memory of world.empty.
 
-    A sample is a number of calls in a row after a barrier: as many as move 16 MiB, at most 100. Its time is that of the
-    slowest rank. Bandwidths, in GB/s, are the algorithm and bus bandwidth of nccl-tests. The other side is mpi4py's own
-    call on an ordinary NumPy array; the ratio is its median time over ours: above 1, ours is faster.
+    A sample has as many calls as move 16 MiB, at most 100. Before each call the ranks write their arrays, as a training
+    does, and meet in a barrier; neither is timed. A sample's time is that of the slowest rank. Bandwidths, in GB/s, are
+    the algorithm and bus bandwidth of nccl-tests. The other side is mpi4py's own call on an ordinary NumPy array; the
+    ratio is its median time over ours: above 1, ours is faster.
 
     Parameters
     ----------

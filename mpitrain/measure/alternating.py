@@ -5,6 +5,9 @@ the same order, round by round, and the first round only warms up. Every way has
 calls, and waits in the same process. That matters where ranks outnumber cores: the ranks leave the barrier one after
 the other as they get a core, so that a sample holds some of that wait, on all sides alike. Medians, and
 ratios of one run, are what to look at.
+
+A collective's arrays are written before every call, as in a training, while the clock stands still. Data that nobody
+touches would stay in the cache of the core that has read them last, and make shared memory look several times faster.
 """
 
 import os
@@ -107,16 +110,26 @@ def spread(samples: Iterable[float]) -> Spread:
 
 
 def take_turns(
-    world: World, ways: Sequence[Callable[[], object]], rounds: int, calls: int = 1, uncounted: int = 0
+    world: World,
+    ways: Sequence[Callable[[], object]],
+    rounds: int,
+    calls: int = 1,
+    uncounted: int = 0,
+    written: Sequence[Sequence[np.ndarray]] | None = None,
 ) -> np.ndarray:
     """Seconds a call on the slowest rank, a row a round and a column a way. Collective; the same ways on all ranks.
 
     The first `uncounted` calls of a sample are made before its clock runs: they find another way's data in the caches.
+    `written` has the contiguous arrays of each way. They are written before each call, with the values that they have,
+    and a barrier follows; neither is timed.
     """
     seconds = np.empty((1 + rounds, len(ways)))
     for row in seconds:
         for number, way in enumerate(ways):
-            row[number] = _sample(world, way, calls, uncounted)
+            if written is None:
+                row[number] = _sample(world, way, calls, uncounted)
+            else:
+                row[number] = _sample_written(world, way, calls, uncounted, written[number])
     return world.allreduce(seconds[1:].copy(), "max")
 
 
@@ -128,3 +141,19 @@ def _sample(world: World, way: Callable[[], object], calls: int, uncounted: int)
     for _ in range(calls):
         way()
     return (world.now() - began) / calls
+
+
+def _sample_written(
+    world: World, way: Callable[[], object], calls: int, uncounted: int, arrays: Sequence[np.ndarray]
+) -> float:
+    views = [array.view(np.uint8) for array in arrays]
+    now = world.now
+    seconds = []
+    for _ in range(uncounted + calls):
+        for view in views:
+            np.bitwise_or(view, 0, out=view)  # not `fill`, which may write past the caches
+        world.barrier()
+        began = now()
+        way()
+        seconds.append(now() - began)
+    return statistics.fmean(seconds[uncounted:])

@@ -18,7 +18,7 @@ from mpitrain.engines.scheduled_world import fitted
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, take_turns, uncounted
-from mpitrain.measure.contenders import BENCHED, Contender, Memory, our_contender
+from mpitrain.measure.contenders import BENCHED, Contender, Memory, our_contender, time_contenders
 from mpitrain.measure.costs.file import Flat, alike
 from mpitrain.measure.costs.model import Sample, nonnegative
 from mpitrain.world import World
@@ -104,7 +104,7 @@ def _turn(world: World, engines: Sequence[str], window: np.ndarray, nbytes: int,
         memory = Memory.of(world, collective, window, count)
         ways = _ways(world, engines, collective, names, memory)
         calls = calls_in_a_row(nbytes)
-        found = take_turns(world, [way.run for way in ways], rounds, calls, uncounted(calls))
+        found = time_contenders(world, ways, rounds, calls, uncounted(calls))
         for way, quartile in zip(ways, np.quantile(found, QUANTILE, axis=0).tolist(), strict=True):
             seconds[way.engine, collective, way.algorithm] = quartile
             way.free()

@@ -145,6 +145,11 @@ class Memory:
         )
 
     @property
+    def arrays(self) -> list[np.ndarray]:
+        """The arrays that this rank has in the call."""
+        return [array for array in (self.given, self.received) if array is not None]
+
+    @property
     def nbytes(self) -> int:
         """Of the whole buffer."""
         return self.count * self.dtype.itemsize
@@ -234,9 +239,14 @@ def check(world: World, collective: str, way: Contender, seed: int) -> None:
 
 
 def clear(memory: Memory) -> None:
-    for array in (memory.given, memory.received):
-        if array is not None:
-            array[:] = 0
+    for array in memory.arrays:
+        array[:] = 0
+
+
+def time_contenders(world: World, ways: Sequence[Contender], rounds: int, calls: int, uncounted: int = 0) -> np.ndarray:
+    """Return the seconds of a call on freshly written arrays, a row a round and a column a way. Collective."""
+    written = [way.memory.arrays for way in ways]
+    return take_turns(world, [way.run for way in ways], rounds, calls, uncounted, written)
 
 
 def fault_of(world: World, collective: str, way: Contender, seed: int) -> str:
@@ -304,7 +314,8 @@ def ping_pong(world: World, sizes: Sequence[int], rounds: int = 9) -> Link | Non
     tried = sorted({1, *sizes})
     seconds = []
     for nbytes in tried:
-        there_and_back = partial(bare_ping_pong, np.zeros(nbytes, np.uint8))
+        data = np.zeros(nbytes, np.uint8)
         calls = max(1, min(50, (16 << 20) // nbytes))
-        seconds.append(float(np.median(take_turns(world, [there_and_back], rounds, calls))) / 2)
+        there_and_back = take_turns(world, [partial(bare_ping_pong, data)], rounds, calls, written=[[data]])
+        seconds.append(float(np.median(there_and_back)) / 2)
     return fitted(tried, seconds)

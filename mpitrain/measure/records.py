@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.errors import ScheduleError
-from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, spread, take_turns, uncounted
+from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, spread, uncounted
 from mpitrain.measure.calibration import barrier_seconds
 from mpitrain.measure.contenders import (
     BENCHED,
@@ -18,6 +18,7 @@ from mpitrain.measure.contenders import (
     library_contender,
     named,
     our_contenders,
+    time_contenders,
 )
 from mpitrain.world import World
 
@@ -67,11 +68,11 @@ def records_of(world: World, collective: str, options: Measurement) -> Iterator[
         for side in sides:
             check(world, collective, side, options.seed)
         calls = calls_in_a_row(nbytes)
-        runs, predicted = [side.run for side in sides], options.is_predicted
+        predicted = options.is_predicted
         if options.longest_sample is not None:
-            calls = max(1, min(calls, int(options.longest_sample / take_turns(world, runs, rounds=1).max())))
+            calls = max(1, min(calls, int(options.longest_sample / time_contenders(world, sides, 1, 1).max())))
         before = barrier_seconds(world) if predicted else 0.0
-        seconds = take_turns(world, runs, options.rounds, calls, uncounted(calls) if predicted else 0)
+        seconds = time_contenders(world, sides, options.rounds, calls, uncounted(calls) if predicted else 0)
         barrier = {"barrier_us": 1e6 * min(before, barrier_seconds(world))} if predicted else {}
         for number, way in enumerate(ways):
             way.free()

@@ -7,8 +7,19 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.measure.alternating import QUANTILE, take_turns
-from mpitrain.measure.contenders import BENCHED, ROOT, Contender, Memory, check, clear, fault_of, named, our_contenders
+from mpitrain.measure.alternating import QUANTILE
+from mpitrain.measure.contenders import (
+    BENCHED,
+    ROOT,
+    Contender,
+    Memory,
+    check,
+    clear,
+    fault_of,
+    named,
+    our_contenders,
+    time_contenders,
+)
 from mpitrain.tuning import candidates
 from mpitrain.tuning.measured import Measured
 from mpitrain.tuning.openmpi_rules import COLLECTIVE_IDS
@@ -91,13 +102,12 @@ def timed(world: World, collective: str, ways: Sequence[Contender], rounds: int)
     """Seconds of each way. Collective, and alike on all ranks."""
     for way in ways:
         check(world, collective, way, seed=0)
-    runs = [way.run for way in ways]
     nbytes = ways[0].memory.nbytes
-    looks = take_turns(world, runs, LOOKS, max(1, min(5, (16 << 20) // max(nbytes, 1)))).min(axis=0)
+    looks = time_contenders(world, ways, LOOKS, max(1, min(5, (16 << 20) // max(nbytes, 1)))).min(axis=0)
     best = float(looks.min())
     contending = [number for number, look in enumerate(looks) if look <= HOPELESS * best]
     calls = max(1, min(100, int(SAMPLE / best)))
-    samples = take_turns(world, [runs[number] for number in contending], rounds, calls)
+    samples = time_contenders(world, [ways[number] for number in contending], rounds, calls)
     seconds = looks.tolist()
     for number, found in zip(contending, np.quantile(samples, QUANTILE, axis=0).tolist(), strict=True):
         seconds[number] = found

@@ -16,12 +16,20 @@ The end.
 """
 
 
-def test_only_what_stands_between_the_markers_changes():
-    new = tables.rewritten(PAGE, {"first": "| new |\n"})
-    assert new == PAGE.replace("old", "| new |")
-    assert tables.rewritten(new, {"first": "old"}) == PAGE
-    both = tables.rewritten(PAGE, {"second": "2", "first": "1\n\n1"})
-    assert both == PAGE.replace("old", "1\n\n1").replace("second -->\n<!--", "second -->\n2\n<!--")
+COLUMN = tables.Column(("model",), {("mlp",): "1", ("cnn",): "2"})
+
+
+def test_a_measurement_renews_its_processors_column_and_keeps_all_else():
+    page = tables.renewed(PAGE, "first", "run a|b", "EPYC", COLUMN)
+    page = tables.renewed(page, "first", "run a|b", "Xeon", COLUMN._replace(cells={("cnn",): "3", ("old",): "4"}))
+    page = tables.renewed(page, "first", "run a|b", "Xeon", COLUMN._replace(cells={("mlp",): "5", ("gpt",): "6"}))
+    table = "| model | EPYC | Xeon |\n| --- | ---: | ---: |\n| mlp | 1 | 5 |\n| gpt |  | 6 |\n| cnn | 2 |  |"
+    assert page == PAGE.replace("old", f"`run a|b`\n\n{table}")
+
+
+def test_the_titles_of_processors():
+    assert tables.processor_title("Intel(R) Xeon(R) Gold 6148 CPU @ 2.40GHz") == "Intel Xeon Gold 6148 2.40GHz"
+    assert tables.processor_title("AMD EPYC 7763 64-Core Processor") == "AMD EPYC 7763"
 
 
 @pytest.mark.parametrize(
@@ -30,14 +38,15 @@ def test_only_what_stands_between_the_markers_changes():
 def test_a_page_without_its_markers_is_refused(page):
     expected = "^section first: expected one <!-- make bench: first --> and after it one <!-- end: first -->$"
     with pytest.raises(ValueError, match=expected):
-        tables.rewritten(page, {"first": "x"})
+        tables.renewed(page, "first", "", "EPYC", COLUMN)
 
 
 def test_the_pages_have_a_place_for_every_section():
     names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
     names |= {"hosts", "hosts_ddp", "hosts_peers"}
     page = performance.PAGE.read_text()
-    tables.rewritten(page, dict.fromkeys(names, ""))
+    for name in names:
+        tables.renewed(page, name, "", "EPYC", COLUMN)
     assert page.count("<!-- make bench: ") == len(names)
 
 
@@ -65,17 +74,14 @@ TWO = [
 
 
 def test_a_collective():
-    assert tables.collective({2: [{"records": TWO}]}) == (
-        "| bytes | 2 ranks: us | ratio |\n| ---: | ---: | ---: |\n| 1,024 | 2.0 | 0.50 |\n| 65,536 | 1,000.0 | 8.00 |"
-    )
+    cells = tables.collective({2: [{"records": TWO}]}).cells
+    assert cells == {("1,024",): "2.0 us; 0.50", ("65,536",): "1,000.0 us; 8.00"}
 
 
 def test_plain_calls_count_at_every_size_and_plans_from_64_kib():
-    jobs = {("reduce", ranks): [{"records": TWO}] for ranks in (2, 4)}
-    assert tables.plain(jobs) == (
-        "| collective | 2 ranks | 4 ranks |\n| --- | ---: | ---: |\n| reduce | 2.00; 0.50 | 2.00; 0.50 |"
-    )
-    assert tables.plans(jobs).endswith("| reduce | 5.00; 5.00 | 5.00; 5.00 |")
+    jobs = {("reduce", 4): [{"records": TWO}]}
+    assert tables.plain(jobs).cells == {("reduce", "4"): "2.00; 0.50"}
+    assert tables.plans(jobs).cells == {("reduce", "4"): "5.00; 5.00"}
 
 
 def test_a_choice_beside_the_best():
@@ -86,35 +92,22 @@ def test_a_choice_beside_the_best():
         ]}  # fmt: skip
 
     jobs = [job(1.0, 1.5, 1.0), job(1.0, 1.2, 4.0), job(1.0, 1.44, 1.0)]
-    assert tables.tuning({2: jobs}).endswith("\n| 2 | 3 | 1.129 | 1.44 | 1 |")
-
-
-def test_calls_on_shared_arrays_beside_plans_and_ordinary_arrays():
-    times = {"library": 16.0, "ordinary": 8.0, "plan": 1.0}
-    jobs = [
-        {"records": [{"nbytes": 8, "empty": us, **times}, {"nbytes": 2048, "empty": 8.0, **times}]} for us in (1, 2, 9)
-    ]
-    assert tables.empty_arrays({2: jobs}).endswith(
-        "\n| 8 | 2.0 | 8.00 | 16.00 | 2.00 |\n| 2,048 | 8.0 | 2.00 | 16.00 | 2.00 |"
-        "\n| geometric mean |  | 4.00 | 16.00 | 2.00 |"
-    )
+    assert list(tables.tuning({2: jobs}).cells.values()) == ["1.129", "1.44", "1 of 3"]
 
 
 def test_the_other_tables():
+    cells = tables.libraries({"MPICH": [{"records": TWO}]}).cells
+    assert cells == {("adhoc", "MPICH"): "2.00; 0.50", ("plan", "MPICH"): "6.71; 5.00"}
     jobs = [{"records": [record(8, 1.0, 8.0), record(2048, 4.0, 2.0)]}]
-    assert tables.hosts({"two": jobs}).endswith("\n| two | 2.00 | 0.50 | 2,048 |")
-    assert tables.peers({"A": jobs, "B": jobs}).endswith(
-        "\n| 2,048 | 4.0 | 0.50 | 0.50 |\n| geometric mean |  | 2.00 | 2.00 |"
-    )
-    jobs = [{"step_seconds": s, "step_seconds_alone": 0.004, "ratio": s / 0.004} for s in (0.005, 0.009, 0.006)]
-    assert tables.steps({"mlp": jobs}).endswith("\n| mlp | 1.50 |")
+    assert tables.hosts({"two": jobs}).cells == {("two",): "2.00; 0.50 at 2,048 B"}
+    assert tables.steps({"mlp": [{"ratio": ratio} for ratio in (1.25, 2.25, 1.5)]}).cells == {("mlp",): "1.50"}
 
 
 def test_beside_pytorch_its_fastest_eager_variant_counts():
     seconds = {"mpitrain": 0.002, "PyTorch": 0.006, "PyTorch, channels last": 0.004, "torch.compile": 0.001}
     jobs = [{"seconds": seconds, "ratio": 2.0, "flops": 1e8, "peak": 1e11}]
-    assert tables.versus({"cnn": jobs}).splitlines()[2:] == [
-        "| cnn | mpitrain | 2.00 | 50 % |  |",
-        "| cnn | PyTorch, channels last | 4.00 | 25 % | **2.00** |",
-        "| cnn | torch.compile | 1.00 | 100 % | 0.50 |",
-    ]
+    assert tables.versus({"cnn": jobs}).cells == {
+        ("cnn", "our step; of the peak"): "2.00 ms; 50 %",
+        ("cnn", "beside PyTorch"): "**2.00**",
+        ("cnn", "beside torch.compile"): "0.50",
+    }
