@@ -81,6 +81,13 @@ def physical_cores() -> int:
     return len({_text(CPUS / f"cpu{one}/topology/thread_siblings_list") or one for one in hardware_threads()})
 
 
+def numa_nodes() -> list[int]:
+    """Return the numbers of the NUMA nodes on whose cores this process may run; none if Linux does not list them."""
+    allowed = sum(1 << thread for thread in hardware_threads())
+    masks = {file.parent.name: _text(file).replace(",", "") for file in CPUS.parent.glob("node/node*/cpumap")}
+    return sorted(int(name.removeprefix("node")) for name, mask in masks.items() if int(mask or "0", 16) & allowed)
+
+
 def cores() -> int:
     """Return how many cores this process may keep busy, if no other one shares its limits; at least 1."""
     return max(1, int(min([physical_cores(), *(quota.cpus for quota in quotas())])))

@@ -6,9 +6,11 @@ MPITRAIN_KERNELS names another. The path `numpy` has no kernels: every operation
 
 import ctypes
 import os
+import sysconfig
 from collections.abc import Callable, Sequence
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -19,18 +21,19 @@ from mpitrain.errors import UsageError
 
 VARIABLE = "MPITRAIN_KERNELS"
 LOSS = "steps take 1.4 to 2.1 times as long"
-REMEDY = "install a C compiler and Python's headers, then install mpitrain again (pip install -v shows the fault)"
 
+_INSTALL_AGAIN = "install mpitrain again, with pip's --force-reinstall --no-deps --no-cache-dir"
 _FLOAT32 = np.dtype(np.float32)
 _FLOATS = ("<f4f", "<f2e", "<V2E")  # str and char of float32, float16 and bfloat16, whose module need not be loaded
 
 
 class KernelPath(NamedTuple):
-    """The kernels of one path, by name; None for NumPy, and `why` says why then."""
+    """The kernels of one path, by name; None for NumPy, with the reason `why` and its `remedy`."""
 
     name: str
     kernels: SimpleNamespace | None
     why: str = ""
+    remedy: str = ""
 
 
 def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) -> Any:
@@ -60,17 +63,17 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
 @cache
 def kernel_path() -> KernelPath:
     """Return the path of this process. Raises UsageError if MPITRAIN_KERNELS names one that cannot run here."""
-    module, fault = _load()
+    module, fault, remedy = _load()
     wanted = os.environ.get(VARIABLE, "").strip().lower()
     paths = {} if module is None else module.paths()
     if wanted == "numpy":
-        return KernelPath("numpy", None, f"{VARIABLE}=numpy")
+        return KernelPath("numpy", None, f"{VARIABLE}=numpy", f"unset {VARIABLE}")
     if wanted in ("", "auto"):
         if not paths:
-            return KernelPath("numpy", None, fault)
+            return KernelPath("numpy", None, fault, remedy)
         wanted = next(iter(paths))
     if wanted not in paths:
-        here = "on this processor" if paths else f"since {fault}; {REMEDY}"
+        here = "on this processor" if paths else f"as {fault}; {remedy}"
         raise UsageError(
             f"{VARIABLE}={os.environ[VARIABLE]!r}: expected one of auto, {', '.join([*paths, 'numpy'])}, {here}"
         )
@@ -89,20 +92,33 @@ def extension() -> ModuleType | None:
 
 
 @cache
-def _load() -> tuple[ModuleType | None, str]:
-    """Return the extension module, or why there is none.
+def _load() -> tuple[ModuleType | None, str, str]:
+    """Return the extension module, or else None, the reason and its remedy.
 
     Its kernels start with a thread for each core that the process may use, or OMP_NUM_THREADS if that is less.
     """
     try:
         module = import_module("mpitrain.kernels._native")
     except ModuleNotFoundError:
-        return None, "the kernels are not compiled"
+        return None, *_explain_missing_kernels()
     except ImportError as error:  # built on a machine with another C library or processor
-        return None, f"the kernels do not load here: {str(error).rpartition('.so: ')[2]}"
+        return None, f"the kernels do not load here: {str(error).rpartition('.so: ')[2]}", _INSTALL_AGAIN
     asked = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     module.set_threads(min(cores(), int(asked)) if asked.isdecimal() and int(asked) else cores())
-    return module, ""
+    return module, "", ""
+
+
+def _explain_missing_kernels() -> tuple[str, str]:
+    """Return why the installation has no extension module, and the remedy. setup.py writes both if a build fails."""
+    missing = "the kernels are not compiled"
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return f"{missing} for a free-threaded Python", "take a Python with the GIL"
+    try:
+        record = Path(import_module("mpitrain.kernels").__path__[0], "not_built.txt").read_text(encoding="utf-8")
+    except (ImportError, OSError):  # a clone that is not installed
+        return missing, _INSTALL_AGAIN
+    reason, _, remedy = record.partition("\n")
+    return f"{missing}, since {reason}", f"{remedy}, then {_INSTALL_AGAIN}"
 
 
 def kernel_threads() -> int:

@@ -118,13 +118,41 @@ def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(install
     # With -S the clone, which is installed for development, cannot lend its extension.
     found = {"PYTHONPATH": f"{target}:{sysconfig.get_path('purelib')}", "COLUMNS": "200", "MPITRAIN_KERNELS": ""}
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
-    assert "numpy (the kernels are not compiled: steps take" in done.stdout
-    assert done.stderr.count("the kernels are not compiled, so NumPy computes") == 1
-    assert "install a C compiler and Python's headers, then install mpitrain again" in done.stderr
+    why = "the kernels are not compiled, since the compiler no-such-compiler was not found"
+    assert f"numpy ({why}: steps take" in " ".join(done.stdout.replace("│", "").split())
+    assert done.stderr.count(f"{why}, so NumPy computes") == 1
+    assert "install or load gcc or clang, or set CC to one, then install mpitrain again" in done.stderr
     assert not python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found | {"MPITRAIN_KERNELS": "numpy"}).stderr
     (target / "mpitrain/kernels/_native.abi3.so").write_text("built for another machine")
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
     assert "numpy (the kernels do not load here: " in done.stdout
+
+
+def build_in_place(folder, source, **environment):
+    """Run setup.py on sources that are empty but for module.c. Return its record of a failure, or None."""
+    (folder / "kernels/native").mkdir(parents=True, exist_ok=True)
+    for name in ("threads", "executor", "wire", "calls"):
+        (folder / f"kernels/native/{name}.c").touch()
+    (folder / "kernels/native/module.c").write_text(source)
+    python(folder, ROOT / "setup.py", "build_ext", "--inplace", "--force", **environment)
+    record = folder / "kernels/not_built.txt"
+    assert record.exists() != (folder / "kernels/_native.abi3.so").exists()
+    return record.read_text() if record.exists() else None
+
+
+@gate
+def test_a_failed_build_leaves_its_reason_and_no_older_extension(tmp_path):
+    assert build_in_place(tmp_path, "") is None
+    assert "module.c:1:2: error: #error too old" in build_in_place(tmp_path, "#error too old")
+    assert "Python's headers are missing" in build_in_place(tmp_path, "#include <elsewhere/Python.h>")
+    assert "-no-such-option" in build_in_place(tmp_path, "", CFLAGS="-no-such-option")
+    assert "cannot find -lnowhere" in build_in_place(tmp_path, "", LDFLAGS="-lnowhere")
+    assert build_in_place(tmp_path, "") is None
+
+
+@gate
+def test_it_builds_where_only_one_compiler_can_run_at_a_time(tmp_path):
+    assert build_in_place(tmp_path, "", CC=f"flock --nonblock {tmp_path}/lock gcc") is None
 
 
 FREE_THREADED = """

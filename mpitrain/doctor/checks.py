@@ -147,8 +147,33 @@ def cores(report: Report) -> Judgement:
     return OK, text
 
 
+def numa(report: Report) -> Judgement | None:
+    """Note the ranks that may run on several NUMA nodes, with the command that binds them; None if there are none."""
+    ranks = report.started or report.ranks
+    spanning = [rank for rank, facts in enumerate(ranks) if len(facts["numa_nodes"] or ()) > 1]
+    if not spanning:
+        return None
+    most = max(len(ranks[rank]["numa_nodes"]) for rank in spanning)
+    text = f"{numbered(spanning)} may run on {most} NUMA nodes: threads may be far from their memory, which is slower"
+    command = f"{_numa_launch(ranks[spanning[0]])} python -m mpitrain"
+    return NOTE, text, f"start a multiple of {most} ranks on each host, bind them, and compare the speed: {command}"
+
+
+def _numa_launch(facts: Facts) -> str:
+    """Return the start of a command by which this rank's launcher binds every rank to one NUMA node."""
+    launcher = (facts["started_by"] or {}).get("launcher", "")
+    library = (facts["library"] or {}).get("name", "Open MPI")
+    if launcher.startswith("srun"):
+        return f"{launcher} -n N --cpu-bind=ldoms"
+    if "PALS" in launcher:
+        return "mpiexec -n N --cpu-bind numa"
+    if library == "Open MPI":
+        return "mpirun -n N --map-by numa --bind-to numa"
+    return "mpiexec -n N -genv I_MPI_PIN_DOMAIN numa" if library == "Intel MPI" else "mpiexec -n N -bind-to numa"
+
+
 def kernels(report: Report) -> Judgement:
-    from mpitrain.native import LOSS, REMEDY, VARIABLE
+    from mpitrain.native import LOSS, VARIABLE
 
     for facts in report.ranks:
         if facts["kernels"] is None:
@@ -156,8 +181,8 @@ def kernels(report: Report) -> Judgement:
             return FAIL, short(fault), f"unset {VARIABLE}" if VARIABLE in fault else "install mpitrain again"
     found = [facts["kernels"] for facts in report.ranks]
     paths = ", ".join(dict.fromkeys(one["path"] for one in found))
-    if why := next((one["why"] for one in found if one["why"]), ""):
-        return NOTE, f"{paths} ({why}: {LOSS})", f"unset {VARIABLE}" if VARIABLE in why else REMEDY
+    if slow := next((one for one in found if one["why"]), None):
+        return NOTE, f"{paths} ({slow['why']}: {LOSS})", slow["remedy"]
     threads = report.here["kernels"]["threads"]
     return OK, f"{paths}, up to {threads} thread{'s' if threads > 1 else ''}"
 
@@ -345,6 +370,7 @@ CHECKS: Mapping[str, Callable[[Report], Judgement | None]] = {
     "shared windows": windows,
     "/dev/shm": room,
     "cores": cores,
+    "NUMA": numa,
     "memory": memory,
     "kernels": kernels,
     "BLAS": blas,

@@ -15,7 +15,7 @@ from importlib import metadata
 from importlib.util import find_spec
 from typing import Any
 
-from mpitrain.allowance import cores, hardware_threads, least_memory, quotas
+from mpitrain.allowance import cores, hardware_threads, least_memory, numa_nodes, quotas
 from mpitrain.engines.devices import cuda_probe
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.launcher import survey
@@ -99,7 +99,7 @@ def _kernels() -> dict[str, Any]:
     from mpitrain.native import kernel_path, kernel_threads
 
     path = kernel_path()
-    return {"path": path.name, "why": path.why, "threads": kernel_threads()}
+    return {"path": path.name, "why": path.why, "remedy": path.remedy, "threads": kernel_threads()}
 
 
 def _shared_room() -> dict[str, int]:
@@ -146,6 +146,7 @@ PROBES: Mapping[str, Callable[[], Any]] = {
     "machine_cores": lambda: os.cpu_count(),
     "cores": cores,
     "bound_to": lambda: sorted(hardware_threads()),
+    "numa_nodes": numa_nodes,
     "quotas": lambda: [quota._asdict() for quota in quotas()],
     "memory": lambda: (limit := least_memory()) and limit._asdict(),
     "kernels": _kernels,

@@ -31,6 +31,7 @@ HEALTHY = {
     "machine_cores": 8,
     "cores": 4,
     "bound_to": [0, 1, 2, 3, 4, 5, 6, 7],
+    "numa_nodes": [0],
     "quotas": [],
     "memory": {"what": "on n1", "free": 20 * GIB},
     "kernels": {"path": "avx2", "why": "", "threads": 8},
@@ -86,7 +87,7 @@ def test_a_healthy_machine_has_no_fault_and_no_note():
 def test_every_check_speaks_alone_or_under_a_launcher():
     of_one = {found.name for found in diagnose(alone())}
     of_many = {found.name for found in diagnose(job(rank(0, 2), rank(1, 2)))}
-    assert of_one | of_many == set(CHECKS) - {"between GPUs"}, "of which a machine without them says nothing"
+    assert of_one | of_many == set(CHECKS) - {"between GPUs", "NUMA"}, "of which a machine without them says nothing"
     assert of_one ^ of_many == {"launch", "ranks"}
 
 
@@ -182,9 +183,9 @@ FAULTS = [
         "to use the others too: mpirun --bind-to none, or SLURM's --cpus-per-task",
     ),
     (
-        "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "threads": 1}), NOTE,
+        "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "remedy": "get gcc"}), NOTE,
         "numpy (the kernels are not compiled: steps take 1.4 to 2.1 times as long)",
-        "install a C compiler and Python's headers, then install mpitrain again (pip install -v shows the fault)",
+        "get gcc",
     ),
     (
         "kernels", alone(kernels=None, faults={"kernels": "UsageError: MPITRAIN_KERNELS='x': expected auto"}), FAIL,
@@ -254,3 +255,40 @@ def test_differences_name_the_ranks():
 def test_a_probe_that_raises_is_told():
     found = look({"good": lambda: 1, "bad": lambda: 1 / 0})
     assert found == {"good": 1, "bad": None, "faults": {"bad": "ZeroDivisionError: division by zero"}}
+
+
+@pytest.mark.parametrize(
+    ("launcher", "library", "command"),
+    [
+        ("Open MPI's mpirun", "Open MPI", "mpirun -n N --map-by numa --bind-to numa"),
+        ("srun --mpi=pmix", "Open MPI", "srun --mpi=pmix -n N --cpu-bind=ldoms"),
+        ("the mpiexec of PALS", "MPICH", "mpiexec -n N --cpu-bind numa"),
+        ("a launcher like MPICH's mpiexec", "MPICH", "mpiexec -n N -bind-to numa"),
+        ("a launcher like MPICH's mpiexec", "Intel MPI", "mpiexec -n N -genv I_MPI_PIN_DOMAIN numa"),
+    ],
+)
+def test_ranks_that_span_numa_nodes_get_their_launchers_command(launcher, library, command):
+    ranks = [rank(number, 3, numa_nodes=nodes) for number, nodes in enumerate([[0, 1], [1], [0, 1]])]
+    for one in ranks:
+        one["started_by"]["launcher"] = launcher
+        one["library"]["name"] = library
+    found = finding(job(*ranks), "NUMA")
+    assert found.verdict == NOTE and found.text.startswith(f"{numbered([0, 2])} may run on 2 NUMA nodes")
+    assert found.mend.endswith(f": {command} python -m mpitrain")
+
+
+def test_alone_the_numa_nodes_of_the_launched_ranks_count():
+    assert CHECKS["NUMA"](alone(numa_nodes=[0, 1])) is None
+    unbound = trial(answer=told(*(rank(number, 2, numa_nodes=[0, 1]) for number in range(2))))
+    assert finding(alone(unbound), "NUMA").verdict == NOTE
+
+
+@pytest.mark.parametrize(("threads", "nodes"), [({0, 32}, [0]), ({15, 16}, [0, 10]), ({63}, [10])])
+def test_numa_nodes_are_read_as_linux_lists_them(tmp_path, monkeypatch, threads, nodes):
+    monkeypatch.setattr("mpitrain.allowance.CPUS", tmp_path / "cpu")
+    monkeypatch.setattr("mpitrain.allowance.hardware_threads", lambda: threads)
+    assert PROBES["numa_nodes"]() == []
+    for node, mask in {0: "0000ffff,0000ffff", 2: "00000000,00000000", 10: "ffff0000,ffff0000"}.items():
+        (tmp_path / f"node/node{node}").mkdir(parents=True)
+        (tmp_path / f"node/node{node}/cpumap").write_text(f"{mask}\n")
+    assert PROBES["numa_nodes"]() == nodes

@@ -21,7 +21,7 @@ from mpitrain.log import logger
 from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
-from mpitrain.native import LOSS, REMEDY, VARIABLE, extension, kernel_path
+from mpitrain.native import LOSS, VARIABLE, extension, kernel_path
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
@@ -121,9 +121,11 @@ class FirstSample(NamedTuple):
 
 def _warn_without_kernels(world: World) -> None:
     """Warn if the kernels of some rank did not build or do not load, unless it was asked to do without. Collective."""
-    why = first_text(world, "" if extension() is not None or VARIABLE in kernel_path().why else kernel_path().why)
-    if why and world.rank == 0:
-        _warn_once(f"{why}, so NumPy computes, and {LOSS}; {REMEDY}")
+    warning = ""
+    if extension() is None and VARIABLE not in (path := kernel_path()).why:
+        warning = f"{path.why}, so NumPy computes, and {LOSS}; {path.remedy}"
+    if (first := first_text(world, warning)) and world.rank == 0:
+        _warn_once(first)
 
 
 @cache
