@@ -1,6 +1,7 @@
 """What all tests share: suites, seeds, one thread of BLAS in each process, and starting mpitrain as a user would."""
 
 import contextlib
+import gc
 import os
 import shutil
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 from suites import PLAIN, SUITES, may_have_tests_of, misplaced, suite_of
 
 from mpitrain.errors import UsageError
+from mpitrain.garbage import collector_paused
 from mpitrain.launch.launcher import plan, survey
 from mpitrain.log import printing
 
@@ -56,6 +58,15 @@ def pytest_collection_modifyitems(config, items):
         items[:] = [item for item in items if suite_of(item) in chosen]
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep modules and collected tests from the garbage collector, which would walk through them again and again."""
+    with collector_paused():
+        result = yield
+        gc.freeze()
+    return result
+
+
 def seed_hypothesis():
     """Make property tests draw the same examples in every run. `--hypothesis-profile default` draws new ones."""
     from hypothesis import settings
@@ -66,6 +77,17 @@ def seed_hypothesis():
     # tests that a worker has run before, and no setting turns that off.
     none = providers.Constants()
     providers._get_local_constants = lambda: none
+
+
+@pytest.fixture
+def untraced():
+    """Pauses `make coverage`. Its tracer swallows errors of signal handlers, and turns off our guard against loops."""
+    measuring = "coverage" in sys.modules and sys.modules["coverage"].Coverage.current()
+    if measuring:
+        measuring.stop()
+    yield
+    if measuring:
+        measuring.start()
 
 
 @pytest.fixture

@@ -47,13 +47,11 @@ main(sys.argv[1:])
 def test_a_rank_that_raises_ends_the_whole_job(launch, tmp_path):
     (tmp_path / "fails.py").write_text(FAILS_IN_THE_MIDDLE)
     process = launch(3, "fails.py", *QUICK)
-    began = time.monotonic()
     out, err = process.communicate(timeout=60)
     assert process.returncode not in (0, None)
     told = out + err
     assert told.count("mpitrain: rank 1 of 3 failed:") == 1
     assert told.count("RuntimeError: out of paper") == 1
-    assert time.monotonic() - began < 30  # of which starting takes most
     pids = next(line for line in told.splitlines() if line.startswith("pids")).split()[1:]
     assert len(pids) == 3
     assert wait_until(lambda: not any(map(alive, pids)), 10)

@@ -32,6 +32,7 @@ def load(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("slip", WRONG)
+@pytest.mark.usefixtures("untraced")
 def test_a_wrong_program_is_told_what_to_change(load, slip):
     program = WRONG[slip]
     with pytest.raises(ScheduleError) as error:

@@ -186,6 +186,7 @@ def test_ranks_that_disagree_touch_no_array(world):
 
 
 @several
+@pytest.mark.usefixtures("untraced")
 def test_ranks_that_come_after_one_has_given_up_touch_no_array(world):
     def late(*_):
         raise TimeoutError

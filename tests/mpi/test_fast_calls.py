@@ -375,6 +375,7 @@ def test_every_layout_of_a_communicator_again_and_again(comm, count):
 
 
 @compiled
+@pytest.mark.usefixtures("untraced")
 def test_other_threads_and_signals_have_their_turn_during_a_wait(world):
     def late(*_):
         raise TimeoutError

@@ -76,6 +76,7 @@ def late(number, frame):
 
 
 @pytest.mark.parametrize("count", [8, 300_000])
+@pytest.mark.usefixtures("untraced")
 def test_a_call_that_was_given_up_writes_to_no_other_memory(count):
     """A timeout comes in the midst of a receive. What arrives later may not end in what now lies in its place."""
     if MPI.COMM_WORLD.size == 1:

@@ -51,6 +51,7 @@ def test_what_is_done_keeps_no_array(world):
     assert gone() is None
 
 
+@pytest.mark.usefixtures("untraced")
 def test_a_time_limit_leaves_what_is_under_way(world):
     """The handler of a signal raises in the midst of a wait. That is no fault of any work: all can be waited for."""
     if world.size == 1:

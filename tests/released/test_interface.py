@@ -11,11 +11,15 @@ import pytest
 from python_names import broken_call, fault, find, parse_signature
 
 HERE = Path(__file__).parent
-RELEASES = sorted(path.parent.name for path in HERE.glob("*/names.txt"))
-RECORDS = sorted({line for path in HERE.glob("*/records.txt") for line in path.read_text().splitlines()})
 
 
-@pytest.mark.parametrize("release", RELEASES)
+def released(name):
+    """Return the lines of all releases' lists of this name, each once."""
+    lines = sorted({line for path in HERE.glob(f"*/{name}") for line in path.read_text().splitlines()})
+    assert lines
+    return lines
+
+
 @pytest.mark.parametrize(
     "module",
     [
@@ -25,11 +29,10 @@ RECORDS = sorted({line for path in HERE.glob("*/records.txt") for line in path.r
         pytest.param(["mpitrain.jax"], id="jax", marks=pytest.mark.frameworks),
     ],
 )
-def test_python_names_work(release, module):
+def test_python_names_work(module, tmp_path):
     """In a process of its own, since some modules start MPI."""
-    names = HERE / release / "names.txt"
-    if module and module[0] not in names.read_text():
-        pytest.skip(f"{release} has no {module[0]}")
+    names = tmp_path / "names.txt"
+    names.write_text("\n".join(released("names.txt")))
     command = sys.executable, HERE / "python_names.py", names, *module
     done = subprocess.run(command, text=True, capture_output=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -37,7 +40,7 @@ def test_python_names_work(release, module):
 
 
 @pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")  # its module may have moved
-@pytest.mark.parametrize("line", RECORDS, ids=lambda line: line.split()[0])
+@pytest.mark.parametrize("line", released("records.txt"), ids=lambda line: line.split()[0])
 def test_a_record_unpacks_as_it_did(line):
     """Programs write `loss, score = trainer.evaluate()`, which one more field would break."""
     name, *fields = line.split()
@@ -52,10 +55,8 @@ def test_methods_may_be_overridden_as_they_were(path):
     assert {line: why for line in path.read_text().splitlines() if (why := methods.override_fault(line))} == {}
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_commands_and_flags_are_accepted(release):
-    released = (HERE / release / "commands.txt").read_text().splitlines()
-    assert command_lines.missing(released, command_lines.listing()) == []
+def test_commands_and_flags_are_accepted():
+    assert command_lines.missing(released("commands.txt"), command_lines.listing()) == []
 
 
 @pytest.mark.thorough(except_for=["own_algorithm", "own_loop", "own_strategy", "jax_training"])

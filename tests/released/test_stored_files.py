@@ -52,7 +52,8 @@ ONE_OF_EACH_FORMAT = [
     "931fe60/runs/table",
     "format12/runs/mesh_sharded",
 ]
-"""The runs that `make test` also resumes, which takes a job of real ranks for each."""
+"""The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
+OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
 
 
 def is_slow(run):
@@ -125,7 +126,15 @@ def test_a_run_evaluates_as_it_did(here, expected):
     }
 
 
-@pytest.mark.thorough(except_for=ONE_OF_EACH_FORMAT)
+@pytest.mark.parametrize("stored", [run for run in ONE_OF_EACH_FORMAT if run not in OF_PROGRAMS])
+def test_a_run_resumes_to_the_same_end_on_virtual_ranks(here, expected, tmp_path):
+    code, out, err = here("--resume", "runs/stored", "--virtual", expected["ranks"])
+    assert code == 0, err
+    assert f"runs/stored continues at step {expected['killed_after']} of " in out
+    assert final_metrics(tmp_path / "runs/stored") == up_to_rounding(expected["final"])
+
+
+@pytest.mark.thorough(except_for=OF_PROGRAMS)
 @pytest.mark.parametrize("stored", cases("killed_after"))
 def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
     made_by, run = expected["made_by"], tmp_path / "runs/stored"

@@ -46,6 +46,7 @@ def may_have_tests_of(suite, path):
     """
     text = path.read_text(encoding="utf-8")
     if suite != PLAIN:
-        return f"mark.{suite}" in text
+        shared = (Path(__file__).with_name(f"{name}.py") for name in re.findall(r"from (suite_\w+) import \*", text))
+        return f"mark.{suite}" in text or any(may_have_tests_of(suite, file) for file in shared)
     first_mark = re.search(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", text, re.MULTILINE)
     return not (first_mark and first_mark[1] in SUITES)
