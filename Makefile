@@ -4,6 +4,8 @@ RANKS  ?= 8
 ARGS   ?=
 # A marker that narrows a suite or a launch: make test-torch ONLY=gate
 ONLY   ?=
+# The suite to which a launch is narrowed: make test-mpi-3 SUITE=plain
+SUITE  :=
 # Seconds that one launch of the tests may take.
 LIMIT  ?= 900
 
@@ -49,7 +51,8 @@ durations:  ## measure anew the table by which `make quick` knows slow tests; on
 	$(MAKE) test-plain ONLY='not rebuilds' ARGS='--suite=kernels -p durations --store-durations'
 	$(MAKE) test-mpi-3 ARGS='-p durations --store-durations'
 
-test: test-plain test-mpi-3  ## the main tests, in some minutes: plain ones, and 3 real ranks
+test: test-plain  ## the main tests, in some minutes: plain ones, and 3 real ranks
+	@$(MAKE) --no-print-directory test-mpi-3 SUITE=plain
 
 test-all:  ## every suite, number of ranks and MPI library, the lowest and newest versions, the sanitizer and a short soak
 	$(MAKE) --keep-going $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak MINUTES=1 FAULTS=10
@@ -101,7 +104,7 @@ test-busy test-coupling test-dist test-install test-mpi4py test-pages test-publi
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
-	$(strip $(ROOT) timeout -k 5 $(LIMIT) env $(MPIRUN) -n $* $(PYTEST) $(MPI_TESTS) $(AS_RANK) $(ARGS))
+	$(strip $(ROOT) timeout -k 5 $(LIMIT) env $(MPIRUN) -n $* $(PYTEST) $(MPI_TESTS) $(SUITE:%=--suite=%) $(AS_RANK) $(ARGS))
 
 MPI_TESTS = tests/mpi
 # Without the plugins that every rank would load for nothing. 7 ranks matter to the algorithms alone.

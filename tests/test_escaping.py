@@ -22,6 +22,8 @@ def printed(capsys, *arguments):
     return end.value.code, "".join(capsys.readouterr())
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "command", [("price",), ("scale", "--model", "resnet50"), ("draw", "allreduce", "--html", "x")]
 )
@@ -45,6 +47,8 @@ def test_a_run_is_one_row_whatever_its_name(capsys, tmp_path):
     assert (code, len(text.splitlines()), "a\\nb\\x1b[2J\\udcff" in text) == (0, 2, True), text
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["name"])
 @pytest.mark.parametrize("option", ["--name", "--partition", "--account", "--nodes"])
 def test_no_value_ends_its_line_of_a_job_script(capsys, option):
     assert printed(capsys, "submit", "--dry-run", option, "a\ntouch x") == (
@@ -53,6 +57,8 @@ def test_no_value_ends_its_line_of_a_job_script(capsys, option):
     )
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @given(st.text(st.characters(codec="utf-8")))
 def test_json_and_toml_pass_unchanged_in_meaning(text):
     written = for_terminal(json.dumps(text, ensure_ascii=False))

@@ -155,6 +155,7 @@ def test_other_modules_have_their_own_memory():
     assert empty((1000, 1000), np.float32, cupy) == ("of CuPy", (1000, 1000), np.float32)
 
 
+@pytest.mark.thorough
 def test_threads_never_share_what_is_in_use():
     wrong = []
 

@@ -55,6 +55,7 @@ def test_kernels_serve_aligned_float32_of_numpy(choose):
     assert compiled(x) is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("variable", "most"), [("1", 1), ("1,4", 1), ("", None), ("many", None), ("4096", None)])
 def test_omp_num_threads_limits_the_threads(variable, most):
     program = "import mpitrain, mpitrain.native; mpitrain.init(); print(mpitrain.native.kernel_threads())"
@@ -121,7 +122,7 @@ main(["--steps", "5", "--clip", "0.1", *sys.argv[2:]])
 """
 
 
-@pytest.mark.thorough(except_for=["numpy"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("paths", "options"),
     [
@@ -137,7 +138,7 @@ def test_replicas_on_unlike_paths_stay_identical(launch, tmp_path, paths, option
     assert summary_in(tmp_path)["replicas_alike"] and "portable" in summary_in(tmp_path)["kernels"]
 
 
-@pytest.mark.thorough(except_for=["muon"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("option", ["--optimiser muon", "--compress powersgd"])
 def test_ranks_that_multiply_in_different_ways_are_refused(launch, option):
     process = launch(2, "-c", UNLIKE, "auto,numpy", *option.split())

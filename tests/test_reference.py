@@ -38,6 +38,8 @@ def faults_of_class(kind):
             yield from faults(f"{kind.name}.{name}", member, member.docstring)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("module", names.public_modules())
 def test_public_names_have_docstrings_that_name_their_parameters(module):
     found = []
@@ -59,6 +61,8 @@ def test_fields_are_the_parameters_of_a_record():
     assert re.fullmatch(r"name: str, .*, test_targets: Rows, \*, schema: .*, augment: bool=False", arguments)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_the_page_of_commands_has_every_command_with_its_options():
     from mpitrain.cli import COMMANDS, app
 

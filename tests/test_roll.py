@@ -199,6 +199,7 @@ def test_the_end_of_all_ranks_costs_the_same_for_each(script):
     assert max(cost(256), cost(1024)) < 1.2 * cost(64)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "within"), [(8, 31), (2048, 31), (32768, 31 + 2 * 16)])
 def test_hosts_answer_in_turns_and_a_silent_one_is_found(ranks, within):
     roll, silent = large_roll(ranks), range(ranks - 8, ranks)

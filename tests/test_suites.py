@@ -35,6 +35,8 @@ def collect(tmp_path):
     return run
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(("suite", "case"), [("plain", "fp32"), ("thorough", "fp16")])
 def test_an_exception_stays_plain_and_the_other_cases_move(collect, suite, case):
     code, printed = collect(MOVED.format(kept="32"), suite)

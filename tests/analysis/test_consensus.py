@@ -15,6 +15,7 @@ from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", range(1, 34))
 def test_one_peer_has_the_exact_mean_after_log2_rounds_at_powers_of_two(size):
     """Ying et al. 2021, lemma 1."""
@@ -59,6 +60,8 @@ def test_push_sum_keeps_the_sum_and_is_no_mean():
     assert consensus(uneven, 5).rounds < 40
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_ranks_that_never_hear_of_others():
     @collective("gossip", chunks=whole)
     def pairs(rank, size):

@@ -15,6 +15,8 @@ from mpitrain.interconnect import Network
 NETWORK = Network.flat(1.5e-6, 8e-11, 5e-11)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["5-exscan"])
 @pytest.mark.parametrize("collective", CATALOGUE)
 @pytest.mark.parametrize("ranks", [2, 5, 16])
 def test_who_reigns_is_the_cheapest_just_there(collective, ranks):
@@ -32,6 +34,8 @@ def test_who_reigns_is_the_cheapest_just_there(collective, ranks):
         assert loser.seconds(change.first + 1) > best(found, change.first + 1).seconds(change.first + 1)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_winner_is_below_all_other_ranges():
     found = curves("allreduce", 8, Network.nodes(4, (5e-7, 1e-10), (1.5e-6, 8e-11), 5e-11))
     changes = winners(found)
@@ -43,6 +47,7 @@ def test_a_winner_is_below_all_other_ranges():
             assert name == (lowest.name if lowest.at(nbytes).upper.at(nbytes) <= min(others) else UNDECIDED)
 
 
+@pytest.mark.thorough
 def test_recursive_doubling_meets_halving_doubling_where_the_formulas_say():
     """On 16 ranks: 4 (a + (b + g) n) and 8 a + 15/16 (2 b + g) n."""
     network = Network.flat(Fraction(1), Fraction(1, 100), Fraction(1, 200))
@@ -52,6 +57,7 @@ def test_recursive_doubling_meets_halving_doubling_where_the_formulas_say():
     assert reigns(found) == [(0, "recursive_doubling"), (int(crossing) + 1, "halving_doubling")]
 
 
+@pytest.mark.thorough(except_for=["exscan"])
 @pytest.mark.parametrize("collective", LEAST)
 def test_nothing_is_below_its_lower_bound(collective):
     for ranks in (2, 3, 7, 8, 12, 16):

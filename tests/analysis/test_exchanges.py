@@ -20,6 +20,7 @@ WRITTEN = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("collective", "name", "sizes"), WRITTEN, ids=[case[1] for case in WRITTEN])
 def test_proved_and_as_the_card_says(collective, name, sizes):
     algorithm = find(collective, name)
@@ -30,6 +31,7 @@ def test_proved_and_as_the_card_says(collective, name, sizes):
             assert proof.ordered or not algorithm.ordered
 
 
+@pytest.mark.thorough
 def test_halving_keeps_rank_order_with_any_root():
     for size in SIZES:
         assert all(prove(schedule).ordered for schedule in find("reduce", "halving_gather").schedules(size))

@@ -57,6 +57,8 @@ def test_what_is_missing_at_the_end_is_marked_there(load):
     assert lines[-3].split() == ["end", "✗", ".", "."]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_large_worlds_stand_on_proofs_of_small_ones(load):
     """What halves or doubles runs on 8,192 ranks, though it does not work on 3. On 128 it has few messages to prove."""
     good = load(source(RING))
@@ -134,6 +136,7 @@ def measured(algorithm, sizes):
     return card.measured([prove(schedule) for size in sizes for schedule in algorithm.schedules(size)])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("known", [CATALOGUE["allreduce"]["ring"], CATALOGUE["bcast"]["binomial_tree"], ring.allgather])
 def test_a_measured_card_is_the_one_that_the_author_wrote(known):
     """For algorithms whose cards their authors found in papers."""

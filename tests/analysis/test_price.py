@@ -162,6 +162,7 @@ CLOSED_FORMS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("collective", "name", "sizes", "form", "source"),
     CLOSED_FORMS,
@@ -197,6 +198,7 @@ def test_a_subtree_of_blocks_that_goes_on_from_the_last_rank_to_the_first_is_one
         assert [(cost - costs[0]) / ALPHA for cost in costs] == [0, 1, 1, 1, 0, 1, 0, 0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("segments", [1, 2, 3, 8])
 def test_a_chain_is_a_pipeline(segments):
     """J07: p - 2 + s messages of n / s bytes; a sum in rank order has one link more if the root is in the middle."""
@@ -211,6 +213,7 @@ def test_a_chain_is_a_pipeline(segments):
             assert found == links * (ALPHA + (BETA + GAMMA) * part) + (0 < root < p - 1) * (ALPHA + BETA * part)
 
 
+@pytest.mark.thorough
 def test_two_trees_use_the_whole_bandwidth():
     """S09: s segments of n / s bytes follow each other without a gap; the last has up to 2 log2(p) steps to go."""
     for p in (*range(2, 18), 31, 32, 33, 64):

@@ -103,6 +103,7 @@ def holds(found, nbytes, took):
     return lower <= took * (1 + ROUNDING) and took <= upper * (1 + ROUNDING)
 
 
+@pytest.mark.thorough(except_for=["halving_doubling", "False"])
 @pytest.mark.parametrize(
     ("name", "ranks", "radix", "exact"),
     [("torus", 48, 6, False), ("torus", 36, 3, True), ("halving_doubling", 32, 4, True)],

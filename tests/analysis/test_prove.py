@@ -36,13 +36,14 @@ def test_proved_and_exactly_as_its_card_says(algorithm, sizes):
     assert algorithm.ordered == all(proof.ordered for proof in proofs)
 
 
-@pytest.mark.thorough(except_for=["ring.allreduce"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_proved_at_64_ranks(algorithm):
     schedule = algorithm.schedule(64)
     card.check(schedule, prove(schedule))
 
 
+@pytest.mark.thorough(except_for=["double_tree.allreduce"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_the_card_agrees_with_an_independent_count(algorithm):
     """The interpreter counts rounds and chunks; run on "one more than the deeper of two", it counts roundings.
@@ -69,6 +70,7 @@ def test_the_card_agrees_with_an_independent_count(algorithm):
             assert max(depths, default=0) == card.evaluate(claims["roundings"], schedule)
 
 
+@pytest.mark.thorough
 def test_gossip_is_exact_at_powers_of_two_only():
     exact = [size for size in SIZES if prove(one_peer_exponential.gossip.schedule(size)).exact]
     assert exact == [1, 2, 4, 8, 16, 32]

@@ -23,6 +23,7 @@ def by_name(*call):
     return {found.algorithm: found for found in terms(*call)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [4, 12, 32])
 @pytest.mark.parametrize(
     ("collective", "names"),
@@ -70,7 +71,7 @@ CALLS = (
 )  # fmt: skip
 
 
-@pytest.mark.thorough(except_for=["cluster"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("network", ["flat", "cluster", "ethernet"])
 def test_auto_is_close_to_the_best_algorithm(network):
     def seconds(collective, nbytes, algorithm):
@@ -160,6 +161,7 @@ def messages_of(steps):
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("node_sizes", JOBS)
 def test_an_outline_has_the_messages_of_the_program(node_sizes):
     for collective in ("allreduce", "reduce_scatter", "allgather", "alltoall"):
@@ -169,6 +171,7 @@ def test_an_outline_has_the_messages_of_the_program(node_sizes):
                 assert messages_of(card.outline(schedule, rank)) == messages_of(schedule.program(rank)), schedule
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("node_sizes", JOBS)
 def test_no_algorithm_is_ruled_out_by_its_card_at_the_time_that_its_programs_give(node_sizes):
     for collective in CHOSEN:

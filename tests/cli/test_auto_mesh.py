@@ -24,6 +24,8 @@ def trained(here, *options):
     return out
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_it_takes_the_first_choice_says_why_and_stores_it(here, tmp_path):
     table = here("mesh", *MODEL, "-n", 4, "--network", "ethernet", "--memory", "2M")[1].splitlines()
     first, second = (line[line.index("--mesh") :] for line in table[4:6])
@@ -63,6 +65,8 @@ def test_the_microbatches_of_an_earlier_mesh_are_not_kept(here, tmp_path):
     assert "microbatches" not in stored(tmp_path)[0]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_reproducible_run_has_the_bits_of_one_rank(here, tmp_path):
     same = (*MODEL, "--reproducible", "--reproducible-parts", 4, "--steps", 2)
     trained(here, *same, "--virtual", 6, "--mesh", "auto")
@@ -72,6 +76,7 @@ def test_a_reproducible_run_has_the_bits_of_one_rank(here, tmp_path):
     assert stored(tmp_path)[1]["parameters_sha256"] == alone["parameters_sha256"]
 
 
+@pytest.mark.thorough
 def test_batch_norm_gets_microbatches_only_for_its_memory(here):
     asked = ("mesh", "--model", "resnet20", "-n", 2, "--network", "flat", "--top", 99)
     assert set(re.findall(r"--microbatches (\d+)", here(*asked)[1])) == {"1"}
@@ -87,7 +92,7 @@ def test_real_ranks_plan_for_the_memory_that_is_free(here, monkeypatch):
     )
 
 
-@pytest.mark.thorough(except_for=["options0", "options1", "options2"])
+@pytest.mark.thorough(except_for=["options1"])
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -120,6 +125,8 @@ def test_a_device_has_its_own_memory(here):
     assert " of 870 MiB on a rank" in trained(here, *MODEL, "--mesh", "auto", "--device", "emulated", "--steps", 1)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_strategy_keeps_a_replica_on_each_rank(here, tmp_path):
     trained(here, *MODEL, *VIRTUAL, "--mesh", "auto", "--strategy", "local", "--steps", 1)
     assert stored(tmp_path)[0]["chosen"] == "--mesh data=4 --microbatches 1"
@@ -141,6 +148,7 @@ def test_on_real_ranks(mpitrain, tmp_path):
     assert options["chosen"].startswith(f"--mesh {summary['mesh']} ")
 
 
+@pytest.mark.thorough
 def test_a_resume_keeps_typed_microbatches_that_equal_the_stored_ones(here, tmp_path):
     assert here("--hidden", 4, "--virtual", 2, "--microbatches", 4, "--steps", 1, "--folder", "run")[0] == 0
     assert here("--resume", "run", "--mesh", "auto", "--microbatches", 4, "--steps", 2)[0] == 0

@@ -52,6 +52,7 @@ def test_microbatches_keep_less():
     assert parts["for the backward"] == whole["for the backward"] / 4
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "most"),
     [({"model": "resnet20", "global_batch": 8}, 1.3), ({"model": "gpt", "sequence": 64, "batch": 4}, 1.3)],

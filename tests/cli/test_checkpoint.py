@@ -89,6 +89,7 @@ def test_eval_and_predict_say_what_the_run_said(run, told, tmp_path):
     )
 
 
+@pytest.mark.thorough
 def test_other_data_are_normalised_like_those_of_the_training(run, told, tmp_path):
     """Twice as bright, and twice the deviation: to a network that knows its own data they are not the same."""
     samples = load("fashion")
@@ -102,6 +103,7 @@ def test_other_data_are_normalised_like_those_of_the_training(run, told, tmp_pat
         )
 
 
+@pytest.mark.thorough
 def test_a_finished_run_grows_by_more_epochs(run, told):
     assert "there is nothing left to do" in told("--resume", run)
     out = told("--resume", run, "--epochs", 3, "--progress", "plain")

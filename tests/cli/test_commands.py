@@ -15,6 +15,7 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.description.fields import flag as option
 
 
+@pytest.mark.thorough(except_for=["epoch = 3"])
 @pytest.mark.parametrize(
     ("content", "fault"),
     [
@@ -41,6 +42,7 @@ def test_faults_in_a_file_are_one_line(here, tmp_path, content, fault):
     assert err.startswith(f"mpitrain: {fault}")
 
 
+@pytest.mark.thorough
 def test_help_names_every_option_and_its_default(mpitrain):
     code, out, _ = mpitrain("train", "--help", COLUMNS="200")
     assert code == 0
@@ -50,6 +52,8 @@ def test_help_names_every_option_and_its_default(mpitrain):
         assert default in out
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_words_that_people_type_by_habit(mpitrain, tmp_path):
     options = ("--batch-size", 500, "--optimizer", "adam", "--learning-rate", 0.5, "--seed", "array", "--steps", 1)
     assert mpitrain(*options, SLURM_ARRAY_TASK_ID="7")[0] == 0
@@ -60,11 +64,14 @@ def test_words_that_people_type_by_habit(mpitrain, tmp_path):
     assert mpitrain("--device", "gpu", "--steps", 1)[2].startswith("mpitrain: device cuda")
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_on_a_device_ends_with_its_summary(here):
     code, out, _ = here("--device", "emulated", "--hidden", 4, "--steps", 1)
     assert code == 0 and "│ emulated, fp32, " in out
 
 
+@pytest.mark.thorough
 def test_a_model_of_ones_own_is_a_line_in_models(launch, tmp_path):
     (tmp_path / "own.py").write_text(
         "from mpitrain.models import MODELS\n"
@@ -76,6 +83,7 @@ def test_a_model_of_ones_own_is_a_line_in_models(launch, tmp_path):
     assert "-own" in process.communicate()[0] and process.returncode == 0
 
 
+@pytest.mark.thorough
 def test_a_table_of_numbers_trains_an_mlp(mpitrain, tmp_path):
     table = np.random.default_rng(0).normal(size=(1000, 3))
     np.savez(tmp_path / "table.npz", features=table, labels=(table[:, 0] > 0).astype(int))
@@ -85,6 +93,7 @@ def test_a_table_of_numbers_trains_an_mlp(mpitrain, tmp_path):
     assert json.loads((run / "summary.json").read_text())["test_accuracy"] > 0.9
 
 
+@pytest.mark.thorough
 def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain, tmp_path):
     (tmp_path / "run.toml").write_text("epochs = 1\nbatch = 500\nhidden = [6]\nseed = 7\n")
     code, _, err = mpitrain("--config", "run.toml", "--seed", 8, "--steps", 1, "--progress", "plain")
@@ -102,6 +111,7 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
     }  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_a_written_configuration_runs_the_same_again(mpitrain, tmp_path):
     options = ("--epochs", 1, "--batch", 500, "--hidden", 6, "--run-dir", "a", "--name", 'it"s', "--nesterov")
     assert mpitrain(*options)[0] == 0
@@ -111,6 +121,7 @@ def test_a_written_configuration_runs_the_same_again(mpitrain, tmp_path):
     assert (first / "weights.safetensors").read_bytes() == (second / "weights.safetensors").read_bytes()
 
 
+@pytest.mark.thorough
 def test_a_run_of_any_name_can_be_resumed(here, tmp_path):
     code, out, err = here("--hidden", "4", "--steps", "1", "--run-dir", "x[/b]y", "--name", "a\nb:smile:")
     assert (code, err) == (0, "") and "x[/b]y/" in out and "b:smile:" in out
@@ -119,6 +130,7 @@ def test_a_run_of_any_name_can_be_resumed(here, tmp_path):
     assert here("--resume", str(run), "--steps", "2")[::2] == (0, "")
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_may_learn_at_another_rate(here, tmp_path):
     assert here("--hidden", "4", "--steps", "1")[0] == 0
     (run,) = (tmp_path / "runs").iterdir()
@@ -127,6 +139,7 @@ def test_a_resumed_run_may_learn_at_another_rate(here, tmp_path):
     assert rates[0] > 1e-3 > rates[1] > 0
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_takes_no_file_to_write_from_its_folder(here, tmp_path):
     """It may be from elsewhere. What it may write to is asked for anew."""
     options = ("--hidden", "4", "--steps", "1", "--trace", "first")
@@ -139,6 +152,7 @@ def test_a_resumed_run_takes_no_file_to_write_from_its_folder(here, tmp_path):
     assert (tmp_path / "first").read_text() == "mine" and (tmp_path / "second").exists()
 
 
+@pytest.mark.thorough
 def test_a_run_in_its_folder_goes_on_as_it_was_begun(here, tmp_path):
     """Whatever the second command leaves out."""
     options = ("--hidden", "4", "--epochs", "2", "--batch", "500", "--keep", "1")
@@ -170,6 +184,7 @@ def test_parameters_are_proved_at_the_sizes_they_are_made_for(arguments, told, t
     assert "".join(capsys.readouterr()).count(told) == times
 
 
+@pytest.mark.thorough
 def test_prove_and_price_and_draw(mpitrain):
     code, out, err = mpitrain("prove", "--ranks", 5)
     assert (code, err) == (0, "")
@@ -182,6 +197,7 @@ def test_prove_and_price_and_draw(mpitrain):
     assert out.splitlines()[-1].split() == ["1", "0→1", "1←1", "1→0", "0←0"]
 
 
+@pytest.mark.thorough(except_for=["models"])
 @pytest.mark.parametrize("command", ["prove allreduce -n 5", "models"])
 def test_a_reader_that_has_seen_enough_is_no_error(command):
     script = f"set -o pipefail; {sys.executable} -m mpitrain {command} | (sleep 1; head -c 1)"
@@ -189,6 +205,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(command):
     assert (done.stderr, len(done.stdout)) == ("", 1)
 
 
+@pytest.mark.thorough
 def test_what_import_mpitrain_gives():
     script = """
 import mpitrain, numpy as np
@@ -210,6 +227,7 @@ def test_import_starts_no_mpi_and_loads_little():
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[]\n"
 
 
+@pytest.mark.thorough
 def test_training_in_float32_does_not_load_what_half_types_need(launch):
     code = "import sys; from mpitrain.cli.train import train; from mpitrain.training.command.config import Config"
     code += "; train(options=Config(steps=1)); print('ml_dtypes' in sys.modules)"
@@ -236,12 +254,15 @@ def test_run_finds_its_options_among_those_of_a_command(here):
     assert " -n 3 " in out and out.endswith(" my_ring.py\n")
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_learning_rate_that_was_typed_is_not_scaled_in_silence(here):
     assert "--lr" not in here("--steps", 1)[1]
     assert "for sgd: adam may need another one" in here("--steps", 1, "--optimiser", "adam")[1]
     assert "--lr 0.008 is for a batch of 256: 0.001 for this one of 32\n" in here("--steps", 1, "--lr", 0.008)[1]
 
 
+@pytest.mark.thorough
 def test_a_run_says_that_its_data_have_changed(here):
     inputs, labels = np.random.default_rng(0).random((100, 3), np.float32), np.arange(100) % 2
     for steps, targets, changed in ((1, labels, False), (2, labels, False), (3, 1 - labels, True)):

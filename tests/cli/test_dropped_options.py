@@ -11,7 +11,7 @@ def options(tmp_path):
     return tomllib.loads((tmp_path / "run/config.toml").read_text())
 
 
-@pytest.mark.thorough(except_for=["zero_bubble", "sgp"])
+@pytest.mark.thorough(except_for=["strategy sgp"])
 @pytest.mark.parametrize(
     ("before", "after", "dropped"),
     [
@@ -30,6 +30,7 @@ def test_a_resumed_run_drops_what_only_its_old_options_needed(here, tmp_path, be
     assert dropped.split()[1] not in options(tmp_path).values()
 
 
+@pytest.mark.thorough
 def test_options_that_are_typed_together_are_still_refused(here):
     assert here(*f"--virtual 2 {SMALL}".split())[0] == 0
     code, _, err = here("--resume", "run", "--steps", 2, "--pipeline", "gpipe")

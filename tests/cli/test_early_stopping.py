@@ -3,6 +3,7 @@
 import json
 
 import numpy as np
+import pytest
 from safetensors.numpy import load_file
 
 import mpitrain
@@ -15,6 +16,8 @@ def evaluations(tmp_path):
     return {line["step"]: (line["test_accuracy"], -line["test_loss"]) for line in lines if "test_accuracy" in line}
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, tmp_path):
     code, out, err = here(*OPTIONS, "--epochs", 50, "--eval-every", 3, "--patience", 2)
     assert (code, err) == (0, "") and "accuracy has not improved in 2 evaluations" in out
@@ -30,6 +33,7 @@ def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, t
     assert here("--resume", "run", "--patience", 3)[0] == 0 and max(evaluations(tmp_path)) > last
 
 
+@pytest.mark.thorough
 def test_frozen_layers_keep_the_weights_that_they_were_given(here, tmp_path):
     assert here(*OPTIONS[:-1], "first", "--steps", 2)[0] == 0
     assert "(6,280 frozen)" in here(*OPTIONS, "--steps", 2, "--init-weights", "first", "--freeze", "fc1")[1]
@@ -40,6 +44,7 @@ def test_frozen_layers_keep_the_weights_that_they_were_given(here, tmp_path):
     assert here("--freeze", "fc9") == (2, "", line)
 
 
+@pytest.mark.thorough
 def test_a_new_last_layer_for_other_classes(here, tmp_path):
     for classes in (2, 3):
         np.savez(tmp_path / f"{classes}.npz", features=np.eye(60, 4), labels=np.arange(60) % classes)
@@ -50,6 +55,7 @@ def test_a_new_last_layer_for_other_classes(here, tmp_path):
     assert np.array_equal(before["fc1.weight"], after["fc1.weight"]) and after["fc2.bias"].shape == (3,)
 
 
+@pytest.mark.thorough
 def test_load_predicts_what_the_command_does(here, tmp_path):
     inputs = np.random.default_rng(0).normal(50, 9, (99, 3))
     np.savez(tmp_path / "a.npz", features=inputs, labels=1000 + 30 * inputs[:, 0])

@@ -89,7 +89,7 @@ ENDS = {
 }
 
 
-@pytest.mark.thorough(except_for=["1 // 0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("line", ENDS)
 def test_a_rank_ends_the_job(mpitrain, write, line):
     write(
@@ -102,7 +102,7 @@ def test_a_rank_ends_the_job(mpitrain, write, line):
     assert "mpitrain/" not in err
 
 
-@pytest.mark.thorough(except_for=["command0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", [["program.py"], ["-m", "program"]])
 def test_a_syntax_error_is_all_that_is_shown(mpitrain, write, command):
     write("comm = \n")
@@ -130,7 +130,7 @@ WRONG = {
 }
 
 
-@pytest.mark.thorough(except_for=["none.py"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", WRONG)
 def test_what_is_wrong_in_one_line(mpitrain, write, options):
     write(LOST)
@@ -148,6 +148,7 @@ def test_a_script_for_torchrun(mpitrain, write, options):
     assert code == 2 and err.endswith(f"mpitrain: {wanted}--torch program.py\n") and "Traceback" not in err
 
 
+@pytest.mark.thorough
 def test_on_real_ranks(mpitrain, write):
     write(LOST)
     code, out, _ = mpitrain("exec", "program.py", "--report", ranks=3)

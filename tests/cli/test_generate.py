@@ -24,6 +24,7 @@ def generated(run, capfdbinary, *options):
     return ending.value.code, out, err.decode()
 
 
+@pytest.mark.thorough
 def test_so_many_bytes_after_the_prompt(run, capfdbinary):
     code, out, _ = generated(run, capfdbinary, "--prompt", "If", "--nbytes", "20")
     assert (code, out[:2], len(out)) == (0, b"If", 2 + 20 + 1)

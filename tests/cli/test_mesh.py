@@ -96,6 +96,7 @@ def test_eight_billion_parameters_need_only_their_config(here, tmp_path, ranks):
     assert seconds[0] == pytest.approx(6 * 7.5e9 * 512 * 256 / ranks / 50e9, rel=0.25)
 
 
+@pytest.mark.thorough
 def test_the_command_of_the_first_choice_trains(here):
     _, out, _ = here("mesh", "-n", 4, "--network", "ethernet", "--model", "mlp", "--hidden", 64, 32, "--memory", "1M")
     words = shlex.split(out.splitlines()[-1].removeprefix("Train with it: "))
@@ -104,6 +105,7 @@ def test_the_command_of_the_first_choice_trains(here):
     assert here("train", "--virtual", 4, *words[4:], "--steps", 1)[::2] == (0, "")
 
 
+@pytest.mark.thorough(except_for=["shard none"])
 @pytest.mark.parametrize(
     ("fixed", "holds"),
     [
@@ -132,6 +134,7 @@ def test_snapshots_are_four_times_a_ranks_share_of_the_state(here):
     assert more == pytest.approx(4 * 12 * 86e6 / 8, rel=0.03) and "mpitrain run -n 8 --survive " in out
 
 
+@pytest.mark.thorough(except_for=["precision bf16"])
 @pytest.mark.parametrize("less", ["--precision bf16", "--optimiser sgd", "--lora 4", "--sequence 16"])
 def test_options_that_save_memory(here, tmp_path, less):
     model = folder_with(tmp_path, {"model_type": "gpt2", "n_layer": 2, "vocab_size": 1000})
@@ -148,6 +151,7 @@ def test_other_families_are_listed(here, tmp_path, kind):
     assert "sequence=" not in out
 
 
+@pytest.mark.thorough
 def test_what_nothing_fits_says_would_fit_does(here):
     code, out, err = here("mesh", "-n", 2, "--memory", "6M")
     found = re.fullmatch(
@@ -161,6 +165,8 @@ def test_what_nothing_fits_says_would_fit_does(here):
     assert [here("mesh", "-n", count, "--memory", f"{size}M")[0] for count, size in asked] == [0, 2, 0, 2]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["sequence 9000", "n 13"])
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -207,6 +213,7 @@ def test_ranks_that_a_mesh_leaves_are_data_parallel(here):
     assert code == 2 and "expected -n 4, found 8" in err
 
 
+@pytest.mark.thorough
 def test_reproducible_choices_name_no_microbatches(here):
     code, out, _ = here("mesh", "--model", "mlp", "-n", 3, "--reproducible")
     assert code == 0 and "--reproducible" in out and "--microbatches" not in out

@@ -123,6 +123,8 @@ def test_real_ranks_refuse_together(launch, folder, tmp_path, line):
     assert before.items() <= files_in(tmp_path).items()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["o run/results.csv", "o run/checkpoints/for_torch.safetensors"])
 @pytest.mark.parametrize(
     "line",
     [
@@ -145,6 +147,8 @@ def test_a_command_can_be_repeated(here, folder, line):
         assert code == 0, err
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_table_of_results_may_lie_among_images_but_replaces_none(here):
     for number in range(12):
         Path(f"photos/{number % 2}").mkdir(parents=True, exist_ok=True)
@@ -162,6 +166,8 @@ def test_the_inputs_of_a_pattern_and_of_zarr(tmp_path):
     assert {path.name for path in files_read(tmp_path, "files")} == {"a1.nc", "zarr.json", "0", "b.nc"}
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_every_file_of_the_stored_runs_and_sweeps_is_safe():
     paths = [*RELEASED.glob("*/runs/**/*"), *RELEASED.glob("*/sweeps/**/*")]
     files = [path for path in paths if path.is_file()]
@@ -198,6 +204,8 @@ def test_a_new_run_refuses_a_folder_where_it_would_destroy_a_file(here, folder, 
     assert Path("new", name).read_bytes() == Path("rows.csv").read_bytes()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_new_run_keeps_the_options_that_a_user_has_put_into_its_folder(here, folder):
     Path("new").mkdir()
     shutil.copy("options.toml", "new/config.toml")

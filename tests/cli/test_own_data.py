@@ -50,6 +50,7 @@ def test_data_shows_what_would_be_read(told, tmp_path):
     assert [path.name for path in (tmp_path / "runs").iterdir()] == [".mpitrain-cache"]
 
 
+@pytest.mark.thorough
 def test_a_table_is_learnt_scored_and_predicted_without_the_training_file(told, here, tmp_path):
     write_table(tmp_path / "plants.csv", [HEADER, *([*row[:4], row[4].replace("cedar", "=cedar()")] for row in ROWS)])
     assert "mlp on plants.csv" in told(*PLANTS, "--folder", "run", "--epochs", 12)
@@ -75,6 +76,7 @@ def test_a_table_is_learnt_scored_and_predicted_without_the_training_file(told, 
     assert here("predict", "run", "new.csv", "-o", "new.csv")[0] == 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("target", ["price", "price,tax"])
 def test_numbers_come_back_in_their_own_unit(told, tmp_path, target):
     areas = np.random.default_rng(0).uniform(30, 200, 200).round(1)
@@ -88,6 +90,8 @@ def test_numbers_come_back_in_their_own_unit(told, tmp_path, target):
     )
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_resumes_bit_by_bit_when_its_file_has_moved(told, here, tmp_path):
     told(*PLANTS, "--folder", "whole", "--epochs", 2, "--ignore", "soil")
     told(*PLANTS, "--folder", "parts", "--epochs", 2, "--ignore", "soil", "--steps", 5)
@@ -100,6 +104,7 @@ def test_a_run_resumes_bit_by_bit_when_its_file_has_moved(told, here, tmp_path):
     assert code == 0 and "18/schema.json: damaged" in err and "(step 9)" in out
 
 
+@pytest.mark.thorough
 def test_a_configuration_may_have_a_mark_and_a_home(told, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     options = (
@@ -127,6 +132,8 @@ def test_photos_and_arrays_of_another_range(told, here, tmp_path):
     )
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_texts_with_labels_are_learnt(told, tmp_path):
     random = np.random.default_rng(0)
     lines = [
@@ -146,6 +153,8 @@ def test_texts_with_labels_are_learnt(told, tmp_path):
     assert told("predict", "run", "one.txt") == "5\n"
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_keeps_its_tokenizer(told, tmp_path):
     text = "one two three four " * 100
     (tmp_path / "a.txt").write_text(text)
@@ -159,6 +168,8 @@ def test_a_run_keeps_its_tokenizer(told, tmp_path):
     )
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_inside_of_its_data_is_no_part_of_them(here, tmp_path):
     (tmp_path / "a.txt").write_text("one two three " * 50)
     assert here("--data", ".", "--sequence", 4, "--steps", 1, "--folder", "runs/it")[0] == 0

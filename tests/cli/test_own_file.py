@@ -43,6 +43,7 @@ def test_prove_prints_the_card_that_is_missing(command, name):
     assert CARD in out
 
 
+@pytest.mark.thorough
 def test_a_printed_card_may_be_pasted(command):
     _, out, _ = command(source(RING), "prove", "--algorithm", "my_ring.py")
     lines = out.partition(CARD)[1] + out.partition(CARD)[2].splitlines()[0]
@@ -58,6 +59,8 @@ def test_a_printed_card_may_be_pasted(command):
     )
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_draw_and_price_and_virtual_ranks(command):
     assert command(source(RING), "draw", "--algorithm", "my_ring.py", "-n", "2")[1].endswith(
         "round  rank 0    rank 1\n1      1→1 0+←1  0→0 1+←0\n2      0→1 1←1   1→0 0←0\n"
@@ -86,6 +89,7 @@ def test_one_that_is_not_for_so_many_ranks_is_left_out_of_several(command, comma
     assert err.startswith(f"mpitrain: {why}")
 
 
+@pytest.mark.thorough(except_for=["arguments1"])
 @pytest.mark.parametrize(
     "arguments", [("prove",), ("draw",), ("price", "-n", "4"), ("train", "--virtual", "4"), ("scale", "--ranks", "4")]
 )
@@ -116,6 +120,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.thorough(except_for=["bench"])
 @pytest.mark.parametrize("text", FAULTS, ids=range(len(FAULTS)))
 @pytest.mark.parametrize("arguments", [("draw",), ("train", "--virtual", "2"), ("bench",)], ids=" ".join)
 def test_what_is_wrong_with_a_file_is_one_line(command, text, arguments):
@@ -173,6 +178,7 @@ def test_on_real_ranks(mpitrain, tmp_path):
         assert err.count("mpitrain: my_ring.py:9, 3 ranks, round 1: rank 0 sends to rank 1, which sends to rank 2") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "total"), [(0, "1, sum: [1. 1. 1. 1. 1.]"), (3, "3, sum: [6. 6. 6. 6. 6.]")])
 def test_the_example_runs_with_and_without_mpi(launch, ranks, total):
     process = launch(ranks, str(EXAMPLE))
@@ -191,6 +197,8 @@ def pairs(rank, size):
 """
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_gossip_that_does_not_join_all_ranks_is_named_and_refused(command):
     _, out, _ = command(PAIRS, "prove", "--algorithm", "my_ring.py", "-n", 6)
     assert "but at sizes 3-6 some ranks never hear of others" in out
@@ -250,6 +258,8 @@ def mine(rank, size, sides=()):
 """
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(("text", "warnings"), [(ALL_TO_ALL, 1), (source(RING), 0)], ids=["different", "same"])
 def test_a_training_warns_if_its_ranks_get_different_bits(command, text, warnings):
     code, _, err = command(text, "--virtual", 4, "--algorithm", "my_ring.py", "--steps", 1, "--hidden", 4)

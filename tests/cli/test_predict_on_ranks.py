@@ -54,6 +54,7 @@ def command(here, runs, tmp_path):
     return run
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "samples"), [(2, 1009), (3, 1), (5, 331), (8, 1009)])
 def test_ranks_write_the_bytes_of_one_process(command, ranks, samples, capsys):
     np.save("some.npy", X[:samples])
@@ -67,6 +68,7 @@ def test_ranks_write_the_bytes_of_one_process(command, ranks, samples, capsys):
     assert capsys.readouterr().out.splitlines() == expected
 
 
+@pytest.mark.thorough(except_for=["pipeline=3"])
 @pytest.mark.parametrize(
     ("ranks", "mesh"),
     [(2, "tensor=2"), (3, "pipeline=3"), pytest.param(8, "pipeline=2,tensor=2", marks=thorough)],
@@ -112,6 +114,8 @@ def little_memory(monkeypatch, nbytes):
     monkeypatch.setattr(frozen_network, "memory_for_each_rank", lambda *_: (nbytes, "that is free here"))
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_nodes_divide_weights_that_are_too_large_for_one(command, placements, monkeypatch):
     command("--data numbers.npz --hidden 64 64 64 64 64 64 64 --epochs 1 --folder deep")
     expected = mpitrain.load("deep").predict(X)

@@ -43,6 +43,7 @@ def test_where_one_takes_over_from_another(here):
     assert "cheapest: recursive_doubling below 1.12 KiB, then halving_doubling\n" in out
 
 
+@pytest.mark.thorough
 def test_one_algorithm_at_many_ranks(here):
     """2 (p - 1) messages, 2 (p - 1) / p n bytes."""
     code, out, err = here("price", "allreduce", "--algorithm", "ring", "-n", "20000", "--nbytes", "0", *UNITS)
@@ -52,6 +53,8 @@ def test_one_algorithm_at_many_ranks(here):
     assert "cheapest" not in out
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_network_by_name(here):
     code, out, err = here("price", "-n", "16", "--nbytes", "1M", "--network", "cluster")
     assert (code, err) == (0, "")

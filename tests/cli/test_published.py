@@ -40,7 +40,7 @@ def metrics(run, kind="step"):
     return [line for line in lines if line["kind"] == kind]
 
 
-@pytest.mark.thorough(except_for=["gpt2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "data", "score"),
     [
@@ -70,6 +70,7 @@ def test_a_run_continues_evaluates_and_exports_without_the_original(command, tmp
         assert float(re.search(r"loss (\S+),", command("eval again"))[1]) == pytest.approx(held_out, abs=2e-4)
 
 
+@pytest.mark.thorough
 def test_a_model_learns_the_answers_of_chats_and_gives_them(command, here, tmp_path):
     write_model(tmp_path / "tiny", "llama")
     command("--model tiny --data chats.jsonl --from-scratch --lr 0.02 --epochs 8 --warmup-steps 5 --folder run")
@@ -77,6 +78,7 @@ def test_a_model_learns_the_answers_of_chats_and_gives_them(command, here, tmp_p
     assert here("generate", "run", "--prompt", "how is the tea", "--temperature", "0")[1].strip() == "the tea is hot ."
 
 
+@pytest.mark.thorough
 def test_few_samples_get_enough_epochs_for_a_new_head(command, tmp_path):
     write_model(tmp_path / "tiny", "bert")
     command("--model tiny --data reviews.csv --target stars --inputs text --global-batch 6 --steps 1 --folder run")
@@ -91,6 +93,8 @@ def test_another_tokenizer_brings_its_chat_template(command, tmp_path):
     assert Path("mine/tokenizer_config.json").read_bytes() == Path("tiny-plan/tokenizer_config.json").read_bytes()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_all_files_of_the_tokenizer_reach_the_export_and_leave_it_again(command, tmp_path):
     add_files(write_model(tmp_path / "tiny", "llama"), MORE_FILES)
     shutil.copytree("tiny-plan", "run/pretrained")  # as a start leaves it that did not come to a checkpoint
@@ -102,6 +106,7 @@ def test_all_files_of_the_tokenizer_reach_the_export_and_leave_it_again(command,
     assert not any(Path("mine", name).exists() for name in MORE_FILES)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -138,6 +143,8 @@ def add_own_head(folder):
     return head
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_keeps_the_head_that_the_weights_have_despite_their_settings(command, tmp_path):
     head = add_own_head(write_model(tmp_path / "tiny", "llama"))
     assert "the head is not tied" in command("--model tiny --data letters.txt --lora 2 --steps 1 --folder run")
@@ -172,6 +179,8 @@ def test_a_new_head_is_named_and_predicts_by_name(command, tmp_path):
     assert json.loads(Path("mine/config.json").read_text())["id2label"] == {"0": "1", "1": "5"}
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_an_exported_regression_answers_in_the_unit_of_the_data(command, tmp_path):
     write_model(tmp_path / "tiny", "bert")
     command("--model tiny --data reviews.csv --target price --inputs text --steps 1 --folder run")
@@ -184,6 +193,7 @@ def test_an_exported_regression_answers_in_the_unit_of_the_data(command, tmp_pat
     assert float(command("predict again one.csv")) == pytest.approx(predicted, rel=1e-5)
 
 
+@pytest.mark.thorough
 def test_neither_a_run_nor_an_export_overwrites_the_users_model(command, here, tmp_path):
     write_model(tmp_path / "tiny", "gpt2")
     shutil.copytree("tiny-plan", "own/pretrained")
@@ -207,6 +217,8 @@ def test_load_takes_the_preprocessing_of_a_model(command, tmp_path):
     assert load("letters.txt", preprocessing=model.preprocessing).batch(np.arange(1))[0][0, :3].tolist() == [9, 10, 11]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["data letters.txt"])
 @pytest.mark.parametrize(
     ("line", "told"),
     [
@@ -383,6 +395,7 @@ def test_an_adapter_alone_on_the_hub_finds_its_base_and_then_asks_nobody(hub, mp
     assert json.loads((tmp_path / "out/adapter_config.json").read_text()) == settings
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "data", "modules"),
     [

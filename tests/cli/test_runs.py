@@ -4,6 +4,8 @@ import os
 import re
 import shutil
 
+import pytest
+
 from mpitrain.training.store.run_folder import RunFolder
 
 
@@ -47,6 +49,7 @@ def test_one_damaged_summary_leaves_the_other_runs(tmp_path, here):
     assert out.count("stopped, saved at step 1") == 1 and out.count("damaged: ") == 3
 
 
+@pytest.mark.thorough
 def test_a_run_that_was_cut_by_steps_and_resumed(tmp_path, here):
     def state():  # after the result and the seconds, which a resumed run does not have
         return here("runs", tmp_path)[1].splitlines()[1].split(maxsplit=4)[4]

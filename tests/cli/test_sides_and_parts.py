@@ -42,6 +42,7 @@ def test_a_resume_on_another_instruction_set_says_so(mpitrain):
     assert code == 0 and re.search(r"computed on \S+ portable, and continues on \S+ numpy.*: its bits will differ", err)
 
 
+@pytest.mark.thorough(except_for=["algorithm bruck"])
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
@@ -60,6 +61,8 @@ def test_mistakes(here, arguments, told):
     assert code == 2 and told in err and err.count("\n") == 1
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_experts_are_trained_evaluated_and_reported(here, monkeypatch, tmp_path):
     monkeypatch.setitem(SIZES, "nano", Size(layers=2, width=8, heads=2, sequence=8))
     (tmp_path / "text.txt").write_text("".join(f"{n} times {n} is {n * n}\n" for n in range(100)))

@@ -29,6 +29,7 @@ def test_help_lists_the_commands_on_one_screen_and_loads_none(loading):
     assert "numpy" not in loaded
 
 
+@pytest.mark.thorough
 def test_help_behind_options_is_that_of_train(here):
     assert here("--model", "cnn", "--help") == here("train", "--help")
     assert here("--help", "doctor") == here("doctor", "--help")
@@ -54,6 +55,7 @@ def test_a_word_of_several_algorithms_lists_them_with_the_textbooks_first(here):
     )
 
 
+@pytest.mark.thorough
 def test_one_process_trains_without_the_analysis_of_schedules(loading):
     _, loaded = loading("--steps", "1", "--hidden", "4")
     needless = ("mpitrain.analysis", "mpitrain.interconnect", "mpitrain.scaling", "mpi4py", "rich.progress")

@@ -82,6 +82,7 @@ def test_the_whole_script(told):
     assert told(*options, site=site) == SCRIPT
 
 
+@pytest.mark.thorough(except_for=["lines4", "lines5"])
 @pytest.mark.parametrize(
     ("options", "lines"),
     [
@@ -117,6 +118,7 @@ def test_options(told, options, lines):
         assert line in text, text
 
 
+@pytest.mark.thorough(except_for=["o out.nc"])
 @pytest.mark.parametrize("line", ["predict old new.csv -o out.nc", "eval old", "generate old --prompts questions.txt"])
 def test_inference_gets_all_ranks_and_the_gpus(told, line):
     text = told("--nodes", "2", "--gpus-per-node", "4", *line.split())
@@ -130,6 +132,8 @@ def test_the_doctor_is_no_training_and_finds_the_gpus_by_itself(told):
     assert " run --ranks-per-node 4 doctor --report it.html &" in text and "#SBATCH --no-requeue\n" in text
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_options_without_a_value(told):
     text = told(site="[submit]\ncontiguous = true\nspread-job = false\nexclusive = false\n")
     assert "#SBATCH --contiguous\n" in text and "spread-job" not in text and "exclusive" not in text
@@ -138,6 +142,7 @@ def test_options_without_a_value(told):
     assert "exclusive" not in text and "#SBATCH --ntasks-per-node=3\n#SBATCH --ntasks-per-core=1\n" in text
 
 
+@pytest.mark.thorough(except_for=["mem 64G"])
 @pytest.mark.parametrize(
     ("words", "site", "variables", "asked"),
     [
@@ -195,6 +200,7 @@ def test_a_job_that_is_too_short_to_begin_ends_with_a_line(told, tmp_path):
     assert (done.returncode, done.stdout.splitlines()[1:]) == (138, [line])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("state", "codes"), [("RUNNING", [75, 75, 75, 69]), ("CANCELLED", [69])])
 def test_a_run_that_has_lost_a_host_comes_back_but_not_for_ever(told, tmp_path, state, codes):
     for name, text in {"python": "exit 69", "scontrol": f'echo "$1" >> asked; echo JobState={state}'}.items():
@@ -221,6 +227,8 @@ def test_data_that_are_missing_are_reported_before_anything_starts(command, tmp_
     assert (ending.value.code, capsys.readouterr().err) == (2, told)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["options11", "array 0"])
 @pytest.mark.parametrize(
     ("options", "site", "fault"),
     [

@@ -18,6 +18,7 @@ def submitted(here, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.thorough(except_for=["trial 2"])
 @pytest.mark.parametrize(
     ("options", "fault"),
     [
@@ -64,6 +65,8 @@ def test_a_job_that_could_fail_on_its_ranks_is_refused(submitted, options, fault
     assert submitted(options).startswith(fault)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [

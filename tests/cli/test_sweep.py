@@ -55,6 +55,7 @@ def planned(*arguments):
 # Which trials there are.
 
 
+@pytest.mark.thorough
 def test_values_are_read_as_the_command_line_reads_them():
     found = planned(
         "--vary", "learning_rate=1e-2", "hidden=8,16 4", "--vary", "nesterov=true", "--vary", "seed=3-4",
@@ -81,6 +82,8 @@ def test_a_batch_that_varies_replaces_the_global_batch():
     assert [t.config.global_batch for t in planned("--vary", "batch=8,16", "--global-batch", 64)] == [None, None]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_random_trials_follow_their_distributions():
     ranges = "--vary", "lr=1e-5..0.1:log", "momentum=0.999..0.9999", "epochs=1..4", "optimiser=sgd,lars"
     found = [trial.config for trial in planned(*ranges, "--trials", 800)]
@@ -92,6 +95,8 @@ def test_random_trials_follow_their_distributions():
     assert sum(config.optimiser == "sgd" for config in found) == pytest.approx(400, abs=50)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_seed_draws_the_same_trials_in_every_version():
     def names(*more):
         return [trial.name for trial in planned("--vary", "lr=0.001..1:log", *more)]
@@ -101,6 +106,8 @@ def test_a_seed_draws_the_same_trials_in_every_version():
     assert sorted(trial.config.seed for trial in planned("--vary", "seed=1..7", "--trials", 7)) == [*range(1, 8)]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["hidden=1..2", "data fashion"])
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
@@ -137,6 +144,7 @@ def test_what_is_wrong_is_said_before_any_trial_starts(here, arguments, line):
 # What becomes of them.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "each"), [(5, 2), *thorough((None, 1), (2, 1), (3, 1), (8, 3))])
 def test_each_trial_has_the_bits_that_it_has_alone(here, ranks, each):
     virtual = () if ranks is None else ("--virtual", ranks, "--ranks-per-trial", each)
@@ -150,6 +158,7 @@ def test_each_trial_has_the_bits_that_it_has_alone(here, ranks, each):
     assert tomllib.loads(Path("F/lr=0.5,seed=1/config.toml").read_text()).get("virtual") == (ranks and each)
 
 
+@pytest.mark.thorough
 def test_a_free_rank_takes_the_next_trial(here, monkeypatch):
     taken, train = {}, mechanism.train
 
@@ -192,6 +201,7 @@ def test_values_stay_text(here):
     assert "\x1b" not in out + err and "<b>" not in Path("report.html").read_text()
 
 
+@pytest.mark.thorough
 def test_the_data_are_not_read_again_for_each_trial(here, monkeypatch):
     readings, read = [], arrays.read_npz
     monkeypatch.setattr(arrays, "read_npz", lambda request: readings.append(request) or read(request))
@@ -267,6 +277,8 @@ def test_started_again_it_trains_only_further_trials(here):
     assert {line.partition(":")[0] for line in err.splitlines()} == rows(out).keys() - first.keys() != set()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_other_options_are_refused_by_name(here):
     def refusal(*arguments, folder="F"):
         code, _, err = here("sweep", "--folder", folder, *TABLE, "--vary", *arguments)

@@ -241,6 +241,7 @@ def test_the_task_of_pairs_refuses_rows_with_a_negative(command, tmp_path):
     mpitrain.Trainer(SoloWorld(), model, embedding(texts=3), samples, lr=0.1, global_batch=18).close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("task", "key", "better", "worse"),
     [("tags", "f1", 0.5, 0.0), pytest.param("transcription", "wer", 0.5, 1.0, marks=thorough)],

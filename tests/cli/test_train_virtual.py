@@ -6,6 +6,7 @@ import re
 import pytest
 
 
+@pytest.mark.thorough
 def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
     options = ("--steps", 3, "--batch", 8, "--run-dir", tmp_path / "runs", "--progress", "plain")
     code, out, err = mpitrain("train", "--virtual", 16, "--network", "cluster", "--trace", "trace.json", *options)
@@ -25,7 +26,7 @@ def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
     assert {"compute", "reduce", "send", "receive", "wait", "collective"} <= {event.get("cat") for event in trace}
 
 
-@pytest.mark.thorough(except_for=["--virtual 65"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -49,6 +50,7 @@ def test_one_line_for_what_is_wrong(mpitrain, options, text):
     assert mpitrain("train", *options) == (2, "", f"mpitrain: {text}\n")
 
 
+@pytest.mark.thorough
 def test_a_crash_is_told_by_who_waits(mpitrain, tmp_path):
     (tmp_path / "net.toml").write_text(
         'alpha = "1 us"\nbeta = "10 GB/s"\ngamma = "20 GB/s"\n[[fault]]\ncrash = 3\nat = "1 ms"\n'

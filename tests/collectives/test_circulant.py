@@ -19,6 +19,7 @@ from mpitrain.interconnect import Network
 from mpitrain.interconnect.topology import Wire
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("algorithm", "halves", "sums"),
     [(circulant.reduce_scatter, 1, 1), (circulant.allgather, 1, 0), (circulant.allreduce, 2, 1)],

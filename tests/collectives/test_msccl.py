@@ -42,6 +42,7 @@ def messages(schedule):
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [3, *(pytest.param(size, marks=THOROUGH) for size in (1, 2, 5, 8, 12))])
 def test_every_algorithm_survives_the_round_trip(size):
     for algorithm in EXPRESSED:

@@ -207,6 +207,7 @@ def all_of(data):
     return [*data.batch(slice(None)), *data.test_batch(slice(None))]
 
 
+@pytest.mark.thorough(except_for=["npz"])
 @pytest.mark.filterwarnings("ignore:The codec `vlen-utf8`")  # of Zarr 3.1.0
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("writer", WRITERS)
@@ -256,6 +257,7 @@ def test_named_arrays_of_netcdf_are_unpacked_and_become_channels(tmp_path):
     assert np.flatnonzero(np.isnan(holes.train_inputs[:])).tolist() == [3]
 
 
+@pytest.mark.thorough(except_for=["256"])
 @pytest.mark.parametrize(("ranks", "batch"), [(1, 32), (2, 64), (3, 100), (8, 256)])
 def test_an_epoch_reads_each_chunk_about_once_and_mixes_sorted_classes(tmp_path, ranks, batch):
     count, chunk = 30_011, 50

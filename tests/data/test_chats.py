@@ -87,6 +87,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.thorough(except_for=["lists"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_way_to_store_them_gives_the_same_samples(layout, model, tmp_path):
     for name, write in FORMATS.items():

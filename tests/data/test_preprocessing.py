@@ -251,6 +251,7 @@ def padded_samples(tmp_path, kind):
     return load(write_lines(tmp_path / "a.jsonl", records), preprocessing=model)
 
 
+@pytest.mark.thorough(except_for=["WholeTexts"])
 @pytest.mark.parametrize("kind", [Chats, WholeTexts])
 def test_to_cut_off_spare_padding_changes_no_result(kind, tmp_path, monkeypatch):
     samples = padded_samples(tmp_path, kind)

@@ -114,6 +114,7 @@ def held_out_rows(data):
     return np.column_stack([features, ids, liked])
 
 
+@pytest.mark.thorough(except_for=["ratings.dat-False", "with_index.csv-False"])
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_every_layout_gives_the_same_ratings(tmp_path, name, by_name):

@@ -128,6 +128,7 @@ def test_marks_for_thousands_are_no_second_decimal_mark(tmp_path, first, second)
     assert 1400 < load(tmp_path, target="kind").schema.mean[0] < 1700
 
 
+@pytest.mark.thorough
 def test_a_training_prints_the_account_once_and_stores_the_roles(here, tmp_path):
     write_task_data(tmp_path)
     write_model(tmp_path / "tiny", "bert")

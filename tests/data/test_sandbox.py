@@ -66,6 +66,8 @@ HUGE = [
 ]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["source4", "source14"])
 @pytest.mark.parametrize("source", ENDLESS + HUGE)
 def test_a_template_without_an_end_is_refused(source):
     template = Template(source)

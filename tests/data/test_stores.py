@@ -48,6 +48,7 @@ def packing(random):
     return {name: value for name, value in both.items() if random.random() < 0.5}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("form", ["NetCDF", "Zarr 2", "Zarr 3"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_stores_of_xarray_are_read_as_it_reads_them(tmp_path, form, seed):
@@ -84,6 +85,7 @@ HOURS = np.where(GAPS, np.timedelta64("NaT", "h"), (np.arange(COUNT) ** 2).astyp
 TIMES = {"durations": HOURS.astype("m8[ns]"), "dates": np.datetime64("2020-01-01", "ns") + HOURS}
 
 
+@pytest.mark.thorough(except_for=["encoding0-durations-NetCDF", "encoding0-dates-Zarr 3"])
 @pytest.mark.parametrize("form", ["NetCDF", "Zarr 2", "Zarr 3"])
 @pytest.mark.parametrize("kind", TIMES)
 @pytest.mark.parametrize("encoding", [{}, {"dtype": "f8"}, {"dtype": "i4", "_FillValue": -1}])
@@ -107,6 +109,7 @@ def test_times_of_xarray_are_missing_where_it_says_so(tmp_path, form, kind, enco
         assert old.count + old.test_count == COUNT and "as in earlier releases" in " ".join(old.report.notes)
 
 
+@pytest.mark.thorough(except_for=["npz"])
 @pytest.mark.filterwarnings("ignore:.*Zarr V3 specification")
 @pytest.mark.parametrize("form", ["npz", "HDF5", "Zarr 2", "Zarr 3"])
 @pytest.mark.parametrize("dtype", ["m8[ns]", "m8[15m]", "M8[ns]", "M8[s]", "M8[M]", "i8"])

@@ -34,6 +34,7 @@ def large(monkeypatch):
     monkeypatch.setattr(delimited, "TAIL", 0)
 
 
+@pytest.mark.thorough(except_for=["7-k. A."])
 @pytest.mark.parametrize("word", ["unknown", "..", "k. A.", "不明", "#DIV/0!"])
 @pytest.mark.parametrize("share", [1, 3, 7])
 def test_words_among_numbers_are_missing_and_named(tmp_path, word, share):
@@ -50,6 +51,8 @@ def test_numbers_with_a_unit(tmp_path, form):
     assert values.tolist() == numbers and notes == ()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "cell",
     [
@@ -96,6 +99,8 @@ FORMS = [
 ]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("form", FORMS)
 def test_dates_in_any_spelling_are_what_strptime_reads(tmp_path, form):
     moments = [datetime.datetime(2021, 1, 1) + n * datetime.timedelta(days=11, seconds=2227) for n in range(40)]
@@ -147,7 +152,7 @@ LATE = {
 }
 
 
-@pytest.mark.thorough(except_for=["column", "decimal commas"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("cell", LATE)
 def test_a_large_table_is_read_as_a_small_one(tmp_path, cell, request, monkeypatch):
     cells = [LATE[cell](n) for n in range(900)]

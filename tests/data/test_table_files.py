@@ -225,6 +225,7 @@ def test_the_sizes_of_pages(version, tmp_path):
     assert list(page_sizes(path, parquet.read_metadata(path).row_group(0).column(0))) == [5, 5, 5, 5004]
 
 
+@pytest.mark.thorough(except_for=["snappy.parquet"])
 @pytest.mark.parametrize("ending", ["snappy.parquet", "csv", "csv.gz", "jsonl", "json"])
 def test_a_folder_of_spark(ending, tmp_path, expected):
     folder = tmp_path / "plants"

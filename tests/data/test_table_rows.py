@@ -55,6 +55,7 @@ ENDS = {
 }
 
 
+@pytest.mark.thorough(except_for=["large-a total, and a note", "small-a note with commas"])
 @pytest.mark.parametrize("end", ENDS)
 def test_what_ends_a_table_is_no_sample(tmp_path, any_size, end):
     rows, named = ENDS[end]
@@ -68,6 +69,7 @@ def test_a_total_in_the_first_row(tmp_path, any_size):
     assert notes == ("1 row of totals or means left out: line 2 ('Insgesamt') of a.csv; --keep-rows keeps them",)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("label", ["{} Ergebnis", "{}小计", ""])
 @pytest.mark.parametrize("of", [np.sum, np.mean])
 @pytest.mark.parametrize("above", [False, True])
@@ -128,6 +130,7 @@ def random_table(random):
     return [[*(f"c{at}" for at in range(len(names) - 1)), "y"], *zip(*(kinds[one]() for one in names), strict=True)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("tables", [40, pytest.param(1500, marks=pytest.mark.thorough)])
 def test_clean_tables_and_outliers_get_no_note(tmp_path, tables):
     random = np.random.default_rng(1)

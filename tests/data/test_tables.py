@@ -103,6 +103,8 @@ SPELLINGS = {
 }
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["a title and empty rows-True", "UTF-16 without a mark-False"])
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("spelling", SPELLINGS)
 def test_every_spelling_gives_the_same_samples(tmp_path, expected, spelling, large, request):
@@ -159,6 +161,8 @@ CELL = st.sampled_from(["a", "b c", 'say "hi"', "x,y", "two\nlines", "", " é ",
 NUMBER = st.sampled_from(["1", "-2.5", "1e3", "", " 7", "NA", "n/a", "+.5"])
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     rows=st.lists(st.tuples(CELL, NUMBER, st.sampled_from(["p", "q"])), min_size=30, max_size=80),
@@ -180,6 +184,7 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
     assert found[:, -len(words) :].tolist() == [[row[0].strip() == word for word in words] for row in rows]
 
 
+@pytest.mark.thorough(except_for=["line3", "True"])
 @pytest.mark.parametrize(
     ("wrong", "line"),
     [
@@ -413,6 +418,7 @@ def test_the_spelling_of_the_run_settles_new_data_and_another_unit_is_named(tmp_
     assert "column z is in lb, and was in kg in training; it is not converted" in data.report.notes
 
 
+@pytest.mark.thorough
 def test_copies_of_one_file_are_cut_into_pieces_of_their_own(tmp_path, expected, in_pieces):
     (tmp_path / "a.json").write_text(json.dumps([dict(zip(HEADER, row, strict=True)) for row in ROWS], indent=3))
     assert samples(tmp_path / "a.json") == expected

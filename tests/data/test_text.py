@@ -34,6 +34,7 @@ def test_topics_are_the_help_that_this_python_has():
     assert (data.shape, data.classes, data.predictions) == ((100,), 256, 100)
 
 
+@pytest.mark.thorough
 def test_no_window_to_train_on_reaches_into_the_part_held_out(tmp_path):
     for size in range(50, 131):
         (tmp_path / "text").write_bytes(bytes(range(size)))
@@ -106,6 +107,8 @@ def everything(path, **options):
     return load(path, schema=schema).test_batch(slice(None))[0].ravel().tolist()
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "content",
     [gzip.compress(WORDS.encode()), lzma.compress(WORDS.encode()), WORDS.encode("utf-8-sig"), WORDS.encode("utf-16")],

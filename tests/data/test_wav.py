@@ -147,6 +147,7 @@ def as_the_ninth(folder, name, content, **options):
     return whole.test_inputs[8], whole.report.notes
 
 
+@pytest.mark.thorough(except_for=["sox-PCM_24"])
 @pytest.mark.parametrize("subtype", ["PCM_16", "PCM_24", "FLOAT"])
 @pytest.mark.parametrize("size", [0xFFFFFFFF, 0x7FFFF000, 0, 1200], ids=["ffmpeg", "sox", "zero", "first block"])
 def test_wav_from_a_pipe(folder, size, subtype):

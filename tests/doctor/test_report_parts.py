@@ -23,7 +23,7 @@ def records_of(measure, ranks, ends=math.inf):
     return virtual.run(program, ranks).results[0]
 
 
-@pytest.mark.thorough(except_for=["3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [2, 3, 5, 8])
 def test_every_dimension_trains_as_one_rank(ranks):
     records, _ = records_of(trainings.meshes, ranks)
@@ -41,6 +41,8 @@ def test_a_large_job_takes_some_of_its_ranks(monkeypatch):
     assert [record["mesh"] for record in records_of(trainings.meshes, 8)[0]] == ["data=2"]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_gradients_that_are_a_percent_too_small_are_noticed(monkeypatch):
     trainer = trainings.Trainer
     monkeypatch.setattr(

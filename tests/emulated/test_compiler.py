@@ -20,6 +20,7 @@ def cache(tmp_path, monkeypatch):
     return tmp_path / "kernels"
 
 
+@pytest.mark.thorough
 def test_built_once(cache, monkeypatch):
     xp.RawModule(code=EMPTY).get_function("nothing")((1,), (1,), ())
     (built,) = cache.glob("*.so")

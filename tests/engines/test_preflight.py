@@ -73,6 +73,7 @@ def test_the_tree_reaches_each_rank_once_with_few_peers(size):
     assert max(map(len, below)) == math.ceil(math.log2(size))
 
 
+@pytest.mark.thorough(except_for=["3-1"])
 @pytest.mark.parametrize(("size", "per_node"), [(2, 2), (3, 1), (5, 2), (16, 8), (128, 8), (1024, 8)])
 def test_the_preflight_costs_a_rank_few_peers_and_bytes(job, capsys, size, per_node):
     job = job(size, per_node)

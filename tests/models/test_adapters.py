@@ -198,6 +198,7 @@ def test_a_step_trainer_goes_on_with_the_shared_adapters_of_its_run(llama, tmp_p
     np.testing.assert_equal(fitted("run", 4, shared=False), fitted("whole", 4, shared=True))
 
 
+@pytest.mark.thorough(except_for=["vit"])
 @pytest.mark.parametrize("name", ["vit", "wav2vec2", "bert"])
 def test_an_adapter_takes_its_inputs_as_its_base_model_does(tmp_path, name):
     """Its folder has no config.json, which says what the files of the processor leave open."""

@@ -43,6 +43,7 @@ def trainer_of(model, ids=IDS):
     return Trainer(SoloWorld(), model, NEXT_TOKEN, OneBatch(Batch(ids, ids)), AdamW, lr=0.1, global_batch=4, epochs=2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("around", [Around, lambda inner: nn.Sequential(inner=inner, last=nn.Linear(53, 53))])
 def test_lora_freezes_the_same_weights_inside_another_network(tiny, around):
     alone = learning(trainer_of(pretrained(tiny, lora=2)))

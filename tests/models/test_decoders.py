@@ -122,6 +122,7 @@ def test_the_export_of_phi_names_no_code_that_it_lacks(tmp_path):
     assert not json.loads((tmp_path / "mine/config.json").read_text())["auto_map"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "settings"),
     [("gpt2", {"attn_pdrop": 0.3, "resid_pdrop": 0, "embd_pdrop": 0}), ("llama", {"attention_dropout": 0.3})],

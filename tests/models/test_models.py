@@ -71,6 +71,7 @@ def test_the_small_gpt_is_gpt2_but_for_its_words():
     assert ours == 124_439_808
 
 
+@pytest.mark.thorough(except_for=["dlrm", "resnet20"])
 @pytest.mark.parametrize("name", MODELS)
 def test_learns_a_few_samples_by_heart(name):
     trained = Trained(name)
@@ -84,6 +85,7 @@ def test_learns_a_few_samples_by_heart(name):
     pytest.fail(f"100 steps lead from a loss of {first:g} to {loss:g}")
 
 
+@pytest.mark.thorough(except_for=["dlrm"])
 @pytest.mark.parametrize("name", MODELS)
 def test_gradients_of_any_cut_sum_to_those_of_the_batch(name):
     trained = Trained(name, np.float64)
@@ -103,7 +105,7 @@ def test_float32_all_the_way(name):
     assert trained.model.forward(trained.data.batch(slice(0, 2))[0], TRAINING)[0].dtype == np.float32
 
 
-@pytest.mark.thorough(except_for=["shape0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("shape", [(5, 6, 2), (7, 2)])
 def test_gradients_of_unet_agree_with_differences(shape):
     check_gradients(unet(shape, 2, (2, 3, 2)), np.random.default_rng(0).standard_normal((3, *shape)))

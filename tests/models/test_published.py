@@ -195,7 +195,7 @@ def test_the_gradients_of_adapters(layer):
     check_gradients(layer, np.random.default_rng(0).standard_normal((3, 5, 4)))
 
 
-@pytest.mark.thorough(except_for=["llama-3", "masked words"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "ranks", "options"),
     [

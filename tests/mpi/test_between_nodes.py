@@ -52,6 +52,7 @@ def applies(name, size):
     return name != "neighbour_exchange" or size % 2 == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("width", "segment"), [(1, 240), (2, 240), (3, None)])
 def test_every_algorithm_gives_numpys_result(world_of, width, segment):
     world = world_of(width, segment)
@@ -60,6 +61,7 @@ def test_every_algorithm_gives_numpys_result(world_of, width, segment):
             check_calls(world, collective, name, count)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("width", "segment"), [(2, 240), (3, None)])
 def test_rows_by_ranges_give_numpys_result(world_of, monkeypatch, width, segment):
     """As on thousands of ranks. Frames of 240 bytes cut the messages."""
@@ -83,6 +85,7 @@ def noise(rank, count=5003):
     return np.random.default_rng(rank).standard_normal(count).astype(np.float32)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["ring", "halving_doubling", "circulant", "hierarchical(ranks_per_node=2)", "auto"])
 def test_segments_change_no_bit(world_of, name):
     """Virtual ranks send whole messages, step by step in Python."""
@@ -135,6 +138,7 @@ def python_calls(call):
     return min(counts)
 
 
+@pytest.mark.thorough
 @compiled
 @pytest.mark.parametrize("count", [1, 100_003])
 def test_a_repeated_call_runs_no_python(world_of, count):
@@ -173,6 +177,7 @@ def resident_bytes():
         return int(numbers.read().split()[1]) * 4096
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("collective", "name"), [("allreduce", "linear"), ("reduce_scatter", "ring"), ("scan", "auto")]
 )

@@ -76,6 +76,7 @@ def check_difference(world, usual, odd, difference):
     in_step(world)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", DIFFER | ONLY_CHECKED)
 def test_ranks_that_call_different_things(one_engine, name):
     check_difference(one_engine, *(DIFFER | ONLY_CHECKED)[name])
@@ -92,6 +93,7 @@ def test_what_is_none_of_our_algorithms_is_checked_too(world):
     in_step(world)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["run", "start"])
 def test_two_plans_in_another_order(one_engine, way):
     world = MPIWorld(MPI.COMM_WORLD, engine=one_engine.engine)
@@ -230,6 +232,7 @@ def unchecked(request, monkeypatch):
     world.close()
 
 
+@pytest.mark.thorough(except_for=["auto-root"])
 @pytest.mark.parametrize("name", DIFFER)
 def test_calls_in_shared_memory_are_compared_always(unchecked, name):
     check_difference(unchecked, *DIFFER[name])

@@ -52,6 +52,7 @@ def refused(call, difference):
     return calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "library"])
 @pytest.mark.parametrize(("usual", "odd"), [(0, 1), (16, 15), (3, 15_000), (70_001, 70_002), (7, 300_007)])
 def test_counts_that_differ(world, algorithm, usual, odd):
@@ -75,12 +76,14 @@ DIFFERENCES = {
 }
 
 
+@pytest.mark.thorough(except_for=["2 a node-in count"])
 @pytest.mark.parametrize("difference", DIFFERENCES)
 def test_other_differences(world, difference):
     refused(lambda: DIFFERENCES[difference](world), difference)
     assert (world.allreduce(np.ones(3)) == SIZE).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("started", [False, True])
 def test_a_rooted_call_that_was_refused_can_be_corrected(world, started):
     """Each of its two forms is known to some ranks only."""
@@ -154,6 +157,7 @@ def test_ranks_that_an_error_has_left_in_different_calls_make_no_more(world):
         world.allreduce(np.ones(3))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ["linear", "library"])
 @pytest.mark.parametrize("count", [0, 3])
 def test_counts_of_an_alltoall_that_do_not_fit(world, algorithm, count):
@@ -167,6 +171,7 @@ def test_plans_of_the_library_in_another_order(world):
     refused(plans[ODD].run, "call")
 
 
+@pytest.mark.thorough(except_for=["2 a node-True-library"])
 @pytest.mark.parametrize("algorithm", ["auto", "library"])
 @pytest.mark.parametrize("started", [False, True])
 def test_a_communicators_calls(algorithm, started):

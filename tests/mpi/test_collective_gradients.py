@@ -19,6 +19,7 @@ def few_ranks(world):
         pytest.skip(f"the cases have shapes for {len(LENGTHS)} ranks")
 
 
+@pytest.mark.thorough(except_for=["shared-gossip push"])
 @pytest.mark.parametrize("name", CASES)
 def test_gradients_equal_those_of_one_rank(one_engine, name):
     check(one_engine, CASES[name])
@@ -29,12 +30,14 @@ def test_the_mpi_library_runs_both_directions(world, name):
     check(world, CASES[name].using("library"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", [name for name in CASES if " " not in name])
 def test_complex_numbers_and_half_types(world, name):
     check(world, CASES[name], np.complex128)
     check(world, CASES[name], ml_dtypes.bfloat16, tolerance=0.3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("transport", ["staged", "nccl"])
 def test_arrays_of_a_device(world, transport):
     with reach_devices(world, find("emulated"), transport) as reaching:

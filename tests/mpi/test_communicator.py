@@ -63,6 +63,7 @@ FORMS = {
 }
 
 
+@pytest.mark.thorough(except_for=["auto-four", "auto-memoryview"])
 @pytest.mark.parametrize("form", FORMS)
 def test_takes_every_form_of_a_buffer(comm, plain, mpi, form):
     of = FORMS[form]
@@ -78,6 +79,7 @@ def test_takes_every_form_of_a_buffer(comm, plain, mpi, form):
     same(comm, plain, call)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", ["?", "b", "H", "i", "q", "f", "d", "g", "F", "D", "G"])
 def test_every_type_and_predefined_operation(comm, plain, mpi, dtype):
     for name in PREDEFINED:
@@ -95,6 +97,7 @@ def test_every_type_and_predefined_operation(comm, plain, mpi, dtype):
         same(comm, plain, call)
 
 
+@pytest.mark.thorough(except_for=["mpi-TWOINT"])
 @pytest.mark.parametrize("pair", ["FLOAT_INT", "DOUBLE_INT", "LONG_INT", "TWOINT"])
 def test_places_of_extremes(comm, plain, mpi, pair):
     datatype = getattr(mpi, pair)
@@ -174,6 +177,7 @@ def test_blocks_of_different_lengths_at_any_place(comm, plain, mpi):
     same(comm, plain, call, *(("blocking", "persistent") if comm._settings[1] == "shared" else ()))
 
 
+@pytest.mark.thorough(except_for=["auto"])
 def test_reduce_scatter_leaves_what_is_not_its_own(comm, plain, mpi):
     counts = [rank % 3 for rank in range(comm.size)]
 
@@ -197,6 +201,7 @@ def test_where_nothing_is_received_nothing_changes(comm, mpi):
     np.testing.assert_array_equal(given, np.arange(4.0) * max(comm.rank, 1))
 
 
+@pytest.mark.thorough(except_for=["auto"])
 def test_derived_types_and_absolute_addresses(comm, plain, mpi):
     column = mpi.DOUBLE.Create_vector(3, 1, 4).Commit()
 

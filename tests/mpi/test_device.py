@@ -36,6 +36,7 @@ def on_device(data):
     return None if data is None else xp.asarray(data)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_all_algorithms_over_nccl(worlds, collective):
     own = [LIBRARY] if collective in OF_NCCL else []
@@ -44,6 +45,7 @@ def test_all_algorithms_over_nccl(worlds, collective):
             check_calls(worlds["nccl"], collective, algorithm, count, on_device)
 
 
+@pytest.mark.thorough(except_for=["bcast-cuda_aware", "alltoall-staged"])
 @pytest.mark.parametrize("transport", ["staged", "cuda_aware"])
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_other_transports(worlds, transport, collective):
@@ -54,6 +56,7 @@ def test_other_transports(worlds, transport, collective):
             check_calls(worlds[transport], collective, algorithm, count, on_device)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_types_and_operations(worlds, transport):
     """Numbers so small that no order of combining them rounds, but for the mean, which rounds once."""
@@ -121,6 +124,7 @@ def test_given_counts(worlds, transport, algorithm):
     check_counts(worlds[transport], algorithm, on_device)
 
 
+@pytest.mark.thorough(except_for=["staged"])
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_works_may_be_awaited_in_any_order(worlds, transport):
     """Rank r waits for work r first, while its host calls something too."""

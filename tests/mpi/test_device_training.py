@@ -22,6 +22,7 @@ from mpitrain.parallel.mesh import Mesh
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 def test_training_waits_for_what_it_uses(world, precision, monkeypatch):
     """A device may do what it was given as late as the wait for it: then sums are as wrong as can be before."""

@@ -81,6 +81,7 @@ def check(*given, **named):
         assert_same(got, wanted)
 
 
+@pytest.mark.thorough(except_for=["mixed-gather"])
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_arrays_that_change_from_call_to_call(world, collective):
     """Each is freed after its call, so later ones lie in its memory, at another offset on every rank."""
@@ -91,6 +92,7 @@ def test_arrays_that_change_from_call_to_call(world, collective):
         check(world, collective, contributions(SIZE, COUNT, seed), place, started=seed % 3 == 2)
 
 
+@pytest.mark.thorough
 @several
 @compiled
 @pytest.mark.parametrize("started", [False, True])
@@ -136,6 +138,7 @@ def test_a_segment_is_mapped_when_an_array_first_lies_in_it(world, counted):
     assert counted == {"bound": 3, "lowered": 1}
 
 
+@pytest.mark.thorough
 @compiled
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "reduce", "scan"])
 def test_sums_have_the_bits_of_those_of_ordinary_arrays(world, collective):
@@ -211,6 +214,7 @@ def test_ranks_that_come_after_one_has_given_up_touch_no_array(world):
     assert (world.allreduce(data, "max") == LAST).all()
 
 
+@pytest.mark.thorough
 def test_every_layout_of_a_communicator(executor):
     comm, root, count = mpitrain.Communicator(MPI.COMM_WORLD), RANK == LAST, 1003
 

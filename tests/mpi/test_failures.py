@@ -32,6 +32,7 @@ def failing_on(rank):
     return add
 
 
+@pytest.mark.thorough(except_for=["recursive_doubling-plan"])
 @pytest.mark.parametrize("way", ["run", "start", "plan"])
 @pytest.mark.parametrize("algorithm", ["direct", "recursive_doubling"])
 def test_an_operation_that_fails_on_one_rank(world, algorithm, way):

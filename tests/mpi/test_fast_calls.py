@@ -54,6 +54,7 @@ def comm(executor):
 compiled = pytest.mark.parametrize("executor", ["compiled"], indirect=True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_other_arrays_of_the_same_kind(world, collective):
     for count in (0, 1, 1003, 100_003):
@@ -77,6 +78,7 @@ def python_calls(call):
     return fewest
 
 
+@pytest.mark.thorough
 @compiled
 @pytest.mark.parametrize("count", [2, 20_000])
 def test_a_repeated_call_runs_no_python_or_only_to_wait(world, comm, count):
@@ -101,6 +103,7 @@ def test_methods_keep_their_documentation(world):
         world.allreduce(np.ones(1), opp="sum")
 
 
+@pytest.mark.thorough(except_for=["mixed"])
 def test_every_call_is_recorded_with_its_line(world):
     RECORDER.of(RANK, SIZE)
     data, line = np.zeros(7, np.int32), inspect.currentframe().f_lineno
@@ -116,6 +119,7 @@ def test_every_call_is_recorded_with_its_line(world):
     assert all(record.called.arguments["op"] == "max" and record.ended >= record.begun for record in records)
 
 
+@pytest.mark.thorough(except_for=["compiled"])
 def test_arguments_that_only_look_the_same(world):
     """Each call follows two that the cache must not take it for."""
 
@@ -146,6 +150,7 @@ def test_arguments_that_only_look_the_same(world):
         world.alltoall((both := np.ones(SIZE + 1))[:-1], both[1:])
 
 
+@pytest.mark.thorough(except_for=["mixed-array"])
 @pytest.mark.parametrize("kind", [list, np.array, lambda counts: array.array("q", counts)])
 def test_counts_that_change_in_place(world, comm, kind):
     counts = kind([0] * SIZE)
@@ -158,6 +163,7 @@ def test_counts_that_change_in_place(world, comm, kind):
         assert data.tolist() == [owner] * 3
 
 
+@pytest.mark.thorough
 def test_roots_and_buffers_that_are_numbers_of_numpy(comm):
     for turn in range(3 * SIZE):
         comm.Bcast(data := np.full(2, RANK), root=np.array(turn % SIZE))
@@ -165,6 +171,7 @@ def test_roots_and_buffers_that_are_numbers_of_numpy(comm):
         assert (data[0], total[0]) == (turn % SIZE, turn * SIZE)
 
 
+@pytest.mark.thorough
 def test_calls_that_are_only_spelled_differently(world, comm):
     counts = [2] * SIZE if RANK else list(np.full(SIZE, 2))
     assert world.allgather(np.full(2 * SIZE, RANK), counts)[-1] == LAST
@@ -260,6 +267,7 @@ def check_disagreement(call, count, name, barrier):
     assert re.search(NAMED.get(name, f"in {name}"), text) and text.count("test_fast_calls.py:") == 2, text
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [1, 70_001])
 @pytest.mark.parametrize("name", calls_of_world(None))
 def test_ranks_of_a_world_that_disagree(world, name, count):
@@ -267,6 +275,7 @@ def test_ranks_of_a_world_that_disagree(world, name, count):
     assert (world.allreduce(np.ones(3)) == SIZE).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [1, 70_001])
 @pytest.mark.parametrize("name", calls_of_comm(None))
 def test_ranks_of_a_communicator_that_disagree(comm, name, count):
@@ -310,6 +319,7 @@ def test_counts_of_a_gatherv_that_do_not_fit(comm):
         comm.Gatherv(np.ones(2 - ODD), [np.ones(2 * SIZE), [2] * SIZE])
 
 
+@pytest.mark.thorough
 def test_nonblocking_calls_wait_for_no_rank_however_many_they_are(comm):
     arrays = [np.full(2, float(number)) for number in range(3 * engine.DEPTH)]
     if RANK:
@@ -334,6 +344,7 @@ def test_a_root_goes_on_before_the_others_come(comm):
         MPI.COMM_WORLD.send(None, peer)
 
 
+@pytest.mark.thorough(except_for=["compiled-one"])
 @pytest.mark.parametrize("packed", ["all", "one"])
 def test_derived_types_on_all_ranks_or_on_one(comm, packed):
     spaced = MPI.DOUBLE.Create_vector(3, 1, 2).Commit()
@@ -348,6 +359,7 @@ def test_derived_types_on_all_ranks_or_on_one(comm, packed):
     spaced.Free()
 
 
+@pytest.mark.thorough(except_for=["compiled-3"])
 @pytest.mark.parametrize("count", [3, 40_000])
 def test_every_layout_of_a_communicator_again_and_again(comm, count):
     """The caller's arrays are read and written where they are, also parts of them."""
@@ -397,6 +409,7 @@ def test_other_threads_and_signals_have_their_turn_during_a_wait(world):
     assert (world.allreduce(np.ones(3)) == SIZE).all()
 
 
+@pytest.mark.thorough(except_for=["mixed-allgather", "compiled-allreduce"])
 @pytest.mark.skipif(SIZE < 3, reason="takes two nodes, one with several ranks")
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
 def test_hierarchical_algorithms_send_no_message_within_a_node(executor, monkeypatch, collective):

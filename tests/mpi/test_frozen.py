@@ -52,6 +52,7 @@ def check(training):
     return mapped_file(dict(training.replica.frozen.pieces())["b.weight"].array)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["cpu", "emulated"])
 def test_all_ranks_of_a_node_map_one_file(world, name):
     device = find(name)
@@ -90,6 +91,7 @@ def test_without_shared_memory_each_rank_has_its_own(world, monkeypatch, caplog)
     assert said == (world.node_rank == 0 and world.node_size > 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("on_a_node", "can_share"), [(1, True), (2, True), (2, False)])
 def test_nodes_divide_them_with_sharded_parameters(monkeypatch, on_a_node, can_share):
     """If the ranks of a node cannot share memory, each rank stands for a node."""

@@ -28,6 +28,7 @@ def trained(world, task, **options):
         return [*losses, *trainer.evaluate().metrics.values()], trainer.predict(inputs, mask)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "task"), [("cpu", TASK), ("emulated", TASK), ("emulated", OWN)])
 @pytest.mark.parametrize("side", ["data", "pipeline", "tensor"])
 def test_the_numbers_are_those_of_one_rank(world, side, name, task):

@@ -19,6 +19,7 @@ def count(monkeypatch):
     return 1003
 
 
+@pytest.mark.thorough(except_for=["mpi-library-False"])
 @pytest.mark.parametrize("started", [False, True])
 @pytest.mark.parametrize("algorithm", ["auto", "library"])
 def test_collectives_take_any_size(one_engine, count, algorithm, started):
@@ -42,6 +43,7 @@ def numbers(dtype, count, size):
     return every, every.sum(axis=0, dtype=dtype)
 
 
+@pytest.mark.thorough(except_for=["shared-1-int16"])
 @pytest.mark.gate
 @pytest.mark.parametrize("dtype", ["int8", "uint8", "int16", "uint16"])
 @pytest.mark.parametrize("count", [1, 307, 70_001])

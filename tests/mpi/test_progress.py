@@ -48,6 +48,7 @@ def ends_by_itself(work, meanwhile=lambda: None):
 ENGINES = ("mpi", "shared")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("algorithm", ["ring", "binomial_tree", "library"])
 def test_a_thread_moves_works_while_the_program_computes(moved_by, engine, algorithm):
@@ -116,6 +117,7 @@ def test_an_error_in_the_thread_is_raised_where_it_is_waited_for(moved_by, engin
 SIZES = (0, 1, 5, 1003, 40_000)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("checked", ["0", "1"])
 @pytest.mark.parametrize("engine", [*ENGINES, "auto"])
 def test_works_by_the_dozen_while_the_program_tests_and_waits(moved_by, engine, checked):

@@ -51,6 +51,7 @@ def lonely(shared):
         pytest.skip("takes more than one rank")
 
 
+@pytest.mark.thorough(except_for=["allgather-recursive_doubling-mixed"])
 @pytest.mark.parametrize("place", ["window", "elsewhere", "mixed"])
 @pytest.mark.parametrize(("collective", "algorithm"), CALLED)
 def test_wherever_buffers_lie(unchecked, collective, algorithm, place, monkeypatch):
@@ -69,6 +70,7 @@ def test_more_calls_may_be_started_than_there_are_slots(shared):
     assert [work.wait()[0] for work in works] == [float(i * shared.size) for i in range(70)]
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("lonely")
 def test_memory_comes_back():
     """Plans that are freed give their staging memory to later ones."""
@@ -171,6 +173,7 @@ def test_auto_takes_shared_memory_at_every_size():
             assert ways == {"shared"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", ["allreduce", "bcast", "reduce", "allgather", "reduce_scatter"])
 def test_ranks_agree_without_a_word_where_to_go(collective):
     """Call after call some ranks' buffers lie in the window and others' elsewhere; a root may run ahead of all."""
@@ -194,6 +197,7 @@ def test_ranks_agree_without_a_word_where_to_go(collective):
     world.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", ["allreduce", "bcast", "reduce", "allgather"])
 def test_a_plan_where_one_rank_has_an_ordinary_array(collective):
     world, count = MPIWorld(MPI.COMM_WORLD), 270_001

@@ -22,6 +22,7 @@ def test_arrays_of_the_host(world):
     assert compare(world, EXCHANGING)[0] == {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("transport", ["staged", pytest.param("nccl", marks=pytest.mark.thorough)])
 def test_arrays_of_a_device(world, transport):
     with reach_devices(world, find("emulated"), transport) as reaching:

@@ -17,6 +17,7 @@ def settings(folder):
     return Config(hidden=(8,), global_batch=500, epochs=2, progress="none", run_dir=folder / "runs").completed()
 
 
+@pytest.mark.thorough(except_for=["dpsgd+qsgd"])
 @pytest.mark.parametrize("name", [*STRATEGIES, "sync+topk", "local(every=3)+powersgd", "dpsgd+qsgd"])
 def test_each_trains_and_continues(world, settings, name):
     strategy, _, compress = name.partition("+")

@@ -30,6 +30,7 @@ def world(engine, request, monkeypatch):
     world.close()
 
 
+@pytest.mark.thorough
 def test_more_calls_may_be_under_way_than_a_rank_remembers():
     world = MPIWorld(MPI.COMM_WORLD, engine="mpi")
     arrays = [np.full(3, float(number)) for number in range(DEPTH + 44)]
@@ -39,6 +40,7 @@ def test_more_calls_may_be_under_way_than_a_rank_remembers():
     np.testing.assert_array_equal(arrays, [[number * world.size] * 3 for number in range(DEPTH + 44)])
 
 
+@pytest.mark.thorough
 def test_what_is_done_keeps_no_array(world):
     array = np.ones(100_000)
     plan = world.plan("allreduce", array, algorithm="ring")
@@ -108,6 +110,7 @@ def test_large_calls_of_the_library_keep_their_order(monkeypatch):
     world.close()
 
 
+@pytest.mark.thorough(except_for=["unchecked-auto-library-100000"])
 @pytest.mark.parametrize("count", [100, 100_000])
 @pytest.mark.parametrize("algorithm", ["ring", "library"])
 def test_a_plan_under_way_is_protected(world, algorithm, count):
@@ -123,6 +126,7 @@ def test_a_plan_under_way_is_protected(world, algorithm, count):
     plan.free()
 
 
+@pytest.mark.thorough
 def test_no_world_keeps_the_buffers_of_calls_that_are_over(world):
     for make in (lambda: np.ones(1000), lambda: np.ones(200_000), lambda: world.empty(200_000)):
         for _ in range(2):

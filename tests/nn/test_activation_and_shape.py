@@ -27,6 +27,7 @@ FORMULAS = {
 activations = pytest.mark.parametrize("layer", FORMULAS)
 
 
+@pytest.mark.thorough
 @given(shape=shapes)
 @settings(max_examples=20, deadline=None)
 def test_gradients(bench, shape):

@@ -10,6 +10,7 @@ from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.ops.dropout import WeightDropout
 
 
+@pytest.mark.thorough
 @given(
     heads=st.integers(1, 2), half=st.integers(1, 2), causal=st.booleans(), rotary=st.sampled_from([None, 10.0]),
     bias=st.booleans(), batch=st.integers(1, 2), length=st.integers(1, 4),

@@ -23,6 +23,7 @@ def tiles_are_small():
         yield
 
 
+@pytest.mark.thorough
 @given(
     axes=st.lists(st.integers(1, 4), min_size=0, max_size=2),
     batch=st.integers(1, 5),

@@ -127,6 +127,8 @@ def test_views_are_taken_as_what_they_show(name, module):
     alike(case.run(spread(case.x), spread(case.dy)), plain.run(plain.x, plain.dy), 1e-4)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @EVERY
 def test_nobody_waits_for_a_device(name):
     case = Case(name, np.float32, module=xp)
@@ -147,6 +149,8 @@ def test_what_it_is_given_stays_as_it_is(name):
         np.testing.assert_array_equal(now, before)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["cpu-float16-ConvTranspose2d, by channel", "cpu-bfloat16-Attention"])
 @EVERY
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
 @pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])

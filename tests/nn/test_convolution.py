@@ -53,6 +53,7 @@ def fits(options, height, width):
     )
 
 
+@pytest.mark.thorough
 @given(options=options, batch=batches, height=sides, width=sides, inputs=channels, outputs=channels)
 @settings(max_examples=80, deadline=None)
 def test_gradients(bench, options, batch, height, width, inputs, outputs):

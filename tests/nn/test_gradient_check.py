@@ -102,6 +102,8 @@ RIGHT = {
 }
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", RIGHT)
 def test_what_is_right_passes(name):
     check_gradients(*RIGHT[name]())

@@ -81,6 +81,7 @@ def test_starts_are_drawn_by_seed_and_name():
         np.testing.assert_array_equal(grown[name], start)
 
 
+@pytest.mark.thorough
 def test_starts_are_the_same_in_every_process():
     """Whatever Python's own hash, which every process salts anew, makes of a name."""
     program = """

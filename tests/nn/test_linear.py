@@ -13,6 +13,7 @@ sides = st.integers(1, 5)
 LAYERS = {"relu": ReLU, "gelu": GELU, "silu": SiLU, "tanh": Tanh, "sigmoid": Sigmoid}
 
 
+@pytest.mark.thorough
 @given(
     leading=st.lists(sides, min_size=1, max_size=3),
     inputs=sides,

@@ -13,6 +13,7 @@ from mpitrain.ops import cross_entropy
 halves = pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 
 
+@pytest.mark.thorough
 @given(
     shape=st.lists(st.integers(1, 4), min_size=1, max_size=3),
     classes=st.integers(1, 6),

@@ -378,6 +378,7 @@ class Curvature(nn.Module):
         return self.net(x) + slope(x) * grad(lambda at: (slope(at) ** 2).sum())(x)
 
 
+@pytest.mark.thorough(except_for=["ExactGELU"])
 @pytest.mark.parametrize("layer", [nn.Tanh, nn.Sigmoid, nn.SiLU, nn.GELU, nn.ExactGELU])
 def test_second_derivatives_through_layers_are_differentiated_once_more(layer):
     check_gradients(Curvature(nn.Residual(nn.Sequential(nn.Linear(3, 3), layer())), layer()), X[:2])
@@ -423,6 +424,7 @@ class Joining(nn.Module):
         return np.subtract(*np.split(self.blocks[1](self.blocks[0](np.concatenate([x, x * x]))), 2))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{}, {"microbatches": 2, "recompute": True}])
 def test_three_ranks_equal_one_with_a_dropout_on_joined_batches(options):
     points, labels = np.tile(X, (8, 1)).astype(np.float32), np.arange(40) % 4

@@ -43,6 +43,7 @@ def passes(name, x, dy, mask=None, dtype=np.float64, module=np):
     return [to_host(array).astype(np.float64) for array in found]
 
 
+@pytest.mark.thorough
 @EVERY
 @MODULES
 @pytest.mark.parametrize("dtype", [np.float64, np.float32, np.float16, ml_dtypes.bfloat16])

@@ -13,6 +13,7 @@ sides, pairs = st.integers(1, 6), st.tuples(st.integers(1, 3), st.integers(1, 3)
 paddings = st.tuples(st.integers(0, 1), st.integers(0, 1))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [MaxPool2d, AveragePool2d])
 @given(window=pairs, stride=pairs, padding=paddings, height=sides, width=sides, channels=st.integers(1, 2))
 @settings(max_examples=40, deadline=None)

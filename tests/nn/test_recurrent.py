@@ -33,6 +33,7 @@ def gru_step(values, x, h, c):
 STEPS = {LSTM: lstm_step, GRU: gru_step}
 
 
+@pytest.mark.thorough
 @given(kind=st.sampled_from([GRU, LSTM]), batch=sides, length=sides, inputs=sides, hidden=sides, last=st.booleans())
 @settings(max_examples=25, deadline=None)
 def test_gradients(bench, kind, batch, length, inputs, hidden, last):

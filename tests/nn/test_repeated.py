@@ -65,6 +65,7 @@ NUMBERS = {
 }  # fmt: skip
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("make", NUMBERS)
 def test_gradients_are_those_of_central_differences(bench, make):
     model = bench(make())
@@ -72,6 +73,7 @@ def test_gradients_are_those_of_central_differences(bench, make):
     model.check(model.draw(3, 2, 4))
 
 
+@pytest.mark.thorough(except_for=["interleaved-tied_between_nested_layers"])
 @pytest.mark.parametrize("make", NUMBERS)
 @pytest.mark.parametrize(
     "how",

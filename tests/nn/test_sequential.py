@@ -22,6 +22,7 @@ def tried(bench):
     return one, one.draw(2, 4, 4, 2)
 
 
+@pytest.mark.thorough
 def test_gradients(tried):
     one, x = tried
     one.check(x)

@@ -37,6 +37,7 @@ def made(options, inputs, outputs, height, width, bias=True):
     return layer, result
 
 
+@pytest.mark.thorough
 @given(options=options, height=sides, width=sides, inputs=st.integers(1, 2), outputs=st.integers(1, 2))
 @settings(max_examples=50, deadline=None)
 def test_gradients(bench, options, height, width, inputs, outputs):

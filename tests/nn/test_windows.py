@@ -32,6 +32,7 @@ def passes(bench, x, dy=None):
     return y, dy, bench.layer.backward(context, dy), bench.gradients.copy()
 
 
+@pytest.mark.thorough
 @given(
     axes=st.integers(1, 3), sides=triples(1, 5), kernel=triples(1, 3), stride=triples(1, 3), padding=triples(0, 3),
     dilation=triples(1, 2), channels=triples(1, 2), modes=st.tuples(*3 * [st.sampled_from(MODES)]),
@@ -60,6 +61,7 @@ def test_padding_is_that_of_numpy(bench, axes, sides, kernel, stride, padding, d
     ours.close(dx, np.bincount(sources.ravel(), of_padded.ravel())[1:].reshape(x.shape), 1e-12)
 
 
+@pytest.mark.thorough(except_for=["1-200-periodic"])
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("stacked", [1, 200, 1500])
 @pytest.mark.parametrize("stride", [1, 2])

@@ -254,6 +254,8 @@ OTHER_TYPES = {
 }
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["complex", "int32"])
 @pytest.mark.parametrize("name", OTHER_TYPES)
 def test_the_file_has_the_range_of_numpys_type(name, tmp_path):
     kind, function = OTHER_TYPES[name]

@@ -55,6 +55,7 @@ def test_it_is_the_formula(shape, causal, room, most, fewest, monkeypatch):
         assert (y.swapaxes(1, 2)[~some] == 0).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("causal", [False, True])
 @pytest.mark.parametrize("masked", [False, True])
 @rooms

@@ -83,6 +83,7 @@ def test_eight_bits_by_hand():
     np.testing.assert_allclose(out, [127, 0, 2, 2, 0, 0, 0, 0, -3], rtol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("group", [3, 256])
 def test_rounded_by_chance_the_mean_is_right(group):
     """Over many steps; and no number moves by a whole level."""

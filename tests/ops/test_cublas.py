@@ -18,6 +18,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.thorough(except_for=["bfloat16"])
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize(
     "shapes",

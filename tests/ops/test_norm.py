@@ -10,6 +10,7 @@ from mpitrain.ops import norm
 from mpitrain.ops.norm import sum_of_squares, sums_of_squares
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16, np.float32, np.float64])
 @pytest.mark.parametrize("count", [0, 1, 3, 1003, 2 * norm.TILE + 1])
 def test_it_is_the_sum_of_squares(dtype, count):

@@ -30,6 +30,7 @@ def held(made, rank):
     return [made["values"][value] if value >= 0 else None for value in rows]
 
 
+@pytest.mark.thorough(except_for=["1-exponential.gossip", "linear.exscan"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("size", [1, 2, 5])
 def test_every_algorithm_has_a_film(algorithm, size):
@@ -51,6 +52,7 @@ def test_an_algorithm_of_nodes_works_on_those_of_the_network():
     assert made["times"] == asked["times"] and made["programs"] == asked["programs"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["ring", "swing", "double_tree", "direct", "hierarchical", "recursive_doubling"])
 @pytest.mark.parametrize("nbytes", [0, 4096, 1 << 20])
 def test_the_clock_is_the_price(name, nbytes):

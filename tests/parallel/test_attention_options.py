@@ -22,6 +22,7 @@ def network(**options):
     )
 
 
+@pytest.mark.thorough(except_for=["options0"])
 @pytest.mark.parametrize(
     ("mesh", "options"),
     [

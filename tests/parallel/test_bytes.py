@@ -34,6 +34,7 @@ def sent(model, samples, task, ranks, sides, **options):
     return steps(2) - steps(1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("shard", "vectors"), [(None, 2), ("optimiser", 2), ("gradients", 2), ("parameters", 3 - 2 / 4)]
 )
@@ -54,6 +55,7 @@ def test_sharded_ranks_send_what_zero_says(shard, vectors):
     assert bytes_of(128) - bytes_of(64) == vectors * (RANKS - 1) * FLOAT * parameters  # without losses and norms
 
 
+@pytest.mark.thorough
 def test_tensor_ranks_send_what_megatron_says():
     """Shoeybi et al., section 3: each block exchanges its activations four times, forward and backward together."""
     batch, length, width = 4, 16, 24

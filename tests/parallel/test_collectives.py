@@ -31,6 +31,7 @@ def on_ranks(size, program, *arguments, **options):
     return virtual.run(lambda world: program(world, *arguments, **options), size).results
 
 
+@pytest.mark.thorough(except_for=["gossip push-3"])
 @pytest.mark.parametrize("size", [1, thorough(2), 3, thorough(5), thorough(8)])
 @pytest.mark.parametrize("name", CASES)
 def test_results_and_two_derivatives_equal_those_of_one_rank(name, size):
@@ -288,6 +289,7 @@ def test_a_module_that_exchanges_halos_trains_as_on_one_rank():
     assert_trains_as_one_rank(3, Smooth)
 
 
+@pytest.mark.thorough
 def test_a_module_that_gathers_all_samples_trains_as_on_one_rank():
     assert_trains_as_one_rank(3, Attend, strategy=partial(ShardedParameters, bucket_bytes=1), recompute=True)
 
@@ -319,6 +321,7 @@ class Detour(nn.Module):
         return parallel.shift(self.world, np.tanh(self.mix(parallel.shift(self.world, x))), -1)
 
 
+@pytest.mark.thorough
 def test_each_microbatch_has_its_own_exchanges():
     assert_trains_as_one_rank(3, Detour, between=nn.LayerNorm, microbatches=3)
 

@@ -36,6 +36,7 @@ def test_what_is_sent_and_the_error_are_the_vector(name):
     assert np.linalg.norm(rest) < np.linalg.norm(vector(0))
 
 
+@pytest.mark.thorough(except_for=["powersgd-1", "sign-1"])
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("name", SENT)
 def test_nothing_is_lost_over_the_steps(name, size):

@@ -35,6 +35,7 @@ def network():
     return nn.Sequential(volumes, Pooled(), nn.Sequential(nn.Linear(4, 5), nn.LeakyReLU(0.2), nn.Linear(5, 3)))
 
 
+@pytest.mark.thorough(except_for=["data=3"])
 @pytest.mark.parametrize(
     "options",
     [

@@ -66,6 +66,7 @@ def gradients(model, **options):
         return trainer.gradients()
 
 
+@pytest.mark.thorough
 def test_the_gradients_of_an_unruly_module_are_its_finite_differences():
     check_gradients(Unruly(), POINTS[:4])
 
@@ -79,6 +80,7 @@ def test_three_ranks_equal_one_with_every_sharding(strategy, options):
     assert_equals_serial(Unruly(), SAMPLES, mesh="data=3", strategy=STRATEGIES[strategy], steps=2, **options)
 
 
+@pytest.mark.thorough(except_for=["ShardedParameters"])
 @pytest.mark.parametrize(
     "options",
     [{"microbatches": 3}, {"recompute": True}, *({"strategy": one} for one in STRATEGIES.values())],
@@ -92,6 +94,7 @@ def test_no_option_changes_the_gradients(options):
         np.testing.assert_allclose(found[name], array, rtol=1e-10, atol=1e-14, err_msg=name)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "pipeline", ["zero_bubble", *(pytest.param(one, marks=pytest.mark.thorough) for one in ("1f1b", "interleaved"))]
 )
@@ -121,6 +124,7 @@ class Routed(nn.Module):
         return self.head(x)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [2, 5])
 @pytest.mark.parametrize("strategy", ["DataParallel", "ShardedGradients"])
 def test_ranks_may_call_different_layers_between_those_that_communicate(strategy, ranks):

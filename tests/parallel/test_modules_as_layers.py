@@ -82,11 +82,13 @@ def test_weights_are_frozen_grouped_and_decayed_by_their_names():
         np.testing.assert_allclose(after[name], before[name] - lr * (gradients[name] + decay * before[name]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("build", [Gates, gates_in_turn])
 def test_tied_weights_have_the_sum_of_their_gradients(build):
     check_gradients(build(), POINTS[:3])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pipeline", ["zero_bubble", thorough("interleaved"), thorough("gpipe")])
 def test_weights_are_tied_across_stages(pipeline):
     assert_equals_serial(gates_in_turn(), SAMPLES, mesh="pipeline=2", microbatches=4, pipeline=pipeline, steps=2)
@@ -99,6 +101,7 @@ def test_optimisers_with_a_rate_for_each_layer_take_weights(optimiser):
     assert_equals_serial(Gates(), SAMPLES, mesh="data=3", optimiser=optimiser, strategy=strategy, clip=0.1, steps=2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("precision", "shard"), [("bf16", "parameters"), thorough("fp16", None), thorough("bf16", None)]
 )
@@ -192,6 +195,7 @@ def test_every_strategy_trains_a_module_as_it_trains_a_sequential(name, compress
     assert compress == "topk" or gates["blocks.0.temperature"] != 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("build", "mesh", "options"),
     [
@@ -267,6 +271,7 @@ class Speaker(nn.Module):
         return self.head(x)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mesh", "experts", "options"),
     [
@@ -518,6 +523,7 @@ class Physical(nn.Module):
         return self.head(self.blocks[0](x) + mpitrain.grad(lambda at: np.tanh(self.head(at)).sum())(x))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("steps", "options"), [(20, {"recompute": True}), thorough(1000, {"recompute": True}), thorough(10_000, {})]
 )

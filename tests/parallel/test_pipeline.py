@@ -28,6 +28,7 @@ def sizes(name):
     return [(p, m) for p, m in every if name != "interleaved" or m % p == 0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("costs", [Costs(1, 1, 1), Costs(1, 1.5, 0.5), Costs(2, 2, 1)])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_stages_wait_as_long_as_the_paper_says(name, costs):

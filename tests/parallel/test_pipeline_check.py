@@ -54,6 +54,8 @@ def errors(layer, mesh="pipeline=2", ranks=2, at=0, **options):
     return found
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["options2"])
 @pytest.mark.parametrize(
     ("mesh", "ranks", "options"),
     [
@@ -80,6 +82,7 @@ def test_a_shorter_type_is_not_read_as_other_numbers():
 SENDS = "layer b.own (Own) makes stage 1 send float32 of shape"
 
 
+@pytest.mark.thorough(except_for=["backward", "a type that does not travel"])
 @pytest.mark.parametrize(
     ("layer", "at", "done", "line"),
     [

@@ -44,6 +44,7 @@ def drawn(seed):
     return build, recipe, replicas * stages * (2 if side else 1), sharing
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(1, 30))
 def test_a_mesh_computes_what_one_rank_computes(seed):
     build, recipe, ranks, sharing = drawn(seed)
@@ -52,6 +53,7 @@ def test_a_mesh_computes_what_one_rank_computes(seed):
         assert_same(found, expected)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(0, 8))
 def test_the_gradients_are_finite_differences(seed):
     check_gradients(tangled(seed, ["exact", "norms", "routes"], in_turn=seed % 2), POINTS[:4])

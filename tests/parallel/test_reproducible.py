@@ -73,7 +73,7 @@ def assert_same_bits(mesh, case="gpt", parts=8, **options):
         assert found == alone(case, parts)
 
 
-@pytest.mark.thorough(except_for=["2", "3", "5", "8"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", range(2, 9))
 def test_any_number_of_ranks(ranks):
     assert_same_bits(f"data={ranks}", bucket=100 * ranks**3)
@@ -83,19 +83,21 @@ def test_without_the_option_the_bits_differ():
     assert on("data=1", "gpt", reproducible=False)[0][2] != on("data=3", "gpt", reproducible=False)[0][2]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["1-gradients"])
 @pytest.mark.parametrize(("ranks", "shard"), [(3, "optimiser"), (5, "gradients"), (3, "parameters"), (1, "gradients")])
 def test_sharded(ranks, shard):
     assert_same_bits(f"data={ranks}", shard=shard, bucket=3000)
 
 
-@pytest.mark.thorough(except_for=["1f1b"])
+@pytest.mark.thorough(except_for=["ties-1f1b"])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "zero_bubble", "interleaved"])
 @pytest.mark.parametrize("case", ["gpt", "ties"])
 def test_pipelines_with_tied_weights(case, schedule):
     assert_same_bits("data=3,pipeline=2", case, pipeline=schedule, shard="optimiser" if schedule == "1f1b" else None)
 
 
-@pytest.mark.thorough(except_for=["batch norm", "ties"])
+@pytest.mark.thorough(except_for=["batch norm"])
 @pytest.mark.parametrize("case", list(CASES)[1:])
 def test_other_networks_and_optimisers(case):
     assert_same_bits("data=3", case, shard="parameters", bucket=500, recompute=True)
@@ -116,6 +118,8 @@ def test_a_rank_whose_place_in_the_collective_has_no_part_helps_others():
     assert_same_bits("data=6,pipeline=2", "ties", 6, shard="optimiser", pipeline="interleaved")
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_stop_and_a_resume_on_other_ranks():
     def stopped(trainer):
         trainer.step()
@@ -131,6 +135,7 @@ def test_a_stop_and_a_resume_on_other_ranks():
         assert (losses, *rest) == (alone(case)[0][1:], *alone(case)[1:])
 
 
+@pytest.mark.thorough
 def test_it_computes_what_a_plain_run_does():
     def gradients(trainer):
         return trainer.step().loss, trainer.gradients()
@@ -175,6 +180,8 @@ def test_no_rank_has_more_parts_than_it_must(parts, algorithm):
         assert max(map(len, work)) == -(-parts // ranks)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ["recursive_doubling", "halving_doubling", "binomial_tree"])
 def test_algorithms_by_name(algorithm):
     assert_same_bits("data=5", strategy=partial(DataParallel, algorithm=algorithm))

@@ -47,16 +47,19 @@ def test_every_mesh_of_up_to_8_ranks_equals_one_rank(mesh):
     same(tiny_gpt(experts=8), Sequences(padded=True), mesh=mesh, microbatches=2, clip=0.5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "length"), [(2, 16), (3, 11), (5, 3), (8, 1)])
 def test_sequences_of_any_length(ranks, length):
     """With 3 positions on 5 ranks, some ranks have none."""
     same(tiny_gpt(length, layers=1), Sequences(length), mesh=f"sequence={ranks}")
 
 
+@pytest.mark.thorough
 def test_attention_in_both_directions_with_padding_and_a_metric():
     same(tagger(), samples(), TASK, mesh="sequence=3")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "mesh", "lora"),
     [("gpt2", "sequence=2,tensor=2", None), ("llama", "sequence=3", None), ("llama, untied", "pipeline=2,cp=2", 2)],
@@ -66,7 +69,7 @@ def test_published_models_with_masks_and_rotary_positions(tmp_path, name, mesh, 
     same(model, OneBatch(batch_for("LlamaForCausalLM", vocabulary=VOCABULARY)), mesh=mesh, epochs=2)
 
 
-@pytest.mark.thorough(except_for=["expert=2,sequence=2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mesh", "options"),
     [
@@ -81,6 +84,7 @@ def test_with_other_options(mesh, options):
     same(tiny_gpt(experts=5), Sequences(), mesh=mesh, **options)
 
 
+@pytest.mark.thorough(except_for=["sequence=3"])
 @pytest.mark.parametrize("mesh", ["sequence=3", "data=2,expert=2", "pipeline=2,sequence=2,tensor=2"])
 def test_predictions_and_loads_are_those_of_one_rank(mesh):
     inputs, _, mask, _ = Sequences(padded=True).batch(slice(0, 7))
@@ -115,6 +119,7 @@ def sent(mesh, **options):
     return second - first
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [2, 3, 5])
 def test_the_ring_sends_keys_and_values_three_times(ranks):
     """Without learned positions, a longer sequence adds nothing else. Each key serves two heads, and travels once."""
@@ -127,6 +132,7 @@ def test_the_ring_sends_keys_and_values_three_times(ranks):
     assert long - short == 3 * (ranks - 1) * 2 * 8 * (30 - 7) * (WIDTH // 2) * 8
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_experts_exchange_each_row_four_times(ranks):
     """If each token chooses all experts, the load is even."""
@@ -150,7 +156,7 @@ def test_a_rank_keeps_a_share_of_the_activations():
     assert run("sequence=4").results == pytest.approx([alone / 4] * 4, rel=0.02)
 
 
-@pytest.mark.thorough(except_for=["data=2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("first", "second"),
     [("expert=3,sequence=2", "pipeline=2,tensor=2"), ("data=2", "expert=2,sequence=3"), ("expert=2", "expert=5")],

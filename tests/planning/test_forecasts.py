@@ -102,7 +102,7 @@ def trainer_of(world, network, samples, arrangement, batch, precision="fp32"):
     )  # fmt: skip
 
 
-@pytest.mark.thorough(except_for=["gpt-flat", "gpt-cluster"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "network", "options"),
     [
@@ -155,7 +155,7 @@ def test_the_idle_share_of_a_pipeline_is_the_papers():
     assert forecast_of(network, samples, arrangement, free, 90).timing.idle == pytest.approx(3 / 12, abs=0.01)
 
 
-@pytest.mark.thorough(except_for=["--microbatches 4", "lora"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "precision", "options"),
     [
@@ -241,6 +241,7 @@ def test_frozen_weights_count_in_their_stored_type(networks):
     assert parameters(np.float32) - parameters(np.float16) == 2 * 256 * 64
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [
@@ -274,6 +275,8 @@ def test_a_published_model_counts_in_the_type_that_its_settings_name(tmp_path):
     assert parameters("bfloat16", from_scratch=True) == parameters("float32")
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_the_table_of_zero(tmp_path):
     """Rajbhandari et al. 2020, figure 1: 7.5 billion parameters on 64 ranks, Adam in mixed precision.
 

@@ -13,6 +13,7 @@ from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Planner
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("machine", [Machine(read("ethernet")), Machine.real(3, on_host=True)], ids=("virtual", "real"))
 def test_no_arrangement_that_is_passed_over_is_faster_or_smaller(machine):
     network = gpt(Size(layers=4, width=96, heads=6, sequence=48))

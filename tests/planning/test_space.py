@@ -20,6 +20,8 @@ def planner_of(network, shape, batch, on="cluster"):
     return Planner(job, Machine(read(on)))
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_one_field_is_split_and_many_are_dealt():
     def chosen(batch):
         return str(planner_of(unet((512, 512, 1), 1), (512, 512, 1), batch).fastest(8)[0].arrangement.sides)

@@ -81,6 +81,7 @@ def test_a_table_lists_slow_cases_and_sums_the_others(tmp_path):
     assert updated(old, measured, tmp_path) == {"a.py": 0.75, "a.py::slow[x::y]": 1.5, "b.py": 1, "b.py::slow": 2}
 
 
+@pytest.mark.thorough
 def test_pytest_omits_exactly_the_cases_of_the_table(tmp_path):
     tests = "def test_slow():\n    assert False\n\ndef test_slower():\n    pass\n"
     write(tmp_path, {"test_a.py": tests, TABLE: "0.1\ttest_a.py\n7.0\ttest_a.py::test_slow\n", "pytest.ini": ""})

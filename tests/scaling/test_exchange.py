@@ -12,6 +12,7 @@ FLAT = Network.flat(ALPHA, BETA, GAMMA)
 RING = {"ring": CATALOGUE["allreduce"]["ring"]}
 
 
+@pytest.mark.thorough(except_for=["411058176-512"])
 @pytest.mark.parametrize("ranks", [2, 3, 8, 512, 4096])
 @pytest.mark.parametrize("nbytes", [0, 1 << 20, 411_058_176])
 def test_a_ring_takes_what_its_closed_form_says(ranks, nbytes):
@@ -22,6 +23,7 @@ def test_a_ring_takes_what_its_closed_form_says(ranks, nbytes):
     assert found.algorithm == "ring"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("near", [(1e-7, 1e-11), (1e-7, 3e-10), (5e-6, 1e-11)])
 @pytest.mark.parametrize("ranks", [8, 12, 512])
 def test_a_ring_through_nodes_goes_as_fast_as_its_slower_links(ranks, near):

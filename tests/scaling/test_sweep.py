@@ -40,6 +40,7 @@ def test_a_cycle_sends_what_a_full_bucket_would_hold_back():
     assert point.bare_efficiency == pytest.approx(2 / 4.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("model", layers.MODELS)
 def test_more_ranks_in_a_ring_are_never_more_efficient(model):
     points = swept(model, [1 << power for power in range(10)], Network.flat(1e-6, 1e-10, 0, speed=5e12))

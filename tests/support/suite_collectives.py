@@ -52,6 +52,7 @@ def test_the_root_s_own_block_may_stand_in_its_place(world, collective):
             assert_same(received, np.full(2, world.rank))
 
 
+@pytest.mark.thorough(except_for=["mpi-library"])
 @pytest.mark.parametrize("algorithm", [*CATALOGUE.get("barrier", {}), THE_LIBRARY, "auto"])
 def test_nobody_leaves_a_barrier_before_all_have_come(world, algorithm):
     """Each rank in turn comes late. All read one clock."""
@@ -75,6 +76,7 @@ def test_nobody_leaves_a_barrier_before_all_have_come(world, algorithm):
     plan.free()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", CATALOGUE["allreduce"])
 def test_long_messages_cannot_deadlock(world, algorithm):
     """Beyond every eager limit a send returns only when its receive is there."""
@@ -149,6 +151,7 @@ def test_an_operation_that_does_not_commute_keeps_rank_order(world):
     assert world.rank == 0 or (got == world.rank - 1).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("op", ["sum", "prod", "min", "max", "mean"])
 def test_operations(world, op):
     data = np.random.default_rng(1).integers(1, 4, (world.size, 5)).astype(np.float64)
@@ -163,6 +166,7 @@ NUMBERS = [f"{kind}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 6
 NUMBERS += ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", NUMBERS)
 def test_number_types(world, dtype):
     kind = ml_dtypes.bfloat16 if dtype == "bfloat16" else dtype

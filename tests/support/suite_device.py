@@ -54,6 +54,7 @@ def loaded(config):
     return load(config.recipe.data, sequence=config.recipe.gpt_size.sequence)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("model", SMALL)
 def test_a_device_trains_as_the_cpu_does(world, model):
     config = Config(model=model, **SMALL[model]).completed()
@@ -79,6 +80,7 @@ def test_devices_share_a_network(world, side):
             np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [
@@ -126,6 +128,7 @@ def test_compressed_gradients_keep_replicas_identical(world, compress):
         assert replicas_alike(trainer) and (trainer.values.get() != before).any()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("transport", ["nccl", "staged"])
 @pytest.mark.parametrize("pipeline", SCHEDULES)
 def test_pipelines_take_the_transport(world, pipeline, transport, monkeypatch):
@@ -141,6 +144,7 @@ def test_pipelines_take_the_transport(world, pipeline, transport, monkeypatch):
             np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_half_precisions_come_close(world, precision):
     options = {"hidden": (32,), "global_batch": 61}
@@ -151,6 +155,7 @@ def test_half_precisions_come_close(world, precision):
         assert replicas_alike(trainer)
 
 
+@pytest.mark.thorough(except_for=["mlp"])
 @pytest.mark.parametrize("model", ["mlp", "gpt", "dlrm"])
 def test_a_graph_is_the_pass_that_it_records(world, model):
     """Three batches of an epoch: run, recorded, launched again; then its last, smaller one."""
@@ -164,6 +169,7 @@ def test_a_graph_is_the_pass_that_it_records(world, model):
         np.testing.assert_array_equal(graphed.values.get(), plain.values.get())
 
 
+@pytest.mark.thorough
 def test_ring_attention_with_rotary_positions_and_masks(world):
     def trainer(world, **options):
         attend = Attention(WIDTH, 2, causal=True, rotary=100.0, key_heads=1)

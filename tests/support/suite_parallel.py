@@ -125,6 +125,7 @@ def parted(world):
     return [*buckets, *([SharedWeights] if world.node_size == world.size else [])]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("optimiser", OPTIMISERS)
 def test_ranks_that_update_a_part_each_do_what_one_does(world, optimiser):
     """With each optimiser, decay of weights alone, clipping by the norm of all, averages and microbatches."""
@@ -151,6 +152,7 @@ def test_a_rank_keeps_the_state_of_its_part_alone(world):
         trainer.close()
 
 
+@pytest.mark.thorough
 def test_they_give_the_bits_of_plain_data_parallelism(world):
     """Where sums have the same order: two numbers have but one, and in bfloat16 both cut the data alike."""
     how = {"algorithm": "direct", "bucket_bytes": 1}
@@ -163,6 +165,7 @@ def test_they_give_the_bits_of_plain_data_parallelism(world):
     plain.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("side", ["pipeline", "tensor", "sequence", "expert"])
 def test_ranks_that_share_a_network_do_what_one_does(world, side):
     """On the mesh with as many sides as these ranks can have, that one among them."""
@@ -183,6 +186,7 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
         np.testing.assert_allclose(weights[name], array, atol=1e-9, err_msg=f"{name} on {sides}")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rows", [7, 137], ids=["thin slabs", "thick slabs"])
 def test_ranks_that_share_a_field_do_what_one_does(world, rows):
     samples = Fields((rows, 5, 2), (rows, 5, 2)).as_arrays()
@@ -198,6 +202,7 @@ def test_ranks_that_share_a_field_do_what_one_does(world, rows):
     mesh.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("shard", "precision"), [(None, "fp32"), ("optimiser", "bf16"), ("parameters", "fp32")])
 def test_a_reproducible_run_has_the_bits_of_one_rank(world, shard, precision):
     samples = load(MODELS["gpt"].recipe.data, sequence=16)

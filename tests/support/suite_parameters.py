@@ -44,6 +44,7 @@ def test_against_numpy(world, collective, algorithm):
         plan.free()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("nodes", ["2", "{halves}"])
 def test_an_alltoall_by_pairs_of_nodes(world, nodes):
     algorithm = for_size(f"hierarchical(ranks_per_node={nodes})", world.size)
@@ -52,6 +53,7 @@ def test_an_alltoall_by_pairs_of_nodes(world, nodes):
         assert_same(world.alltoall(blocks[world.rank].flatten(), algorithm=algorithm), blocks[:, world.rank].ravel())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("segments", [3, 7])
 def test_a_chain_has_as_many_links_as_its_name_says(world, segments):
     """A reduction along p ranks in s segments combines s (p - 1) times, all ranks together."""

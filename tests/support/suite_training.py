@@ -62,6 +62,7 @@ def test_many_ranks_do_the_mathematics_of_one(world, fashion, alone, algorithm, 
     assert algorithm == "auto" or trainer.strategy.algorithms == algorithm
 
 
+@pytest.mark.thorough
 def test_the_cnn_too(world, fashion):
     options = config(model="cnn", channels=(4, 8), hidden=(16,))
     trainer, reference = build(world, options, fashion), build(SoloWorld(), options, fashion)
@@ -71,6 +72,7 @@ def test_the_cnn_too(world, fashion):
     assert replicas_alike(trainer)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("microbatches", [2, 5])
 def test_microbatches_do_the_mathematics_of_the_batch(world, fashion, alone, microbatches):
     """In parts of 61 samples over up to 8 ranks: uneven ones, and some without samples."""
@@ -79,6 +81,7 @@ def test_microbatches_do_the_mathematics_of_the_batch(world, fashion, alone, mic
     np.testing.assert_allclose(trainer.values, alone[1], atol=2e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("microbatches", [2, 3])
 def test_batch_norm_over_all_ranks_sees_the_same_microbatches(world, microbatches):
     options = Config(model="wav", microbatches=microbatches, channels=(8, 8, 8)).completed()
@@ -126,6 +129,7 @@ class Recorded:
         return self.dataset.batch(indices)
 
 
+@pytest.mark.thorough
 def test_what_is_streamed_is_read_ahead_and_the_same_as_in_memory(world, folder):
     """A file of text, in two steps of two microbatches, the second step smaller. Ranks without samples take part."""
     content = np.random.default_rng(0).integers(97, 105, 320, np.uint8).tobytes()
@@ -151,6 +155,7 @@ def few_held_out(fashion):
     return fashion.test_inputs[:1], fashion.test_targets[:1]
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_is_one_that_never_stopped(world, folder):
     """Stopped within an epoch, bit by bit: parameters, velocity, and all losses on record."""
     options = replace(config(progress="plain", momentum=0.9), run_dir=folder, global_batch=500, epochs=2)
@@ -178,6 +183,7 @@ def strip_times(record):
     return {key: value for key, value in record.items() if not any(word in key for word in timed)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("batch", [{}, {"global_batch": 500}])
 def test_a_run_goes_on_with_another_number_of_ranks(world, folder, batch):
     """From one rank to all of this world: the global batches and the order of the samples stay."""
@@ -192,6 +198,7 @@ def test_a_run_goes_on_with_another_number_of_ranks(world, folder, batch):
         assert resumed["train_loss"] == pytest.approx(straight["train_loss"], rel=1e-4)
 
 
+@pytest.mark.thorough
 def test_statistics_that_each_rank_keeps_survive_a_stop(world, folder):
     """In the middle of an epoch, when they differ."""
     options = Config(model="wav", batch_norm="local", epochs=2, channels=(4, 4, 4), progress="plain").completed()
@@ -203,6 +210,7 @@ def test_statistics_that_each_rank_keeps_survive_a_stop(world, folder):
     assert resumed["test_loss"] == straight["test_loss"]
 
 
+@pytest.mark.thorough
 def test_resuming_writes_what_a_kill_left_out(world, folder):
     """Between the last checkpoint and the summary."""
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500)
@@ -221,6 +229,7 @@ def test_resuming_writes_what_a_kill_left_out(world, folder):
         assert json.loads((path / "summary.json").read_text())["steps"] == 20
 
 
+@pytest.mark.thorough
 def test_a_run_on_a_mesh_continues_on_any_other(world, folder):
     """Each rank writes its part of the parameters and of what the optimiser keeps; what one has written, all take."""
     options = replace(config(progress="plain", momentum=0.9), run_dir=folder, global_batch=500, epochs=1)
@@ -242,6 +251,7 @@ def test_a_run_on_a_mesh_continues_on_any_other(world, folder):
             np.testing.assert_allclose(weights[1][name], array, atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_a_state_of_another_network_is_refused(world, folder):
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500, steps=1)
     train(world, options)
@@ -279,6 +289,7 @@ class Asking:
         self.told.append(text)
 
 
+@pytest.mark.thorough
 def test_a_rank_that_is_asked_to_end_ends_all_at_one_step(world, folder):
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500)
     signals = Asking(Asked(to_end=1) if world.rank == world.size - 1 else Asked(), 13)
@@ -296,6 +307,7 @@ SAVED = []
 """(rank, step), of the ranks of this process."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("every", "steps"), [(Every(3, math.inf), [3, 6, 9, 10]), (Every(math.inf, -1.0), [*range(1, 11)])]
 )

@@ -17,6 +17,7 @@ def fashion():
     return load("fashion")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("batch_norm", ["sync", "local"])
 def test_batch_normalisation_over_all_ranks_is_one_ranks(world, batch_norm):
     """Over all ranks it is one rank's mathematics; within each, ranks differ until they evaluate, not after."""
@@ -36,6 +37,7 @@ def test_batch_normalisation_over_all_ranks_is_one_ranks(world, batch_norm):
         np.testing.assert_allclose(trainer.replica.buffers, reference.replica.buffers, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("optimiser", ["sgd", "adamw", "lamb"])
 def test_clipped_gradients_are_one_ranks(world, fashion, optimiser):
     """The norm is summed over the ranks' shares."""
@@ -46,6 +48,7 @@ def test_clipped_gradients_are_one_ranks(world, fashion, optimiser):
     assert replicas_alike(trainer)
 
 
+@pytest.mark.thorough
 def test_steps_that_overflow_are_skipped_by_all(world, fashion):
     """One rank's gradient is too large for float16: nobody moves, and the scale is halved; then all go on."""
     trainer = build(world, config(precision="fp16"), fashion)
@@ -68,6 +71,7 @@ def test_steps_that_overflow_are_skipped_by_all(world, fashion):
     assert replicas_alike(trainer)
 
 
+@pytest.mark.thorough
 def test_averaged_weights_are_what_is_evaluated(world, fashion):
     trainer = build(world, config(average=0.9), fashion)
     for _ in range(3):

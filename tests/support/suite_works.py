@@ -18,6 +18,7 @@ def pause(world, seconds):
         time.sleep(seconds)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [10, COUNT])
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
 def test_works_of_two_worlds_are_waited_for_in_any_order(world, algorithm, count):
@@ -28,6 +29,7 @@ def test_works_of_two_worlds_are_waited_for_in_any_order(world, algorithm, count
     part.close()
 
 
+@pytest.mark.thorough
 def test_a_blocking_call_of_one_world_moves_what_another_has_started(world):
     """Rank 0 starts in the one and calls the other, the rest the other way round."""
     part = world.split(0)
@@ -40,6 +42,7 @@ def test_a_blocking_call_of_one_world_moves_what_another_has_started(world):
     part.close()
 
 
+@pytest.mark.thorough
 def test_to_poll_one_work_moves_all(world):
     """The ranks ask for different ones."""
     first, second = (world.start_allreduce(np.ones(COUNT), algorithm="ring") for _ in range(2))
@@ -49,6 +52,7 @@ def test_to_poll_one_work_moves_all(world):
     assert (second.wait() == world.size).all()
 
 
+@pytest.mark.thorough
 def test_whoever_looks_for_a_message_moves_works(world):
     """The last rank sends once its work is done, which needs the others, who only look."""
     last = world.size - 1
@@ -80,6 +84,7 @@ def starts(world):
         yield lambda: world.start_allreduce(np.ones(5), algorithm="ring")
 
 
+@pytest.mark.thorough
 def test_what_only_starts_waits_for_nobody(world):
     """Rank 0 starts everything before the others have begun, and only then sends what they wait for."""
     part, works = world.split(0), []

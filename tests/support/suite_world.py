@@ -80,6 +80,7 @@ def test_an_observer_hears_until_it_is_ended(world):
     assert len(heard) == 1
 
 
+@pytest.mark.thorough
 def test_the_largest_number_is_what_numpy_says(world):
     """Also where an MPI library loses a NaN, or refuses flags and other orders of bytes. The last rank is odd."""
     last, others = world.rank == world.size - 1, [1.0] * (world.size - 1)
@@ -162,6 +163,7 @@ BETWEEN = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("between", [name for name in BETWEEN if name != LIBRARY] + [THE_LIBRARY])
 def test_a_work_moves_on_while_its_rank_waits_in_another_call(world, between):
     """Rank 0 makes the other call first and waits then; the others wait first: MPI's own Iallreduce allows it."""
@@ -205,6 +207,7 @@ def test_an_operation_that_raises_harms_no_other_call(world):
         assert (world.allreduce(np.ones(3)) == world.size).all()
 
 
+@pytest.mark.thorough
 def test_numbers_that_all_draw_from_one_counter(world):
     """Each is drawn once, and a rank's own ascend."""
     window = world.window(2, "int64")

@@ -64,6 +64,7 @@ LARGE_CUTS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("collective", "network", "blocks", "links"),
     [
@@ -83,6 +84,7 @@ def test_sums_add_their_own_time_and_no_more():
     assert made("reduce_scatter", torus(3, 3, gamma=2e-11)).seconds == pytest.approx(sent + summed, rel=0.02)
 
 
+@pytest.mark.thorough
 def test_few_bytes_take_as_many_steps_as_the_diameter():
     found = made("allgather", torus(4, 4, hop=ALPHA), nbytes=16)
     assert max(map(len, found.schedule.programs)) == 4
@@ -99,6 +101,7 @@ def test_each_block_crosses_once_between_two_switches():
     assert made("allgather", graph(6, links, switches=["a", "b"])).seconds < 1.15 * GIB / 2 * 10 * BETA
 
 
+@pytest.mark.thorough
 def test_virtual_ranks_get_the_sum():
     network = torus(2, 3)
     algorithm = made("allreduce", network).schedule.algorithm

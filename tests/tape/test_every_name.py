@@ -22,6 +22,7 @@ class Holder(nn.Module):
         return self.code(self.held)
 
 
+@pytest.mark.thorough(except_for=["pythons_functions-weight"])
 @pytest.mark.parametrize("is_weight", [False, True], ids=["traced", "weight"])
 @pytest.mark.parametrize(
     "functions", [pytest.param(numpys_functions, marks=pytest.mark.thorough), attributes, pythons_functions]

@@ -74,6 +74,7 @@ def test_a_schedule_without_steps_is_not_drawn(capsys):
     assert "take 1/2 of its value.\n\n✓ my_exponential" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_a_page_shows_the_code_of_the_file_that_was_checked(capsys):
     Path("ann").mkdir()
     Path("ann/my_ring.py").write_text((COURSE / "3_ring/solution.py").read_text() + "\n" + WRONG)

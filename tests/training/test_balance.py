@@ -54,7 +54,7 @@ def test_the_slowest_replica_keeps_a_sample_by_which_it_is_measured():
     assert apportioned(100, np.array([1, 1, 1e-6])).tolist() == [50, 49, 1]
 
 
-@pytest.mark.thorough(except_for=["3-", "mesh"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -79,7 +79,7 @@ def test_the_result_is_that_of_one_rank(ranks, options):
             np.testing.assert_allclose(own_weights[name], array, atol=1e-6, err_msg=name)
 
 
-@pytest.mark.thorough(except_for=["{}"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{}, {"norm": True}, {"strategy": SHARDED["parameters"]}], ids=str)
 def test_shares_follow_the_speeds_when_these_change(options):
     """Speeds of 3, 3, 3 and 1 divide 120 samples into 36, 36, 36 and 12; waiting for others is not slowness."""
@@ -146,6 +146,8 @@ def summary_of(folder, ranks, **options):
     return json.loads((folder / "summary.json").read_text())
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_continues_on_other_ranks_with_or_without_it(tmp_path):
     whole = summary_of(tmp_path / "whole", 1, balance=False)
     assert summary_of(tmp_path / "cut", 3, slow={0: 2}, steps=5)["shares"] == [24, 48, 48]
@@ -156,7 +158,7 @@ def test_a_run_continues_on_other_ranks_with_or_without_it(tmp_path):
     assert last["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-6)
 
 
-@pytest.mark.thorough(except_for=["{2: 3}}", "{}-"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -178,6 +180,7 @@ def test_many_shares_are_shown_by_their_ends():
     assert describe_shares(summary) == "from 4 samples of a step (rank 3) to 12 (rank 6), by speed"
 
 
+@pytest.mark.thorough
 def test_running_statistics_count_by_the_shares():
     """A share of one sample has no variance. An even mean of the two replicas would halve that of the inputs."""
 

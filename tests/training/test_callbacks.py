@@ -87,6 +87,7 @@ def test_tensorboard_and_the_report_show_them(tmp_path):
     assert all(f'"{title}"' in page for title in ("twice", "gap", "learning rate"))
 
 
+@pytest.mark.thorough(except_for=["server"])
 @pytest.mark.parametrize("strategy", ["sync", "local", "server"])
 def test_evaluations_every_some_steps(tmp_path, strategy):
     def program(world):
@@ -106,6 +107,7 @@ class StopAt(Callback):
             run.stop("enough")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8])
 def test_one_rank_stops_all_at_once(tmp_path, ranks):
     summaries = virtual.run(lambda world: fit(trainer(world), tmp_path, callbacks=[StopAt(6)]), ranks).results
@@ -144,7 +146,7 @@ class Scripted(Callback):
             run.log(quality=self.values[run.epoch - 1] if run.step % 4 == 0 else -9)
 
 
-@pytest.mark.thorough(except_for=["0-6-8", "0.5-5-14"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("pause", [None, 8, 14, 16])
 @pytest.mark.parametrize(("min_delta", "last"), [(0, 6), (0.5, 5)])
 def test_patience_and_the_best_weights_survive_a_pause(tmp_path, pause, min_delta, last):
@@ -179,6 +181,8 @@ class Counting(Callback):
         self.seen, self.sums = state["seen"], state["sums"]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_the_state_of_a_callback_is_in_the_checkpoint(tmp_path):
     fit(trainer(steps=5), tmp_path, callbacks=[Counting(), Counting()])
 
@@ -232,6 +236,8 @@ def test_a_stream_without_held_out_samples_resumes(tmp_path):
     assert not RunData.of_run(tmp_path / "run", {}, "finished").damaged
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_predict_normalises_as_the_training_did_also_without_mpi(tmp_path):
     fit(training := trainer(), tmp_path)
     outputs = training.predict(POINTS)
@@ -320,7 +326,7 @@ def tied_run(folder, steps, patience, ranks=1):
     return summary["best"]["step"], summary["steps"]
 
 
-@pytest.mark.thorough(except_for=["None-1", "12-3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("pause", "ranks"), [(None, 1), (8, 2), (12, 3), (16, 5)])
 def test_the_loss_breaks_ties(tmp_path, pause, ranks):
     if pause:
@@ -332,6 +338,7 @@ def test_the_loss_breaks_ties(tmp_path, pause, ranks):
     assert best.evaluate().loss == pytest.approx(losses[12], rel=1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("pause", "best", "last"), [(8, 12, 24), (12, 4, 16)])
 def test_a_state_without_the_loss_finds_it_in_the_metrics(tmp_path, monkeypatch, pause, best, last):
     with monkeypatch.context() as patch:  # as 0.3.0, which kept the first evaluation and stored no loss

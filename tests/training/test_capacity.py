@@ -58,6 +58,7 @@ def test_the_line_has_both_numbers_and_a_remedy(monkeypatch):
     assert fault(monkeypatch, 5, 39, "optimiser") is None
 
 
+@pytest.mark.thorough
 def test_snapshots_count(monkeypatch):
     """With Adam, parameters and gradients take 16 bytes, and four snapshots 48, shared by the nodes."""
     monkeypatch.setattr(capacity, "current_attempt", lambda: SimpleNamespace(number=1))
@@ -67,6 +68,7 @@ def test_snapshots_count(monkeypatch):
     assert fault(monkeypatch, 5, 65) is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5])
 def test_what_fits_is_not_refused(monkeypatch, ranks):
     exactly = ranks * 16 * 526_080 / MIB
@@ -89,7 +91,7 @@ def test_without_a_remedy_on_these_nodes(monkeypatch):
     )
 
 
-@pytest.mark.thorough(except_for=["20000 20000"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "start"),
     [

@@ -53,7 +53,7 @@ def resumed(here, tmp_path):
     return run
 
 
-@pytest.mark.thorough(except_for=["--optimiser", "--hidden", "--nesterov"])
+@pytest.mark.thorough(except_for=["optimiser lion"])
 @pytest.mark.parametrize(
     ("before", "after", "was"),
     [
@@ -79,7 +79,7 @@ def test_the_command_line_names_the_flag_and_both_values(resumed, here, before, 
     )
 
 
-@pytest.mark.thorough(except_for=["--epochs", "--shard"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "after",
     [
@@ -94,17 +94,19 @@ def test_the_command_line_may_change_how_a_run_computes_and_how_long(resumed, af
     assert resumed("", after) == (0, "run continues at step 1 of 2\n", "")
 
 
+@pytest.mark.thorough
 def test_the_command_line_may_repeat_what_a_run_has(resumed):
     again = "--seed 0 --hidden 4 4 --average 0"
     assert resumed("", again, by="--folder") == (0, "run continues at step 1 of 2\n", "")
 
 
+@pytest.mark.thorough
 def test_the_command_line_warns_of_another_rate(resumed):
     code, _, err = resumed("--lr 0.5", "--lr 0.25")
     assert code == 0 and "--lr 0.5 has changed to --lr 0.25; the run continues with that" in err
 
 
-@pytest.mark.thorough(except_for=["--slow 2:4", "tensor=2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("before", "ranks", "left"),
     [
@@ -123,6 +125,7 @@ def test_a_stored_option_gives_way_to_other_ranks(resumed, tmp_path, before, ran
     assert tomllib.loads((tmp_path / "run/config.toml").read_text()).get(flag[2:]) == left
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("before", "after", "blamed"),
     [
@@ -136,6 +139,7 @@ def test_what_is_typed_anew_or_cuts_the_network_does_not_give_way(resumed, befor
     assert code == 2 and err.startswith(f"mpitrain: {blamed}")
 
 
+@pytest.mark.thorough
 def test_a_batch_beyond_all_samples_may_be_typed_again(resumed):
     assert resumed("--global-batch=5000", "--global-batch 5000", "--folder")[0] == 0
 
@@ -215,6 +219,8 @@ def around(layer, *arguments):
 INNER = "layer middle.inner"
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["Tanh as layer middle.inner"])
 @pytest.mark.parametrize(
     ("before", "after", "was", "now"),
     [
@@ -273,6 +279,7 @@ def test_a_schedule_is_called_once_for_each_step_that_is_taken(tmp_path):
     assert calls == [(0, 16), (1, 16), (2, 16)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("before", "after"), [(1.0, None), (None, 0.01), (1.0, 0.01)])
 def test_another_clip_is_taken_with_a_warning(tmp_path, capsys, before, after):
     hashes = set()
@@ -339,6 +346,7 @@ def test_every_argument_that_changes_what_a_layer_computes_is_noticed(layer, arg
     assert unnoticed == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -356,6 +364,7 @@ def test_fit_may_change_how_a_run_computes_and_how_long(tmp_path, capsys, before
     assert summary["test_loss"] == pytest.approx(trained(tmp_path / "straight", 4)["test_loss"], rel=1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("middle", [nn.ReLU, Shift, partial(Renamed, 1)], ids=["ours", "own", "renamed"])
 def test_layers_may_gain_and_lose_attributes(tmp_path, capsys, middle):
     def model(**attributes):
@@ -390,6 +399,8 @@ def test_a_constructor_may_gain_an_argument(tmp_path):
     assert trained(tmp_path, 2, **around(Later))["resumed_at"] == 1
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_program_does_not_continue_a_run_of_the_command_line(resumed):
     assert resumed("", "")[0] == 0
     with pytest.raises(UsageError) as refused:

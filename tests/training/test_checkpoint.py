@@ -88,6 +88,8 @@ DAMAGES = {
 }
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["expected 4"])
 @pytest.mark.parametrize("told", DAMAGES)
 def test_the_one_before_a_damaged_one_is_taken(tmp_path, capfd, told):
     run = saved(tmp_path, 3, 8)
@@ -101,6 +103,7 @@ def test_the_one_before_a_damaged_one_is_taken(tmp_path, capfd, told):
         newest(SoloWorld(), run)
 
 
+@pytest.mark.thorough
 def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):
     """A process that saves again and again, killed at KILLS=20 random moments."""
     random.seed(1)

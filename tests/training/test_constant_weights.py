@@ -51,6 +51,7 @@ def losses(training):
     return [training.step().loss for _ in range(2)] + [training.evaluate().loss]
 
 
+@pytest.mark.thorough(except_for=["options2-dtype0"])
 @pytest.mark.parametrize("dtype", [BFLOAT16, np.float16])
 @pytest.mark.parametrize("options", [{}, {"precision": "fp64"}, {"precision": "bf16"}, {"recompute": True}])
 def test_the_losses_are_those_of_float32(dtype, options):
@@ -108,6 +109,7 @@ def test_a_frozen_convolution_keeps_nothing_and_its_bias_still_learns():
     assert not isinstance(model.a.forward(np.ones((1, 9, 2), "f"), Call(True))[1], np.ndarray)
 
 
+@pytest.mark.thorough(except_for=["4-4-options3-1"])
 @pytest.mark.parametrize(
     ("ranks", "on_a_node", "options", "copies"),
     [
@@ -135,6 +137,7 @@ def fitted(folder, world=None, callbacks=(), **options):
     return training
 
 
+@pytest.mark.thorough
 def test_a_run_stores_them_once_whatever_continues_it(tmp_path):
     virtual.run(lambda world: fitted(tmp_path, world, mesh="tensor=2", epochs=1).done, 2)
     files = {file: file.stat().st_ino for file in (tmp_path / "frozen").iterdir()}

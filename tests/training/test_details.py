@@ -80,6 +80,7 @@ def column(rows, key):
     return np.array([row[key] for row in rows], float)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize(("shape", "classes"), [((131,), 2), ((3,), 2), ((23, 3, 5), 5)])
 def test_classes_are_scored_as_by_scikit_learn(mesh, shape, classes, in_pieces):
@@ -154,6 +155,7 @@ def r2_of_channels(truth, predicted):
     return [metrics.r2_score(*pair, multioutput="variance_weighted") for pair in zip(*channels, strict=True)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("shape", [(131, 1), (23, 3, 5, 2)])
 def test_numbers_are_scored_as_by_scikit_learn(mesh, shape, in_pieces):
@@ -260,6 +262,7 @@ def test_what_is_not_defined_is_none():
     assert of_outputs(np.ones((7, 2)), np.zeros(7, int), Task(softmax_cross_entropy)) is None
 
 
+@pytest.mark.thorough
 def test_a_reproducible_run_has_the_same_details_on_any_ranks():
     generator = np.random.default_rng(0)
     samples = Given(generator.normal(size=(211, 4)), generator.normal(size=(211, 2)).astype(np.float32))
@@ -267,6 +270,7 @@ def test_a_reproducible_run_has_the_same_details_on_any_ranks():
     assert found[0] == found[1] == found[2]
 
 
+@pytest.mark.thorough
 def test_sequence_ranks_count_each_position_once():
     samples = Sequences(padded=True)
     one, cut = (evaluated(tiny_gpt, CLASSES, samples, mesh)[0] for mesh in ("data=1", "data=2,sequence=2"))
@@ -393,6 +397,7 @@ def test_class_weights_weigh_the_training_loss_alone(ranks, device, graphs):
     assert held_out.metrics["balanced_accuracy"] == pytest.approx(recall)
 
 
+@pytest.mark.thorough
 def test_class_weights_train_alike_on_a_mesh_with_ignored_labels():
     task = CLASSES.with_class_weights(np.linspace(0.1, 3, WORDS))
     assert_equals_serial(tiny_gpt(), Sequences(padded=True), task, mesh="data=2,pipeline=2,sequence=2", steps=2)

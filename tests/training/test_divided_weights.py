@@ -88,6 +88,7 @@ def test_a_node_holds_its_share_and_two_layers(monkeypatch, ranks, on_a_node, no
         assert all(np.array_equal(own[1][name], array) for name, array in weights.items())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("on_a_node", "layers"), [thorough(4, 0), (2, 2 * LAYERS - 4)])
 def test_a_node_gets_each_layer_once_for_a_pass(monkeypatch, on_a_node, layers):
     """Two layers are still there when the backward begins, and two when the next forward does."""
@@ -140,6 +141,7 @@ def deep_model(monkeypatch, folder, name):
     return write_model(folder / "model", name, "bfloat16"), architecture
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "ranks", "on_a_node", "options"),
     [

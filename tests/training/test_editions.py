@@ -32,6 +32,8 @@ def test_a_run_whose_columns_are_read_otherwise_today_goes_on_as_it_began(tmp_pa
     assert "the run goes on with its data as it has read them so far" in capsys.readouterr().err
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["other2-True"])
 @pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize("other", [{"inputs": ["b"]}, {"inputs": ["a", "b"], "ignore": "a"}, {"inputs": ["b", "c"]}])
 def test_a_program_that_asks_for_other_columns_is_not_given_those_of_the_run(tmp_path, monkeypatch, other, is_older):

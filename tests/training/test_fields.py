@@ -53,6 +53,7 @@ def judged(samples, task, x, ranks=1):
     return virtual.run(main, ranks).results[-1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize(("kind", "ranks"), [(Features, 1), (Series, 2), (Images, 3)])
 def test_numbers_have_the_loss_and_the_rmse_of_numpy(holder, kind, ranks, tmp_path):
@@ -64,6 +65,7 @@ def test_numbers_have_the_loss_and_the_rmse_of_numpy(holder, kind, ranks, tmp_pa
         assert (result.loss, result.score) == pytest.approx((loss, np.sqrt(np.mean((outputs - y) ** 2))), rel=1e-5)
 
 
+@pytest.mark.thorough(except_for=["Series-5-False-file by name", "Images-8-True-file by name"])
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize(("kind", "ranks", "ignored"), [(Series, 5, False), (Images, 1, False), (Images, 8, True)])
 def test_masks_have_the_loss_and_the_accuracy_of_numpy(holder, kind, ranks, ignored, tmp_path):
@@ -147,6 +149,8 @@ X = drawn(30, 7, 9, 2)
 TINY = "--channels", 4, 4, "--progress", "none"
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_masks_from_the_first_look_to_the_export(here, tmp_path):
     masks = np.where(X[..., 0] > 0, 255, 0).astype(np.uint8)
     np.savez(tmp_path / "own.npz", images=X, masks=masks)

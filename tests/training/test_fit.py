@@ -37,6 +37,7 @@ def trainer(world=None, samples=None, width=8, activation=None, **options):
                    **options)  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_it_continues_where_it_stopped(tmp_path, capsys):
     straight = fit(trainer(epochs=4), tmp_path / "straight")
     fit(trainer(epochs=2), tmp_path / "run")
@@ -51,6 +52,8 @@ def test_it_continues_where_it_stopped(tmp_path, capsys):
     assert again["step_seconds"] == summary["step_seconds"] is not None
 
 
+@pytest.mark.gate
+@pytest.mark.thorough(except_for=["change0"])
 @pytest.mark.parametrize(
     ("change", "told"),
     [
@@ -75,6 +78,7 @@ def test_the_metrics_of_a_run_that_never_saved_itself_are_forgotten(tmp_path):
     assert '"step": 999' not in (tmp_path / "metrics.jsonl").read_text()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "told"),
     [
@@ -186,6 +190,7 @@ def test_every_algorithm_of_the_folder_is_catalogued():
                 assert key == found.collective and key in KINDS
 
 
+@pytest.mark.thorough
 def test_a_run_of_a_release_keeps_its_split(tmp_path, capsys):
     """0.2.0 held out every tenth sample, which here is all of one class, and stored no schema."""
     np.savez(tmp_path / "a.npz", features=POINTS[:100], labels=np.arange(100) % 10)

@@ -39,6 +39,7 @@ def newer(tmp_path):
     assert files_in(run) == before
 
 
+@pytest.mark.thorough(except_for=["checkpoint export run"])
 @pytest.mark.parametrize(
     "command",
     [
@@ -67,7 +68,7 @@ def test_the_list_of_runs_names_it(here, newer):
     assert code == 0 and out.endswith("  stored by a newer mpitrain\n")
 
 
-@pytest.mark.thorough(except_for=["fit"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "command"), [("data_parallel", "-m mpitrain --resume run"), ("fit", "inputs/disc.py run")]
 )
@@ -78,6 +79,7 @@ def test_of_several_ranks_one_says_so(launch, newer, name, command):
     assert job.returncode == 2 and err.count(refusal) == 1 and "Traceback" not in err, err
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_is_stored_in_the_format_of_today(here, tmp_path):
     shutil.copytree(RELEASED / "dc2c79a/runs/data_parallel", tmp_path / "run")
     assert here("--resume", "run", "--steps", 21)[0] == 0
@@ -89,7 +91,7 @@ def test_a_resumed_run_is_stored_in_the_format_of_today(here, tmp_path):
 # Folders that hold something else.
 
 
-@pytest.mark.thorough(except_for=["weights.safetensors", "model.pt"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "name",
     [
@@ -142,6 +144,7 @@ def test_every_model_has_its_parameters_in_the_order_of_format_1():
         assert list(Layout.of(model.build(Form.of(load(model.recipe.data)), model.recipe)).shapes) == names
 
 
+@pytest.mark.thorough
 def test_a_finished_run_of_format_1_is_left_alone(here, first, tmp_path):
     first("finished")
     before = files_in(tmp_path / "run")
@@ -150,6 +153,7 @@ def test_a_finished_run_of_format_1_is_left_alone(here, first, tmp_path):
     assert files_in(tmp_path / "run") == before
 
 
+@pytest.mark.thorough
 def test_a_run_of_format_1_keeps_all_its_files_when_it_goes_on(here, first, tmp_path):
     first("finished")
     before = {path.name: content for path, content in files_in(tmp_path / "run").items()}
@@ -172,6 +176,7 @@ def test_format_1_needs_either_its_weights_or_its_data(here, first, tmp_path):
     assert {weights_digest(tmp_path / f"without_{what}") for what in ("data", "weights")} == {expected["weights"]}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("length", [0, 9, 500, -1])
 def test_a_damaged_checkpoint_of_format_1_is_refused_and_stays(here, first, tmp_path, length):
     first("interrupted")

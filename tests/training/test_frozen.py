@@ -44,6 +44,7 @@ def sent_in_a_step(make, ranks):
     return after - before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shard", SHARDED)
 def test_they_are_not_sent(shard):
     """A step sends what it would send for a network of only the layer that learns."""
@@ -85,6 +86,7 @@ def test_the_others_get_the_gradients_that_they_would_have():
         np.testing.assert_array_equal(gradient, whole.gradients()[name])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("freeze", ["a", "c", "c.bias", "a.bias", "!c.weight", ["b", "c.bias", "a.bias"]], ids=str)
 @pytest.mark.parametrize(("mesh", "shard"), [("pipeline=3", None), ("data=2", "parameters")])
 def test_tied_parameters(freeze, mesh, shard):

@@ -131,7 +131,7 @@ def trained(ranks, output, p=0.25, **options):
     return on_ranks(ranks, program)
 
 
-@thorough(except_for=["both", "nodes"])
+@pytest.mark.thorough(except_for=["nodes"])
 @pytest.mark.parametrize("output", CASES)
 def test_loss_and_gradient_are_those_of_the_mean_over_graphs_that_are_computed_one_by_one(output):
     def program(world):

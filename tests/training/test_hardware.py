@@ -79,6 +79,7 @@ def trainer_of(world, optimiser=AdamW, **options):
     return mpitrain.Trainer(world, model, CLASSES, DISC, optimiser, global_batch=24, epochs=3, **{"lr": 0.01} | options)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("errs", ["forward", "backward"])
 @pytest.mark.parametrize(
     ("ranks", "options", "victim", "named"),
@@ -157,7 +158,7 @@ OPTIONS = [
 ]
 
 
-@pytest.mark.thorough(except_for=["gpt parameters"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options", OPTIONS, ids=lambda one: " ".join(Path(str(v)).name for v in one.values() if v != 16 and v != 8)
 )
@@ -198,6 +199,7 @@ def fit(ranks, folder, callback, **options):
     return virtual.run(program, ranks).results
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "victim", "vector", "options", "named"),
     [
@@ -225,6 +227,8 @@ def test_replicas_with_a_custom_optimiser_get_a_warning(tmp_path, caplog):
     assert summary["replicas_alike"] is False and caplog.text.count("rank 2 on host") == 1
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("option", ["lr", "seed", "initial"])
 def test_replicas_that_a_program_sets_apart_get_a_warning(tmp_path, caplog, option):
     def program(world):
@@ -244,6 +248,8 @@ def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):
     assert fit(3, tmp_path, Flip(2, "values"))[0]["steps"] == 12
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(("keep", "eval_every", "count"), [(2, None, 1), (2, 1000, 1), (3, 1000, 20)])
 def test_a_full_batch_training_saves_by_the_clock(tmp_path, keep, eval_every, count):
     """Virtual ranks take far less than 10 s for these steps."""

@@ -31,6 +31,7 @@ def run(tmp_path_factory):
     return folder, first
 
 
+@pytest.mark.thorough(except_for=["data=2-file"])
 @pytest.mark.parametrize("way", ["load", "folder", "file"])
 @pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
 def test_it_starts_where_the_run_ended(run, way, mesh):

@@ -135,6 +135,7 @@ def test_avx512_needs_vnni(monkeypatch):
     assert product_precision.lack_of_integers() == "the processor has AVX-512 without VNNI"
 
 
+@pytest.mark.thorough(except_for=["1.8181818181818181"])
 @pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
 @pytest.mark.parametrize(("share", "gain", "faster"), [(0.9, 2, 1 / 0.55), (0.9, 1.2, None), (0.3, 2, None)])
 def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, share, gain, faster):
@@ -163,6 +164,8 @@ def test_the_summary_says_if_no_product_was_large(tmp_path, batch):
     assert integer_gain._speed_up(131) > 0
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_commands_switch_it_on_and_off(here, tmp_path):
     rows = X.reshape(-1, WIDTH)
     np.savez(tmp_path / "data.npz", features=rows, targets=np.tanh(rows[:, :3]))

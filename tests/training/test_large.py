@@ -56,6 +56,7 @@ def traced():
         tracemalloc.stop()
 
 
+@pytest.mark.thorough
 def test_a_run_allocates_no_whole_parameter(tmp_path):
     """Besides its vectors, a run that continues takes much less than its largest weight, of 2.4 MB."""
     mpitrain.fit(trainer(init("solo"), average=0.9), tmp_path, progress="none")
@@ -66,6 +67,7 @@ def test_a_run_allocates_no_whole_parameter(tmp_path):
     assert (tmp_path / "best.safetensors").exists()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "mesh"), [(2, "tensor=2"), (3, "data=3"), (5, "data=5")])
 def test_ranks_save_load_and_gather_in_blocks(tmp_path, ranks, mesh):
     """Steps and gathers are not traced, since virtual ranks copy what they send."""
@@ -91,7 +93,7 @@ def test_ranks_save_load_and_gather_in_blocks(tmp_path, ranks, mesh):
     assert set(found) == {digest(trainer(init("solo")))}
 
 
-@pytest.mark.thorough(except_for=["options0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{"average": 0.9}, {"strategy": SHARDED["optimiser"], "freeze": "a"}])
 def test_it_resumes_to_the_same_bits(tmp_path, options):
     def program(folder, epochs, world):
@@ -124,6 +126,7 @@ def test_a_full_disk_does_not_leave_the_step_waiting(tmp_path, monkeypatch):
         writer.finish()
 
 
+@pytest.mark.thorough(except_for=["fp16-float16-optimiser-1"])
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5])
 @pytest.mark.parametrize("shard", SHARDED)
 @pytest.mark.parametrize(("precision", "dtype"), [("fp32", np.float32), ("fp16", np.float16)])
@@ -146,6 +149,7 @@ def test_a_rank_holds_what_the_formula_says(ranks, shard, precision, dtype):
         assert held == pytest.approx(formula, abs=100)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shard", ["gradients", "parameters"])
 def test_large_first_and_last_layers_share_a_buffer(shard):
     model = Sequential(a=Linear(600, 8), b=Linear(8, 8), c=Linear(8, 8, activation="tanh"), d=Linear(8, 600))

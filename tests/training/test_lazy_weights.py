@@ -46,6 +46,7 @@ def trainer(world, **options):
     return Trainer(world, network(), CLASSES, SAMPLES, lr=0.1, global_batch=30, **options)
 
 
+@pytest.mark.thorough(except_for=["1000"])
 @pytest.mark.parametrize("cut", CUTS)
 @pytest.mark.parametrize("block", [1, 4, 17, 1000])
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, bfloat16])
@@ -108,6 +109,7 @@ def test_any_box_of_pieces():
         np.testing.assert_array_equal(Joined(pieces)[box], whole[box], strict=True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [(1, {}), (3, {"strategy": "local"}), (4, {"mesh": "data=2,tensor=2", "strategy": ShardedParameters})],

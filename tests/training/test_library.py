@@ -94,7 +94,7 @@ def cases():
                 yield pytest.param(*case, marks=() if case in QUICK else pytest.mark.thorough)
 
 
-@pytest.mark.thorough(except_for=["data=3-parameters"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("mesh", "strategy"), list(cases()))
 def test_it_trains_resumes_and_predicts(tmp_path, serial, mesh, strategy):
     straight = fitted(tmp_path / "straight", mesh, strategy)
@@ -127,7 +127,7 @@ def test_it_resumes_on_another_mesh(tmp_path, serial):
     np.testing.assert_allclose(fitted(tmp_path, "data=3", "optimiser")[0][2], serial[2], atol=1e-9)
 
 
-@pytest.mark.thorough(except_for=["1f1b"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("pipeline", ["gpipe", "1f1b", "interleaved", "zero_bubble"])
 @pytest.mark.parametrize("freeze", [["!head"], ["encoder", "first"], ["!encoder"], ["!first.mlp"], []], ids=str)
 def test_stages_below_the_lowest_learning_layer_have_no_backward(pipeline, freeze):
@@ -135,7 +135,7 @@ def test_stages_below_the_lowest_learning_layer_have_no_backward(pipeline, freez
     assert_equals_serial(tagger(), samples(), TASK, mesh="pipeline=2,tensor=2", **options)
 
 
-@pytest.mark.thorough(except_for=["LAMB", "Muon"])
+@pytest.mark.thorough(except_for=["Muon"])
 @pytest.mark.parametrize("optimiser", [SGD, Adagrad, Lion, LAMB, LARS, Muon], ids=lambda kind: kind.__name__)
 def test_groups_with_every_optimiser_in_shards(optimiser):
     options = {"freeze": FREEZE, "groups": [*GROUPS, ParameterGroup("first.mlp", 0.5, 0.2)], "steps": 3}
@@ -145,7 +145,7 @@ def test_groups_with_every_optimiser_in_shards(optimiser):
     )
 
 
-@pytest.mark.thorough(except_for=["bf16"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_frozen_parameters_keep_all_their_digits_in_half_precision(tmp_path, precision):
     fitted(tmp_path, "data=2", "optimiser", precision=precision, steps=4)

@@ -287,7 +287,7 @@ def on_one_rank(precision):
     return results(reproducibly(SoloWorld(), None, precision), 6)
 
 
-@pytest.mark.thorough(except_for=["2-optimiser-3-None"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "shard", "then", "sharded", "precision"),
     [(2, "optimiser", 3, None, "fp32"), (5, None, 8, "parameters", "fp64"), (3, "gradients", 1, None, "fp64")],

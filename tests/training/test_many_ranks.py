@@ -140,7 +140,7 @@ def test_any_box_comes_from_shares_of_cuts(size):
 # Files.
 
 
-@pytest.mark.thorough(except_for=["sharded-5"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [5, 10, 24, 64])
 @pytest.mark.parametrize("strategy", [SHARDED["parameters"], "local"], ids=["sharded", "local"])
 def test_a_rank_opens_only_its_own_file_and_continues_to_the_same_bits(tmp_path, opened, ranks, strategy):
@@ -169,7 +169,7 @@ def test_on_other_ranks_each_opens_the_files_of_its_share(tmp_path, opened, was,
         assert set(files[rank]) == {f"1/{old}" for old in range(was) if own & set(share(259, old, was))}
 
 
-@pytest.mark.thorough(except_for=["large-plain"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options", [{}, {"mesh": "tensor=2"}, {"freeze": "a"}, {"precision": "bf16", "average": 0.9}],
     ids=["plain", "tensor", "frozen", "half"],
@@ -264,7 +264,7 @@ def test_commands_work_with_more_shards_than_open_files(tmp_path):
 # Damage, and what is none.
 
 
-@pytest.mark.thorough(except_for=["2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8])
 def test_damage_in_any_file_is_found_on_any_ranks(tmp_path, ranks):
     run = saved_by(tmp_path, 5, (1, 2))
@@ -293,6 +293,7 @@ def failing(monkeypatch, owner, name, where, error):
 REFUSALS = errno.EMFILE, errno.EDQUOT, errno.ENOSPC, errno.ETIMEDOUT, errno.ESTALE, errno.EIO, errno.EACCES, None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("owner", "name", "part"),
     [
@@ -349,7 +350,7 @@ def test_a_file_that_one_node_does_not_see_is_no_damage(tmp_path, monkeypatch):
 # Messages.
 
 
-@pytest.mark.thorough(except_for=["sizes0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("sizes", [(2, 4, 8), (16, 64, 128)])
 def test_no_rank_gets_a_row_from_each_to_resume_step_evaluate_and_save(tmp_path, monkeypatch, sizes):
     """A gather ends on rank 0 alone, and so does a scatter begin. The bytes of other calls reach every rank."""

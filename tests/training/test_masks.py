@@ -34,7 +34,7 @@ def own_loss(output, targets, scale):
     return softmax_cross_entropy(output, targets, scale)
 
 
-@pytest.mark.thorough(except_for=["1-1", "2-3", "5-7-own"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("task", [TASK, Task(own_loss)], ids=["ours", "own"])
 @pytest.mark.parametrize(("ranks", "microbatches"), [(1, 1), (2, 3), (3, 1), (5, 7), (8, 4)])
 def test_the_loss_is_the_mean_over_the_real_targets(task, ranks, microbatches):
@@ -108,7 +108,7 @@ def test_a_target_mask_for_numbers_leaves_out_what_is_missing():
     np.testing.assert_allclose(training.gradients()["weight"], expected)
 
 
-@pytest.mark.thorough(except_for=["2", "3", "5"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 17])
 def test_metrics_are_those_of_all_samples(ranks):
     def confusions(logits, labels):
@@ -129,6 +129,7 @@ def test_a_metric_that_does_not_sum_is_refused():
         virtual.run(lambda world: trainer(samples(), world, task=task).evaluate(), 3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("sides", [{"data": 3}, {"pipeline": 2, "tensor": 2}, {"data": 2, "pipeline": 2}], ids=str)
 def test_the_batches_of_a_stream_are_one_global_batch(sides):
     """The first rank that has samples of its own brings none."""
@@ -183,6 +184,7 @@ def test_a_number_to_predict_may_be_minus_100():
     assert regression(Batch(np.ones((2, 3)), np.array([[IGNORED], [0]]))).loss == 100**2 / 2
 
 
+@pytest.mark.thorough
 def test_tensor_ranks_of_which_only_some_have_a_mask():
     def collate(items):
         batch = from_dataset(items, items, length=LENGTH).batch(slice(None))

@@ -57,6 +57,7 @@ def test_classes_columns_and_categories_are_matched_by_name(here, first, source)
     np.testing.assert_allclose(outputs(here, "second", "second.csv"), expected, atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_a_run_continues_with_the_normalisation_that_it_took(here, first, tmp_path):
     write("second.csv", ["beech", "elm"], seed=1)
     options = ["--data", "second.csv", "--init-weights", "first", "--hidden", 8, "--global-batch", 8, "--steps"]
@@ -71,6 +72,7 @@ def test_a_run_continues_with_the_normalisation_that_it_took(here, first, tmp_pa
     np.testing.assert_equal(load_file("paused/weights.safetensors"), load_file("straight/weights.safetensors"))
 
 
+@pytest.mark.thorough
 def test_targets_are_matched_by_name_and_keep_their_scale(here):
     write("a.csv", ["ash", "beech"], columns=("u", "v", "price", "weight"))
     write("b.csv", ["ash", "ash", "elm"], columns=("u", "v", "price", "weight", "age"), seed=1)
@@ -83,6 +85,8 @@ def test_targets_are_matched_by_name_and_keep_their_scale(here):
     assert abs(found[:, 0] - 50).max() < 5  # a new target starts at its mean
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_pixels_of_another_range_are_converted_and_other_ranges_are_named(here):
     images, labels = np.random.default_rng(0).integers(0, 256, (30, 4, 4, 1), np.uint8), np.arange(30) % 2
     for name, pixels in {"a": images, "b": images / 255, "c": images + 1e4}.items():
@@ -93,6 +97,8 @@ def test_pixels_of_another_range_are_converted_and_other_ranges_are_named(here):
     np.testing.assert_allclose(outputs(here, "b", "b.npz"), outputs(here, "a", "a.npz"), atol=1e-5)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_damaged_metadata_are_one_line(here, first):
     here("checkpoint", "export", "first", "--layout", "mpitrain", "-o", "exported")
     with safe_open("exported", "np") as file:
@@ -122,6 +128,7 @@ def own(tmp_path_factory):
 RAW = np.array([[1, 0, 900, 1.01], [0, 1, 1200, 0.98]])
 
 
+@pytest.mark.thorough(except_for=["load-pipeline=2-2"])
 @pytest.mark.parametrize(("mesh", "ranks"), [("data=3", 3), ("pipeline=2", 2), ("data=5", 5), ("data=4,pipeline=2", 8)])
 @pytest.mark.parametrize("way", ["initial", "load"])
 def test_a_program_gets_the_same_on_any_mesh(own, tmp_path, mesh, ranks, way):

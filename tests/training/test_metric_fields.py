@@ -3,6 +3,7 @@
 import json
 
 import numpy as np
+import pytest
 
 import mpitrain
 from mpitrain import nn, virtual
@@ -41,6 +42,8 @@ def written(folder, strategy):
     return {(line["kind"], name) for line in lines for name in line}
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_runs_write_the_documented_fields_and_no_others(tmp_path):
     documented = {
         (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count").replace(TERM, "size"))

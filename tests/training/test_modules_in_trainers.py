@@ -190,6 +190,7 @@ def test_views_of_a_kept_table_leave_nothing_behind():
     assert len(table.views) <= 257
 
 
+@pytest.mark.thorough
 def test_the_trainer_is_imported_without_half_types():
     code = "import sys; from mpitrain import Trainer; sys.exit('ml_dtypes' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -95,6 +95,7 @@ DATA = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("data", "ranks", "options"),
     [
@@ -168,6 +169,7 @@ def of_heads(outputs, targets):
     return cross_entropy(logits, targets["label"]) + (number - targets["size"]) ** 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("named", [False, True])
 def test_several_outputs_and_targets(named):
     samples = Rows(POINTS, {"label": LABELS, "size": POINTS.sum(axis=1)})
@@ -268,11 +270,13 @@ REPRODUCIBLE = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "options"), MESHES)
 def test_terms_are_those_of_one_rank(ranks, options):
     assert_same(trained(ranks, penalised, CLASSES, DATA["ignored"], **options), penalised_alone())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "options"), REPRODUCIBLE)
 def test_reproducible_terms_have_the_same_bits(ranks, options):
     found = trained(ranks, penalised, CLASSES, DATA["ignored"], reproducible=True, **options)
@@ -283,6 +287,7 @@ def lines_of(folder):
     return [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", ["sync", *(pytest.param(name, marks=thorough) for name in ("local", "adpsgd"))])
 def test_fit_logs_terms_and_keeps_their_sums_in_a_checkpoint(strategy, tmp_path, capsys):
     def program(world, steps, seen):
@@ -355,11 +360,13 @@ def towers_alone(**options):
     return trained(1, towers, CONTRAST, PAIRS, **options)
 
 
+@pytest.mark.thorough(except_for=["4-options1"])
 @pytest.mark.parametrize(("ranks", "options"), MESHES)
 def test_a_loss_of_the_whole_batch_is_that_of_one_rank(ranks, options):
     assert_same(trained(ranks, towers, CONTRAST, PAIRS, **options), towers_alone())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "options"), REPRODUCIBLE)
 def test_a_reproducible_loss_of_the_whole_batch_has_the_same_bits(ranks, options):
     found = trained(ranks, towers, CONTRAST, PAIRS, reproducible=True, **options)
@@ -424,6 +431,7 @@ def test_a_loss_with_its_own_gradient_can_see_the_whole_batch(data):
     assert_same(run(3), run(1))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [(1, {}), (3, {"global_batch": 3, "precision": "bf16"}), (4, {"global_batch": 2, "mesh": "pipeline=2"})],

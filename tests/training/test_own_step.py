@@ -137,6 +137,7 @@ def test_one_learner_takes_the_steps_of_a_trainer():
     assert np.allclose(own.values, usual.values, atol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 5, *(pytest.param(ranks, marks=pytest.mark.thorough) for ranks in (2, 3, 8))])
 def test_many_ranks_equal_one(on_one_rank, ranks):
     for found in virtual.run(partial(trained, strategy=partial(DataParallel, bucket_bytes=1)), ranks).results:
@@ -320,6 +321,8 @@ def test_what_each_rank_keeps_for_itself_continues(tmp_path):
     assert continued == straight
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_that_continues_equals_one_that_never_stopped(tmp_path):
     straight = fit(gan(epochs=3), tmp_path / "straight", progress="none")
     fit(gan(epochs=3, steps=4), tmp_path / "run", progress="none")
@@ -330,6 +333,8 @@ def test_a_run_that_continues_equals_one_that_never_stopped(tmp_path):
         assert found == expected
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_a_run_continues_on_other_ranks_and_with_another_strategy(tmp_path, on_one_rank):
     def program(world, steps, **options):
         trainer = gan(world, steps=steps, **options)
@@ -354,6 +359,8 @@ def test_a_signal_saves_the_run(tmp_path):
     assert summary["resumed_at"] == 2 and summary["parameters_sha256"] == straight["parameters_sha256"]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "told"),
     [

@@ -325,6 +325,7 @@ def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
     assert not [*tmp_path.glob("runs/[!.]*")]
 
 
+@pytest.mark.thorough(except_for=["COMPRESS-HALF"])
 @pytest.mark.parametrize("one", examples("program"))
 def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
     rule = rule_of(one)
@@ -386,6 +387,7 @@ def test_the_docs_have_the_table_of_the_rules():
 # The range of each option.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "value", "expected"),
     [
@@ -420,6 +422,7 @@ def test_a_value_of_another_type_is_named(name, value):
         trained(**{name: value})
 
 
+@pytest.mark.thorough
 def test_a_clip_of_0_is_no_limit(command, tmp_path):
     assert trained(clip=0) == trained(clip=math.inf) == trained() != trained(clip=0.1)
     hashes = {}
@@ -439,6 +442,7 @@ def passing_on(*arguments, **options):
 HALVED = ParameterGroup("fc1", 0.5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("odd", "usual"),
     [

@@ -105,7 +105,7 @@ def on(ranks, function, *arguments, **options):
     return mpitrain.virtual.run(lambda world: function(world, *arguments, **options), ranks).results
 
 
-@pytest.mark.thorough(except_for=["1-10", "3-10"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "step", "options"),
     [

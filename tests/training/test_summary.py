@@ -11,6 +11,7 @@ from mpitrain.models import CLASSES
 from mpitrain.training.loop.summary import show
 
 
+@pytest.mark.thorough(except_for=["1234.0"])
 @pytest.mark.parametrize("rate", [1234.0, 0.0])
 def test_rank_0_of_an_asynchronous_run_may_have_taken_no_step(tmp_path, rate):
     """The others were faster; or, after a resume, none had a step left."""

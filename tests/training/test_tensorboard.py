@@ -9,6 +9,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.util.tensor_util import make_ndarray
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_tensorboard_shows_what_the_metrics_say(tmp_path):
     arguments = ["train", "--virtual", "2", "--steps", "5", "--tensorboard", "--progress", "none"]
     subprocess.run([sys.executable, "-m", "mpitrain", *arguments], cwd=tmp_path, check=True, timeout=100)

@@ -88,6 +88,7 @@ def test_the_timeline_shows_what_each_rank_did(tmp_path, monkeypatch):
     assert {e["name"] for e in events if e["ph"] == "b"} == {"allreduce recursive_multiplying"}
 
 
+@pytest.mark.thorough
 def test_the_timeline_keeps_to_its_size_and_shows_whole_steps_of_all_ranks(tmp_path, monkeypatch):
     whole, size = traced(tmp_path / "all.json", monkeypatch)
     part, smaller = traced(tmp_path / "part.json", monkeypatch, most=60_000)

@@ -87,6 +87,8 @@ def test_nothing_is_being_read_after_a_run_that_fails(monkeypatch, tmp_path, fai
     assert data.reads == reads and threading.active_count() == before
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 def test_gradients_of_many_microbatches_are_summed_in_float32():
     """In bfloat16 a sum of 512 loses what is less than 1/256 of it: the gradients were 3.8 % off."""
 
@@ -114,6 +116,7 @@ def test_each_layer_has_a_rate_of_its_own(optimiser, trust):
         assert np.linalg.norm(moves[name]) == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.thorough
 def test_a_model_for_classes_learns_numbers_where_the_data_have_them():
     points = np.random.default_rng(0).standard_normal((400, 3)).astype(np.float32)
     targets = points[:, :2] - points[:, 1:]

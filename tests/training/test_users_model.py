@@ -43,6 +43,7 @@ def loss_by_hand(model):
     return CLASSES.loss(model.forward(inputs, Call(False))[0], labels, 1.0).loss_sum / len(labels)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("sides", "options"),
     [

@@ -48,6 +48,7 @@ def by_numpy(is_first):
     return weight
 
 
+@pytest.mark.thorough(except_for=["2-options1-True"])
 @pytest.mark.parametrize("is_first", [False, True])
 @pytest.mark.parametrize(
     ("ranks", "options"),
@@ -63,6 +64,7 @@ def test_clipped_weights_are_those_of_numpy(ranks, options, is_first):
         np.testing.assert_allclose(found, by_numpy(is_first), atol=5e-3 if "precision" in options else 1e-6)
 
 
+@pytest.mark.thorough(except_for=["scaled-options1"])
 @pytest.mark.parametrize("options", [{"precision": "bf16"}, {"strategy": ShardedOptimiser}])
 @pytest.mark.parametrize("way", ["fetched before the run", "in the loss", "assigned", "scaled"])
 def test_no_way_to_write_is_lost(way, options):
@@ -173,6 +175,8 @@ def test_a_write_in_a_module_gets_a_warning_from_one_rank():
     assert counts[0] == counts[1]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_parameters_without_a_gradient_are_named_once(ranks, tmp_path, capsys):
     def program(world):

@@ -31,6 +31,7 @@ def test_an_error_is_that_of_the_work_that_met_it(monkeypatch, progress):
     assert virtual.run(program, 3, network).results == [None, [7.0] * 3, None]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [3, 5, 8])
 def test_a_crash_at_any_time_is_no_mismatch_of_calls(ranks):
     def program(world):

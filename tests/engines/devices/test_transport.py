@@ -24,6 +24,7 @@ def world(request):
         yield world
 
 
+@pytest.mark.thorough(except_for=["nccl-allgather", "nccl-reduce"])
 @pytest.mark.parametrize("collective", MOVED)
 def test_all_data_of_one_rank_stay_as_they_are(world, collective):
     for algorithm in (*CATALOGUE[collective], "auto"):

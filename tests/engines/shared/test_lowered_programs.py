@@ -12,7 +12,7 @@ ALGORITHMS = [algorithm for family in CATALOGUE.values() for algorithm in family
 SIZES = (2, 3, 4, 5, 8)
 
 
-@pytest.mark.thorough(except_for=["ring.", "direct."])
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ALGORITHMS, ids=str)
 def test_no_size_is_staged_as_a_whole(algorithm, monkeypatch):
     """Only exchange races need staging: the way out for circles is never taken by the catalogue."""

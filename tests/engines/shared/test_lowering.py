@@ -20,6 +20,7 @@ EVERYWHERE = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("algorithm", "size"), EVERYWHERE)
 def test_any_order_that_the_waits_allow_is_right(algorithm, size):
     for schedule in {str(s): s for s in (algorithm.schedules(size)[0], algorithm.schedules(size)[-1])}.values():

@@ -78,7 +78,7 @@ def in_lockstep(monkeypatch):
         listings.cache_clear()
 
 
-@pytest.mark.thorough(except_for=["-3"])
+@pytest.mark.thorough(except_for=["compiled-direct.allreduce-3", "interpreted-pairwise.alltoall-3"])
 @pytest.mark.parametrize("size", [2, 3, 5, 8, 17])
 @pytest.mark.parametrize("name", sorted(lockstep.LOCKSTEP - {"direct.barrier"}))
 def test_in_lockstep_in_any_order_of_the_ranks(executor, in_lockstep, name, size):
@@ -88,6 +88,7 @@ def test_in_lockstep_in_any_order_of_the_ranks(executor, in_lockstep, name, size
     play(channels(size), calls, size, check_and_overwrite)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_ranks_that_only_send_run_ahead_and_overwrite_nothing(executor, seed):
     chance = random.Random(seed)
@@ -102,6 +103,7 @@ def test_ranks_that_only_send_run_ahead_and_overwrite_nothing(executor, seed):
     play(channels(3, depth=4), calls, seed, check_and_overwrite)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("collective", "algorithm"), EVERY)
 def test_staging_memory_and_tables_do_not_grow_with_the_data(collective, algorithm):
     small, large = (parts(collective, algorithm, 4, count, "staged")[1].run.table for count in (4000, 40_000))

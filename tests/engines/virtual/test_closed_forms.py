@@ -45,6 +45,7 @@ def seconds_of(collective, algorithm, size, elements, network=FLAT, root=0):
     return virtual.run(main, ranks=size, network=network).seconds
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("collective", "name"), EVERY, ids=[f"{name}.{collective}" for collective, name in EVERY])
 def test_every_algorithm_takes_its_price(collective, name):
     """Which is worked out from the programs alone, by another piece of code."""

@@ -4,6 +4,7 @@ import hashlib
 import time
 
 import numpy as np
+import pytest
 
 from mpitrain import virtual
 from mpitrain.interconnect import Fault, Network, Straggler
@@ -43,6 +44,7 @@ def digest(activities):
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 
 
+@pytest.mark.thorough
 def test_one_seed_gives_one_run():
     first, again = traced(0), traced(0)
     assert first.activities == again.activities
@@ -50,6 +52,7 @@ def test_one_seed_gives_one_run():
     assert len(first.activities) > 1000
 
 
+@pytest.mark.thorough
 def test_another_seed_gives_another_run_and_the_same_sums():
     first, other = traced(0), traced(1)
     assert first.seconds != other.seconds

@@ -3,6 +3,7 @@
 import tracemalloc
 
 import numpy as np
+import pytest
 
 from mpitrain import virtual
 
@@ -22,6 +23,7 @@ def peak(ranks):
         tracemalloc.stop()
 
 
+@pytest.mark.thorough
 def test_memory_grows_with_the_ranks_and_not_with_their_square():
     """4 times the ranks: 4 times as much if it grows evenly, 16 times if all programs are in memory at once."""
     assert peak(64) / peak(16) < 6

@@ -46,6 +46,7 @@ def networks_with_flows(draw):
     return draw(st.lists(st.tuples(limits, some), max_size=9)), widths
 
 
+@pytest.mark.thorough
 @settings(max_examples=50, deadline=None)
 @given(networks_with_flows())
 def test_no_link_is_over_its_width_and_every_flow_has_a_bottleneck(found):

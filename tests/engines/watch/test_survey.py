@@ -109,6 +109,7 @@ FROZEN = {
 }
 
 
+@pytest.mark.thorough(except_for=["True-the first node-16"])
 @pytest.mark.parametrize("size", [16, 128, pytest.param(1024, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("frozen", FROZEN)
 @pytest.mark.parametrize("all_wait", [True, False])

@@ -27,7 +27,7 @@ def results_of(collective, algorithm, node_sizes, data, link=FAST, op="sum"):
     return zip(calls, cases, strict=True)
 
 
-@pytest.mark.thorough(except_for=["3+2"])
+@pytest.mark.thorough(except_for=["exscan-linear-3+2", "allgather-hierarchical-3+2"])
 @pytest.mark.parametrize("nodes", ["1", "1+1", "2+1", "3+2", "4+4", "3+3+3", "2+4+1+3"])
 @pytest.mark.parametrize(("collective", "name"), EVERY)
 def test_every_algorithm_gives_numpys_result(monkeypatch, collective, name, nodes):

@@ -24,6 +24,7 @@ def definitions_of_the_example():
     return names
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mesh", ["space=3", *map(thorough, ["space=8", "data=4,space=2"])])
 def test_the_fourier_example(mesh):
     example = definitions_of_the_example()
@@ -82,6 +83,7 @@ class Solver(nn.Module):
         return u
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mesh", ["space=3", *map(thorough, ["space=8", "data=4,space=2"])])
 def test_a_solver_with_walls_and_a_gradient_inside(mesh):
     same(Solver(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh=mesh, steps=1)
@@ -143,7 +145,7 @@ CONTAINERS = {
 }
 
 
-@pytest.mark.thorough(except_for=["Block-space=2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("mesh", "recompute"), [("space=2", False), ("space=3", True), ("space=8", False)])
 @pytest.mark.parametrize("own", [Block, Sine, OwnLinear])
 @pytest.mark.parametrize("container", CONTAINERS)

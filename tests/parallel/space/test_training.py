@@ -38,6 +38,7 @@ def drawn_layer(generator, axes):
     return pooling(kernel, stride, number(0, kernel // 2))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [*range(6), *map(thorough, range(6, 150))])
 def test_random_windows_on_any_slabs(seed):
     generator, axes = np.random.default_rng(seed), seed % 3 + 1
@@ -61,6 +62,7 @@ def test_thick_slabs(axes, mesh, mode):
     same(model, Fields(shape, shape), NUMBERS, mesh=mesh, microbatches=2, freeze=["2.weight"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("shape", "mesh"),
     [((11, 6, 2), "data=2,space=3"), thorough((23, 2), "space=5"), thorough((7, 4, 5, 2), "space=8")],
@@ -69,11 +71,13 @@ def test_a_unet_with_odd_sides(shape, mesh):
     same(unet(shape, 3, (3, 4, 4)), Fields(shape, shape[:-1], classes=3), mesh=mesh, microbatches=2, tolerance=1e-8)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mesh", ["space=3", *map(thorough, ["space=2", "space=8", "data=4,space=2"])])
 def test_norms_dropout_and_branches(mesh):
     same(mixed_network(), Fields((7, 5, 2), (7, 5, 2)), NUMBERS, mesh=mesh, optimiser=AdamW, tolerance=1e-7)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shard", [thorough("optimiser"), thorough("gradients"), "parameters"])
 @pytest.mark.parametrize("in_module", [thorough(False), True])
 def test_beside_sharding_and_recomputation(shard, in_module):
@@ -111,6 +115,7 @@ class Transposing(nn.Module):
         return y * self.rows(y[:, :, 0, 0])[..., None, None] + self.whole(y.mean(axis=1))[:, None]
 
 
+@pytest.mark.thorough
 def test_layers_along_other_axes():
     same(Transposing(), Fields((3, 4, 2), (3, 4, 2)), NUMBERS, mesh="space=5", tolerance=1e-7)
 
@@ -132,6 +137,7 @@ class Forces(nn.Module):
         return grad(lambda x: (self.energy(x) ** 2).sum())(x)
 
 
+@pytest.mark.thorough(except_for=["1-3"])
 @pytest.mark.parametrize(("axes", "ranks"), [(1, 3), thorough(2, 2), (2, 8), thorough(3, 5)])
 def test_second_derivatives(axes, ranks):
     first = getattr(nn, f"Conv{axes}d")(2, 4, 3, 2, 1, padding_mode="reflect")
@@ -187,6 +193,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_a_loss_gets_split_arrays(loss, kind):
@@ -195,6 +202,7 @@ def test_a_loss_gets_split_arrays(loss, kind):
     same(model, samples.as_arrays() if kind == "arrays" else samples, LOSSES[loss], mesh="data=2,space=4")
 
 
+@pytest.mark.thorough(except_for=["task1-arrays"])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 @pytest.mark.parametrize("task", [CLASSES, Task.from_function(lambda output, labels: (output[..., 0] - labels) ** 2)])
 def test_labels_that_are_ignored_in_whole_slabs(task, kind):
@@ -209,6 +217,7 @@ def results_of(trainer):
     return found.metrics, found.details(trainer), trainer.predict(np.linspace(0, 1, 360).reshape(4, 9, 5, 2))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("kind", ["own class", "arrays"])
 def test_metrics_details_and_predictions(whole, kind):
