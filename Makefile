@@ -6,6 +6,8 @@ ARGS   ?=
 ONLY   ?=
 # The suite to which a launch is narrowed: make test-mpi-3 SUITE=plain
 SUITE  :=
+# One of several shares of a suite: make test-thorough SHARE=1/3
+SHARE  :=
 # Seconds that one launch of the tests may take.
 LIMIT  ?= 900
 
@@ -29,9 +31,10 @@ SUITES   := $(addprefix test-,plain $(shell sed -n 's/^ *\([a-z0-9]*\): (suite) 
 LAUNCHES := $(addprefix test-mpi-,1 2 3 4 5 7 8)
 ELSEWHERE := test-mpich test-openmpi4 test-intel test-lowest test-newest
 C_SOURCES := $(wildcard kernels/native/*.[ch])
-PYTEST    = $(BIN)/python -m pytest $(if $(ONLY),-m '$(ONLY)')
+# Without -P, pytest finds mpitrain.egg-info here, takes all of mpitrain for its plugin, and compiles it once more.
+PYTEST    = $(BIN)/python -P -m pytest $(if $(ONLY),-m '$(ONLY)') $(SHARE:%=--share=%)
 
-.PHONY: help train quick durations test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs dist bench gpu-check clean
+.PHONY: help train quick durations test coverage test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-library test-asan soak fuzz lint docs dist bench gpu-check clean
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -54,8 +57,18 @@ durations:  ## measure anew the table by which `make quick` knows slow tests; on
 test: test-plain  ## the main tests, in some minutes: plain ones, and 3 real ranks
 	@$(MAKE) --no-print-directory test-mpi-3 SUITE=plain
 
-test-all:  ## every suite, number of ranks and MPI library, the lowest and newest versions, the sanitizer and a short soak
-	$(MAKE) --keep-going $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak MINUTES=1 FAULTS=10
+# With these variables every Python of the environment measures itself: workers, ranks and commands.
+coverage: export COVERAGE_FILE = $(CURDIR)/build/coverage/data
+coverage: export CHECKOUT = $(CURDIR)
+coverage: $(VENV)/installed-test  ## the lines and branches that `make test` reaches, by folder; OF=test-jobs measures that
+	rm -rf build/coverage && mkdir -p build/coverage
+	COVERAGE_PROCESS_START=$(CURDIR)/setup.cfg $(MAKE) $(or $(OF),test)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage json --quiet -o build/coverage/report.json
+	@$(BIN)/python tests/support/coverage_by_folder.py build/coverage/report.json
+
+test-all:  ## every suite, number of ranks and MPI library, other versions, the sanitizer and a short soak; PART=1 to 8 runs one part
+	@.ci/all $(PART)
 
 # test-SUITE: ## the tests with one marker, such as test-jobs or test-torch; setup.cfg lists them
 $(SUITES): test-%:
@@ -111,18 +124,25 @@ MPI_TESTS = tests/mpi
 AS_RANK := --with-mpi $(addprefix -p no:,cacheprovider hypothesispytest xdist)
 test-mpi-7: AS_RANK += -k test_collectives
 
+# The jobs in which the MPI library or its launcher matters: how they start, hang and end.
+LIBRARY_JOBS := $(patsubst %,tests/test_%.py,endings environments job launch_environment lost_hosts stall survive switchboard watch)
+LIBRARY_JOBS += tests/cli/test_doctor.py tests/engines/test_code_broadcast.py tests/programs/test_run.py tests/training/test_signals.py
+test-library:
+	$(MAKE) test-jobs ARGS='$(LIBRARY_JOBS) $(ARGS)'
+	$(MAKE) test-mpi-3 ARGS='--ignore=tests/mpi/test_split_arrays.py --ignore=tests/mpi/test_device_training.py $(ARGS)'
+
 test-mpich:  ## the tests that depend on the MPI library, with MPICH
-	$(MAKE) MPI=mpich test-jobs test-mpi-3
+	$(MAKE) MPI=mpich test-library
 
 test-openmpi4: PROGRAM = orterun
 test-openmpi4: DEBIAN = openmpi-bin
 test-openmpi4:  ## the same with Debian's Open MPI 4.1, and on SLURM and several hosts
 	$(INSTALL_PROGRAM)
-	$(MAKE) MPI=system test-jobs test-mpi-3
+	$(MAKE) MPI=system test-library
 	$(MAKE) MPI=system test-slurm ARGS='-k any_library'
 
 test-intel:  ## the same with Intel MPI
-	I_MPI_FABRICS=shm $(MAKE) MPI=intel test-jobs test-mpi-3
+	I_MPI_FABRICS=shm $(MAKE) MPI=intel test-library
 	I_MPI_FABRICS=shm $(MAKE) MPI=intel test-slurm ARGS='-k any_library'
 
 test-lowest:  ## train, resume and run the plain tests with the lowest versions that setup.cfg allows

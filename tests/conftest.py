@@ -9,7 +9,7 @@ import sys
 import tempfile
 
 import pytest
-from suites import PLAIN, SUITES, may_have_tests_of, misplaced, suite_of
+from suites import PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of
 
 from mpitrain.errors import UsageError
 from mpitrain.garbage import collector_paused
@@ -33,6 +33,7 @@ def printed_log(request):
 def pytest_addoption(parser):
     meaning = "as --suite=NAME, once or more: run the tests with this marker; plain: those of no suite"
     parser.addoption("--suite", action="append", choices=(PLAIN, *SUITES), help=meaning)
+    parser.addoption("--share", type=share, help="as --share=K/N: run the K-th of N shares of the tests")
 
 
 def pytest_configure(config):
@@ -56,6 +57,9 @@ def pytest_collection_modifyitems(config, items):
             raise pytest.UsageError("\n".join(faults))
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in chosen])
         items[:] = [item for item in items if suite_of(item) in chosen]
+    if wanted := config.getoption("--share"):
+        config.hook.pytest_deselected(items=[item for item in items if not is_in_share(item, *wanted)])
+        items[:] = [item for item in items if is_in_share(item, *wanted)]
 
 
 @pytest.hookimpl(wrapper=True)

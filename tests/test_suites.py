@@ -1,12 +1,15 @@
 """Each test is in exactly one suite, and a marker cannot drop one from all of them."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from coverage_by_folder import table
+from suites import PLAIN, SUITES
 
 HERE = Path(__file__).parent
 MOVED = """
@@ -26,9 +29,9 @@ def collect(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = thorough\n")
     variables = os.environ | {"PYTHONPATH": str(HERE / "support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
-    def run(text, suite):
+    def run(text, suite, *options):
         (tmp_path / "test_a.py").write_text(text)
-        command = sys.executable, "-m", "pytest", "--collect-only", "--quiet", f"--suite={suite}"
+        command = sys.executable, "-m", "pytest", "--collect-only", "--quiet", f"--suite={suite}", *options
         done = subprocess.run(command, cwd=tmp_path, env=variables, text=True, capture_output=True)
         return done.returncode, done.stdout + done.stderr
 
@@ -51,3 +54,50 @@ def test_an_exception_that_matches_no_case_is_refused(collect):
 def test_a_marker_that_its_suite_would_not_find_is_refused(collect):
     code, printed = collect("import pytest\n@getattr(pytest.mark, 'thorough')\ndef test_it(): pass", "plain")
     assert code and "--suite=thorough would skip this file" in printed
+
+
+@pytest.mark.thorough
+def test_the_shares_have_every_case_once(collect):
+    text = "import pytest\n@pytest.mark.parametrize('n', range(31))\ndef test_it(n): pass"
+    shares = [re.findall(r"test_it\[(\d+)", collect(text, "plain", f"--share={k}/3")[1]) for k in (1, 2, 3)]
+    assert all(shares) and sorted(int(case) for cases in shares for case in cases) == list(range(31))
+    assert "invalid share value: '4/3'" in collect(text, "plain", "--share=4/3")[1]
+
+
+@pytest.fixture
+def run_parts(tmp_path):
+    """Runs .ci/all with a make that only prints its arguments, and fails for test-asan."""
+    (tmp_path / "make").write_text('#!/bin/sh\necho "made $*"\n[ "$1" != test-asan ]')
+    (tmp_path / "make").chmod(0o755)
+    variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    return lambda *part: subprocess.run([HERE.parent / ".ci/all", *part], env=variables, text=True, capture_output=True)
+
+
+def test_the_eight_parts_have_every_suite_once_and_go_on_after_a_failure(run_parts):
+    whole, *parts = [run_parts(), *map(run_parts, "12345678")]
+    made = re.findall("^made (.*)", whole.stdout, re.MULTILINE)
+    assert made == [line for part in parts for line in re.findall("^made (.*)", part.stdout, re.MULTILINE)]
+    for suite in (PLAIN, *SUITES):
+        shares = sorted(line.partition(" SHARE=")[2] or "1/1" for line in made if line.split()[0] == f"test-{suite}")
+        assert shares and shares == [f"{k + 1}/{len(shares)}" for k in range(len(shares))], suite
+    assert whole.returncode == sum(part.returncode for part in parts) == 1
+    assert " s  make test-asan  FAILED" in whole.stdout
+
+
+@pytest.mark.parametrize("part", ["0", "9", "12", "one"])
+def test_a_part_that_does_not_exist_is_refused(run_parts, part):
+    done = run_parts(part)
+    assert (done.returncode, done.stdout) == (2, "") and f"PART={part}: expected a number from 1 to 8" in done.stderr
+
+
+def test_coverage_is_summed_by_folder():
+    keys = ("covered_lines", "num_statements", "covered_branches", "num_branches")
+    files = {"a/x.py": (1, 6, 1, 4), "a/b/y.py": (2, 2, 0, 0)}
+    report = {"files": {name: {"summary": dict(zip(keys, counts, strict=True))} for name, counts in files.items()}}
+    lines = [" ".join(line.split()) for line in table(report)]
+    assert lines[1:] == ["a 37.5% of 8 25.0% of 4", "a/b 100.0% of 2 100.0% of 0"]
+
+
+def test_pre_commit_has_the_ruff_of_the_gate():
+    (pin,) = re.findall("^ruff==.*", (HERE / "constraints.txt").read_text(), re.MULTILINE)
+    assert f"[{pin}]" in (HERE.parent / ".pre-commit-config.yaml").read_text()

@@ -11,6 +11,8 @@ import mpitrain.emulated as xp
 from mpitrain.emulated import compiler
 from mpitrain.ops.launch import expand, source
 
+pytestmark = pytest.mark.kernels
+
 EMPTY = 'extern "C" __global__ void nothing() {}\n'
 
 
@@ -20,7 +22,6 @@ def cache(tmp_path, monkeypatch):
     return tmp_path / "kernels"
 
 
-@pytest.mark.thorough
 def test_built_once(cache, monkeypatch):
     xp.RawModule(code=EMPTY).get_function("nothing")((1,), (1,), ())
     (built,) = cache.glob("*.so")
@@ -32,7 +33,6 @@ def test_built_once(cache, monkeypatch):
     assert list(cache.glob("*.so")) == [built]
 
 
-@pytest.mark.thorough
 def test_many_processes_build_once(cache, tmp_path):
     """A g++ that keeps a count stands in front of the real one on the path."""
     count, compiler = tmp_path / "count", tmp_path / "g++"

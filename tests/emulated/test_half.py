@@ -7,6 +7,8 @@ from guarded_arrays import kernel
 
 import mpitrain.emulated as xp
 
+pytestmark = pytest.mark.kernels
+
 SOURCE = """
 #include "numbers.cuh"
 #define CONVERT(NAME, T)                                                                                     \\

@@ -7,6 +7,8 @@ from guarded_arrays import SEEDS, kernel, thread_order
 import mpitrain.emulated as xp
 from mpitrain.emulated import LaunchError
 
+pytestmark = pytest.mark.kernels
+
 INDICES = """
 extern "C" __global__ void indices(int *out) {
     const int block = blockIdx.x + gridDim.x * (blockIdx.y + gridDim.y * blockIdx.z);

@@ -121,7 +121,7 @@ def test_in_place_is_the_same_in_the_inputs_memory(bench, layer):
 
 
 @activations
-@pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+@pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 def test_a_view_with_gaps_is_not_overwritten(layer, module):
     whole = np.random.default_rng(0).standard_normal((4, 10)).astype(np.float32)
     there = module.asarray(whole.copy())

@@ -110,7 +110,7 @@ def test_it_adds_to_what_another_layer_has_begun(name):
 
 
 @EVERY
-@pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+@pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 def test_no_rows(name, module):
     case = Case(name, np.float32, batch=0, module=module)
     full = Case(name, np.float32)
@@ -121,7 +121,7 @@ def test_no_rows(name, module):
 
 
 @EVERY
-@pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+@pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 def test_views_are_taken_as_what_they_show(name, module):
     case, plain = Case(name, np.float32, module=module), Case(name, np.float32)
     alike(case.run(spread(case.x), spread(case.dy)), plain.run(plain.x, plain.dy), 1e-4)
@@ -153,7 +153,7 @@ def test_what_it_is_given_stays_as_it_is(name):
 @pytest.mark.thorough(except_for=["cpu-float16-ConvTranspose2d, by channel", "cpu-bfloat16-Attention"])
 @EVERY
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
-@pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+@pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 def test_types_stay_and_are_rounded_once_or_so(name, dtype, module):
     """On a device, too, the numbers are NumPy's in float64, but for the type."""
     dtype = np.dtype(dtype if dtype != "bfloat16" else ml_dtypes.bfloat16)

@@ -43,7 +43,7 @@ def test_conv3d_on_winograds_kernels_is_the_plain_sum():
     assert_alike(passes(layer, x, dtype=np.float32), passes(layer, x), 1e-5)
 
 
-@pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+@pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 @pytest.mark.parametrize(("length", "keys"), [(1, 37), (37, 1), (5, 5), (0, 3), (3, 0)])
 def test_a_padded_memory_is_as_good_as_a_short_one(module, length, keys):
     layer, x, memory = nn.CrossAttention(6, 2, 5), normal(2, length, 6), normal(2, keys + 2, 5)

@@ -13,7 +13,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.notes import annotate
 
-MODULES = pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+MODULES = pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 X = np.arange(-7.0, 7.0).reshape(7, 2)
 
 

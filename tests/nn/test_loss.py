@@ -176,6 +176,7 @@ def test_half_types_are_computed_in_float32_and_rounded_once(dtype):
         np.testing.assert_array_equal(half.gradient, single.gradient.astype(dtype))
 
 
+@pytest.mark.kernels
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("loss", [softmax_cross_entropy, *LOSSES])
 def test_on_a_device_they_are_the_hosts_and_nobody_waits(loss, dtype):

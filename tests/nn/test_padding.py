@@ -17,7 +17,7 @@ REDUCING = {
     "GRU": lambda: nn.GRU(3, 3, last=True),
 }
 EVERY = pytest.mark.parametrize("name", REDUCING)
-MODULES = pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
+MODULES = pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 
 
 def numbers(*shape):
@@ -73,6 +73,7 @@ def test_a_sample_of_only_padding_gives_zeros(name, module):
     assert not any(array.any() for array in found)
 
 
+@pytest.mark.kernels
 @EVERY
 def test_a_mask_does_not_make_the_host_wait_for_a_device(name):
     layer, _ = bound(name, np.float32, xp)

@@ -10,6 +10,7 @@ WEIGHTS = [slice(0, 40), slice(60, 60), slice(70, 200)]
 STEPPING = {name: kind for name, kind in OPTIMISERS.items() if not kind._needs.repeated_passes}
 
 
+@pytest.mark.kernels
 @pytest.mark.parametrize("kind", STEPPING.values(), ids=STEPPING)
 def test_walks_as_on_the_host(kind):
     values = np.random.default_rng(7).standard_normal(230).astype(np.float32)
@@ -29,6 +30,7 @@ def test_walks_as_on_the_host(kind):
     np.testing.assert_allclose(device.values.get(), host.values, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.kernels
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("count", [0, 1, 3, 1003])
 def test_the_average_follows_as_on_the_host(dtype, count):

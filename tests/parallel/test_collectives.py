@@ -67,6 +67,7 @@ def test_other_types_keep_their_type_on_the_host_and_on_a_device(name, dtype):
     on_ranks(3, program)
 
 
+@pytest.mark.kernels
 @pytest.mark.parametrize("name", ["allreduce max", "allgather columns", "shift open", "gossip push"])
 def test_a_device_has_the_gradients_of_the_host(name):
     def program(world):

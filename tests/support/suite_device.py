@@ -119,6 +119,7 @@ def test_messages_of_arrays_with_gaps(world, transport):
     assert room.get().T.tolist() == (numbers * [1, 1, 0, 0]).tolist()
 
 
+@pytest.mark.kernels
 @pytest.mark.parametrize("compress", COMPRESSORS)
 def test_compressed_gradients_keep_replicas_identical(world, compress):
     with device_trainer(world, compress=compress, hidden=(3, 5), global_batch=64, lr=0.01) as trainer:
@@ -155,7 +156,7 @@ def test_half_precisions_come_close(world, precision):
         assert replicas_alike(trainer)
 
 
-@pytest.mark.thorough(except_for=["mlp"])
+@pytest.mark.kernels
 @pytest.mark.parametrize("model", ["mlp", "gpt", "dlrm"])
 def test_a_graph_is_the_pass_that_it_records(world, model):
     """Three batches of an epoch: run, recorded, launched again; then its last, smaller one."""

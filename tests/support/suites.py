@@ -4,6 +4,7 @@
 """
 
 import re
+import zlib
 from collections import defaultdict
 from pathlib import Path
 
@@ -16,6 +17,19 @@ def suite_of(item):
     """Return the suite of a collected test: the one whose marker is closest to the test, and does not except it."""
     marks = (mark for mark in item.iter_markers() if mark.name in SUITES)
     return next((mark.name for mark in marks if not any(part in _case_id(item) for part in _exceptions(mark))), PLAIN)
+
+
+def share(text):
+    """Return K and N of "K/N". `ValueError` unless 1 <= K <= N."""
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise ValueError(text)
+    return number, count
+
+
+def is_in_share(item, number, count):
+    """Return whether a case is in this one of `count` shares. Its name decides, so a new test moves no other."""
+    return zlib.crc32(item.nodeid.encode()) % count == number - 1
 
 
 def misplaced(items):

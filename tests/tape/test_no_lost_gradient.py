@@ -142,7 +142,9 @@ def test_the_gradient_is_that_of_what_was_computed(text, expected):
     assert X.tolist() == [1, 2, 3]
 
 
-@pytest.mark.parametrize("place", [np.asarray, emulated.asarray], ids=["host", "emulated"])
+@pytest.mark.parametrize(
+    "place", [np.asarray, pytest.param(emulated.asarray, marks=pytest.mark.kernels)], ids=["host", "emulated"]
+)
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 @pytest.mark.parametrize("relu", [lambda x: np.maximum(x, 0), nn.ReLU()], ids=["maximum", "layer"])
 def test_what_a_relu_drops_gets_0_below_an_infinite_gradient(relu, dtype, place):

@@ -315,6 +315,7 @@ def test_it_resumes_bit_for_bit(batch):
     assert results(resumed, 3) == results(through, 3)
 
 
+@pytest.mark.kernels
 def test_a_device_follows_the_host():
     device, optimiser = find("emulated"), partial(SHORT, weight_decay=0.01)
     with reach_devices(SoloWorld(), device) as world:
