@@ -205,7 +205,7 @@ dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 o
 	$(DIST)/bin/python -m pip install --quiet build auditwheel patchelf twine
 	@touch $@
 
-bench: $(VENV)/installed  ## renew this processor's columns in docs/performance.md: about an hour on a quiet machine
+bench: $(VENV)/installed  ## renew this processor's columns in docs/performance.md: 35 minutes for each of ARGS="--jobs 3", on a quiet machine
 	$(INSTALL_PROGRAM)
 	@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed
 	$(if $(filter x86_64,$(MACHINE)),@$(MAKE) --silent MPI=intel VENV=.venv-intel .venv-intel/installed)

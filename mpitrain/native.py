@@ -20,7 +20,7 @@ from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 
 VARIABLE = "MPITRAIN_KERNELS"
-LOSS = "steps take 1.4 to 2.1 times as long"
+LOSS = "steps take 1.4 to 2.6 times as long"
 
 _INSTALL_AGAIN = "install mpitrain again, with pip's --force-reinstall --no-deps --no-cache-dir"
 _FLOAT32 = np.dtype(np.float32)

@@ -184,7 +184,7 @@ FAULTS = [
     ),
     (
         "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "remedy": "get gcc"}), NOTE,
-        "numpy (the kernels are not compiled: steps take 1.4 to 2.1 times as long)",
+        "numpy (the kernels are not compiled: steps take 1.4 to 2.6 times as long)",
         "get gcc",
     ),
     (
