@@ -154,7 +154,7 @@ folder.close()
 """
 
 
-@pytest.mark.thorough(except_for=["False"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_later_attempt_takes_the_folder_and_the_earlier_one_writes_no_more(tmp_path, has_ended):
     def start(job, number):

@@ -91,6 +91,7 @@ print(len(roll.members), wakeups, roll.conclude(0).code)
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("hard", "watched"), [(100, 60), (40, 16)])
 def test_more_ranks_than_files(hard, watched):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)

@@ -31,6 +31,7 @@ def load(tmp_path, monkeypatch):
     return algorithm
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("slip", WRONG)
 @pytest.mark.usefixtures("untraced")
 def test_a_wrong_program_is_told_what_to_change(load, slip):

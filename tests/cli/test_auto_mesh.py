@@ -42,6 +42,7 @@ def test_it_takes_the_first_choice_says_why_and_stores_it(here, tmp_path):
     assert summary["mesh"] != "data=4"
 
 
+@pytest.mark.thorough
 def test_given_options_stay(here, tmp_path):
     trained(here, *MODEL, *VIRTUAL, "--mesh", "auto", "--shard", "gradients", "--microbatches", 2, "--steps", 1)
     assert stored(tmp_path)[0]["chosen"].endswith("--shard gradients --microbatches 2")
@@ -58,6 +59,7 @@ def test_a_run_keeps_its_choice_on_the_same_ranks_and_plans_again_on_others(here
     assert stored(tmp_path)[0].keys().isdisjoint({"chosen", "memory"})
 
 
+@pytest.mark.thorough
 def test_the_microbatches_of_an_earlier_mesh_are_not_kept(here, tmp_path):
     trained(here, *MODEL, "--virtual", 2, "--mesh", "pipeline=2", "--steps", 1)
     assert stored(tmp_path)[0]["microbatches"] == 8

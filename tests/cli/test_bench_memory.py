@@ -25,6 +25,7 @@ def of(**options):
     return footprint(SoloWorld(), config, load(config.recipe.data))
 
 
+@pytest.mark.thorough
 def test_an_mlp_by_hand(mpitrain, tmp_path):
     code, out, err = mpitrain("bench", "memory", "--model", "mlp", "--json", "found.json", COLUMNS="100")
     assert code == 0, err

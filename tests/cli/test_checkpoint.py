@@ -41,6 +41,7 @@ def told(capfd):
     return told
 
 
+@pytest.mark.thorough
 def test_verify(run, told):
     assert (
         told("checkpoint", "verify", run) == "step 100: whole, 101 KiB in 1 file\nstep 50: whole, 101 KiB in 1 file\n"
@@ -53,6 +54,7 @@ def test_verify(run, told):
     assert (run / "w").exists()
 
 
+@pytest.mark.thorough
 def test_the_weights_come_out_and_go_in_again(run, told, tmp_path):
     file = tmp_path / "ours.safetensors"
     told("checkpoint", "export", run, "--layout", "mpitrain", "--output", file)
@@ -72,6 +74,7 @@ def test_the_weights_come_out_and_go_in_again(run, told, tmp_path):
     )
 
 
+@pytest.mark.thorough
 def test_eval_and_predict_say_what_the_run_said(run, told, tmp_path):
     samples = load("fashion")
     accuracy = re.search(r"accuracy (\d+\.\d+)%  \(step 100\)", told("eval", run))[1]
@@ -110,6 +113,7 @@ def test_a_finished_run_grows_by_more_epochs(run, told):
     assert out.startswith(f"{run} continues at step 100 of 150\nepoch 3/3")
 
 
+@pytest.mark.thorough
 def test_a_run_goes_on_with_another_strategy(run, told, capfd):
     out = told("--resume", run, "--epochs", 3, "--strategy", "diloco", "--progress", "plain")
     assert out.startswith(f"{run} continues at step 100 of 150\n")

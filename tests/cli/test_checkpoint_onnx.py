@@ -35,6 +35,7 @@ def session_of(path="net.onnx"):
     return session, {key: json.loads(text) for key, text in session.get_modelmeta().custom_metadata_map.items()}
 
 
+@pytest.mark.thorough
 def test_raw_inputs_with_gaps_give_results_in_their_units(command, random):
     x = random.normal([1e5, 280, 0], [900, 15, 1e-3], (70, 3)).astype(np.float32)
     x[3, 1] = np.nan
@@ -49,6 +50,7 @@ def test_raw_inputs_with_gaps_give_results_in_their_units(command, random):
     assert "mean" not in about and (about["kind"], about["targets"]) == ("features", ["targets"])
 
 
+@pytest.mark.thorough
 def test_times_since_1970_keep_their_digits(command, random):
     x = np.stack([random.normal(size=70), 1.7e9 + 3 * np.arange(70)], axis=1)
     np.savetxt("log.csv", np.c_[x[:, ::-1], x[:, 1] % 100], "%.17g", ",", header="when,a,y", comments="")
@@ -136,6 +138,7 @@ def test_the_networks_of_the_examples(command, name):
     np.testing.assert_allclose(found, model.predict(x), atol=1e-4 * abs(found).max())
 
 
+@pytest.mark.thorough
 def test_a_name_gets_its_format_or_a_refusal(command, tmp_path):
     write_data(tmp_path)
     command(f"--model {write_model(tmp_path / 'tiny', 'gpt2')} --data letters.txt --steps 1 --folder run")

@@ -197,7 +197,7 @@ def test_prove_and_price_and_draw(mpitrain):
     assert out.splitlines()[-1].split() == ["1", "0→1", "1←1", "1→0", "0←0"]
 
 
-@pytest.mark.thorough(except_for=["models"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", ["prove allreduce -n 5", "models"])
 def test_a_reader_that_has_seen_enough_is_no_error(command):
     script = f"set -o pipefail; {sys.executable} -m mpitrain {command} | (sleep 1; head -c 1)"

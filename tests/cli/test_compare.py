@@ -11,6 +11,7 @@ from mpitrain.training.command import trials
 from mpitrain.training.command.config import Config
 
 
+@pytest.mark.thorough
 def test_a_row_for_each_strategy(tmp_path, capsys):
     options = Config(virtual=2, epochs=1, hidden=(8,), global_batch=250, run_dir=tmp_path)
     compare(strategies="sync,local(every=2),sync+powersgd(rank=2)", options=options)

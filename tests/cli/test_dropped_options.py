@@ -11,7 +11,7 @@ def options(tmp_path):
     return tomllib.loads((tmp_path / "run/config.toml").read_text())
 
 
-@pytest.mark.thorough(except_for=["strategy sgp"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("before", "after", "dropped"),
     [

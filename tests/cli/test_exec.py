@@ -32,6 +32,7 @@ def write(tmp_path):
     return lambda text: (tmp_path / "program.py").write_text(text)
 
 
+@pytest.mark.thorough
 def test_on_virtual_ranks(mpitrain, write, tmp_path):
     write(LOST)
     command = "exec", "--virtual", 3, "--eager=64K", "--label", "--report", "--json", "r.json", "--trace", "t.json"
@@ -61,7 +62,7 @@ print(data[0], comm.size, comm.explain("allreduce", 16).algorithm)
 """
 
 
-@pytest.mark.thorough(except_for=["options0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [("--virtual", 3), ()])
 def test_a_communicator_with_algorithms(mpitrain, write, options):
     write(CHOSEN)
@@ -69,6 +70,7 @@ def test_a_communicator_with_algorithms(mpitrain, write, options):
     assert (code, sorted(out.splitlines())) == (0, ["6.0 3 ring"] * 3), err
 
 
+@pytest.mark.thorough
 def test_a_deadlock_names_ranks_messages_and_lines(mpitrain, write):
     write(RING)
     code, out, err = mpitrain("exec", "--virtual", 3, "program.py")
@@ -139,7 +141,7 @@ def test_what_is_wrong_in_one_line(mpitrain, write, options):
     assert err.startswith(f"mpitrain: {WRONG[options]}")
 
 
-@pytest.mark.thorough(except_for=["options0"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [(), ("--virtual", 2)])
 def test_a_script_for_torchrun(mpitrain, write, options):
     write("import os\nos.environ['LOCAL_RANK']\n")
@@ -226,7 +228,7 @@ def test_a_file_silences_reports_only_while_it_is_open(mpitrain, write):
     assert "rank 0" in err and "recv from rank 1" in err
 
 
-@pytest.mark.thorough(except_for=["2"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [0, 2])
 def test_a_missing_script_is_one_line_on_real_ranks(mpitrain, ranks):
     code, out, err = mpitrain("exec", "nothere.py", ranks=ranks)

@@ -17,6 +17,7 @@ def export(here):
     return run
 
 
+@pytest.mark.thorough
 def test_an_exported_ring_is_a_ring_in_every_command(export, here):
     assert export("--algorithm ring -n 3 --output ring.xml") == (0, "ring.allreduce(size=3): ring.xml\n", "")
     code, out, _ = here("prove", "--algorithm", "ring.xml")

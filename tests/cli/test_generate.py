@@ -30,6 +30,7 @@ def test_so_many_bytes_after_the_prompt(run, capfdbinary):
     assert (code, out[:2], len(out)) == (0, b"If", 2 + 20 + 1)
 
 
+@pytest.mark.thorough
 def test_a_seed_is_a_text(run, capfdbinary):
     texts = [generated(run, capfdbinary, "--nbytes", "30", "--seed", seed)[1] for seed in "112"]
     assert texts[0] == texts[1] != texts[2]

@@ -62,6 +62,7 @@ def test_a_text_that_outgrows_the_positions_forgets_as_it_does_alone(tmp_path):
     assert {at: ids for ended in steps for at, ids in ended.items()} == dict(enumerate(alone))
 
 
+@pytest.mark.thorough
 def test_greedy_answers_are_those_of_single_prompts(run, here):
     Path("prompts.txt").write_text("\n".join(PROMPTS) + "\n\n")
     options = ("generate", run, "--temperature", 0, "--tokens", 9)
@@ -72,6 +73,7 @@ def test_greedy_answers_are_those_of_single_prompts(run, here):
     assert mpitrain.generate(run, PROMPTS, temperature=0, max_new_tokens=9) == answers(out)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [2, 5, pytest.param(3, marks=thorough), pytest.param(13, marks=thorough)])
 def test_drawn_answers_do_not_depend_on_the_ranks_or_the_batch(run, here, ranks, monkeypatch):
     Path("prompts.txt").write_text("\n".join([*PROMPTS, PROMPTS[0]]))

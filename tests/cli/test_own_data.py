@@ -116,6 +116,7 @@ def test_a_configuration_may_have_a_mark_and_a_home(told, tmp_path, monkeypatch)
     assert load_file(next(tmp_path.glob("all/*-plants/weights.safetensors")))["fc1.weight"].shape[0] == 3
 
 
+@pytest.mark.thorough
 def test_photos_and_arrays_of_another_range(told, here, tmp_path):
     write_photos(tmp_path / "photos")
     assert "cnn on photos" in told("--data", "photos", "--folder", "run", "--epochs", 10, "--channels", 4)

@@ -68,7 +68,7 @@ def test_ranks_write_the_bytes_of_one_process(command, ranks, samples, capsys):
     assert capsys.readouterr().out.splitlines() == expected
 
 
-@pytest.mark.thorough(except_for=["pipeline=3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "mesh"),
     [(2, "tensor=2"), (3, "pipeline=3"), pytest.param(8, "pipeline=2,tensor=2", marks=thorough)],
@@ -188,6 +188,7 @@ def test_inputs_names_the_file_or_its_arrays(command):
     assert "--output out.onnx: expected a table, .nc or .npy" in command("predict numbers new.npy -o out.onnx", 2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("data", ["numbers", pytest.param("classes", marks=thorough)])
 def test_a_sweep_is_an_ensemble_of_its_finished_trials(command, data):
     command(f"sweep --data {data}.npz --epochs 1 --vary hidden=4,5 --vary seed=0,1 --folder sweep")

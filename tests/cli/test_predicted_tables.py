@@ -5,6 +5,7 @@ import json
 import numpy as np
 import openpyxl
 import pandas as pd
+import pytest
 from own_files import write_table
 from refusals import refused
 
@@ -14,6 +15,7 @@ from mpitrain.cli.table_output import write_table as write_output
 NAMES = ["=1+1", "007", "#REF!", "a\tb"]
 
 
+@pytest.mark.thorough
 def test_each_table_has_the_same_predictions(here, tmp_path):
     write_table(tmp_path / "a.csv", [["x", "label"], *([n % 4 + n / 999, NAMES[n % 4]] for n in range(80))])
     assert here("--data", "a.csv", "--folder", "run", "--epochs", 2)[0] == 0

@@ -156,6 +156,7 @@ def test_a_run_keeps_the_head_that_the_weights_have_despite_their_settings(comma
     assert json.loads(Path("mine/config.json").read_text())["tie_word_embeddings"] is False
 
 
+@pytest.mark.thorough
 def test_a_stored_run_keeps_its_network_whatever_the_models_files_say_today(command, tmp_path):
     write_model(tmp_path / "tiny", "llama")
     command("--model tiny --data letters.txt --steps 1 --folder run")
@@ -204,6 +205,7 @@ def test_neither_a_run_nor_an_export_overwrites_the_users_model(command, here, t
     assert code == 2 and "which would be lost" in err
 
 
+@pytest.mark.thorough
 def test_the_convolutions_of_wav2vec2_are_frozen_by_its_recipe(command, tmp_path):
     before = load_file(write_model(tmp_path / "tiny", "wav2vec2") / "model.safetensors")
     command("--model tiny --data sounds --steps 2 --folder run")
@@ -217,8 +219,8 @@ def test_load_takes_the_preprocessing_of_a_model(command, tmp_path):
     assert load("letters.txt", preprocessing=model.preprocessing).batch(np.arange(1))[0][0, :3].tolist() == [9, 10, 11]
 
 
+@pytest.mark.thorough
 @pytest.mark.gate
-@pytest.mark.thorough(except_for=["data letters.txt"])
 @pytest.mark.parametrize(
     ("line", "told"),
     [

@@ -99,7 +99,7 @@ def test_a_bound_is_marked_as_one(scale):
     assert "% swing" in flat and told not in flat
 
 
-@pytest.mark.thorough(except_for=["flat"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("network", ["horovod", "flat"])
 def test_the_picture_names_what_is_drawn(scale, tmp_path, network):
     pytest.importorskip("matplotlib")

@@ -229,6 +229,7 @@ def test_a_trial_that_fails_leaves_the_others_and_is_tried_again(here):
 # How it continues.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("number", "code", "virtual"),
     [(signal.SIGTERM, 143, ("--virtual", 2)), *thorough((signal.SIGUSR1, 75, ()), (signal.SIGINT, 130, ()))],

@@ -53,6 +53,7 @@ def summary(name="tiny"):
     return json.loads((run_folder(name) / "summary.json").read_text())
 
 
+@pytest.mark.thorough
 def test_tags_are_learnt_scored_and_predicted(command):
     train(command, "tags", "--steps 25 --dropout 0")
     assert summary()["test_f1"] == 1 and summary()["best"]["metric"] == "f1"

@@ -203,6 +203,7 @@ def test_periods_begin_where_pandas_says(frequency):
     np.testing.assert_array_equal(found, periods.start_time.to_numpy().astype("datetime64[us]"))
 
 
+@pytest.mark.thorough
 def test_periods_in_parquet_are_dates(tmp_path):
     months = pd.period_range("2000-01", periods=len(FRAME) - 1, freq="M").insert(3, pd.NaT)
     FRAME.assign(month=months).to_parquet(path := tmp_path / "a.parquet")

@@ -186,6 +186,7 @@ def test_a_fit_tells_what_algorithms_take_that_it_has_not_seen(engine):
     assert errors.largest < 0.1
 
 
+@pytest.mark.thorough
 def test_disturbed_samples_do_not_count():
     truth = known("shared")
     quiet = samples_of(truth)

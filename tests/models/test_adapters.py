@@ -211,6 +211,7 @@ def test_an_adapter_takes_its_inputs_as_its_base_model_does(tmp_path, name):
     assert pretrained(tmp_path / "adapter").preprocessing == model.preprocessing
 
 
+@pytest.mark.thorough
 def test_the_best_adapters_open_after_the_frozen_weights_were_written_again(tmp_path, caplog):
     base, run = write_model(tmp_path / "tiny", "llama", "bfloat16"), tmp_path / "run"
 

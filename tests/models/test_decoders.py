@@ -67,6 +67,7 @@ def with_config(folder, config):
     return folder
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", CHECKPOINTS)
 def test_a_common_checkpoint_has_its_published_size_and_no_note(name, tmp_path):
     billions, sizes, more = CHECKPOINTS[name]

@@ -73,6 +73,7 @@ WITHOUT_OPERATOR = re.compile(
 )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "case", [pytest.param(one, marks=[pytest.mark.thorough] * (at % 5 > 0)) for at, one in enumerate(CASES)], ids=str
 )

@@ -52,7 +52,7 @@ def test_the_root_s_own_block_may_stand_in_its_place(world, collective):
             assert_same(received, np.full(2, world.rank))
 
 
-@pytest.mark.thorough(except_for=["mpi-library"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", [*CATALOGUE.get("barrier", {}), THE_LIBRARY, "auto"])
 def test_nobody_leaves_a_barrier_before_all_have_come(world, algorithm):
     """Each rank in turn comes late. All read one clock."""

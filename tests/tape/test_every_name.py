@@ -43,6 +43,7 @@ def test_each_call_gives_numpys_result_or_a_usage_error(functions, is_weight):
     assert faults == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", [one for one in CASES if not re.search(r"\b[xyz]\b| copy\(", one.text)], ids=str)
 def test_a_weight_is_any_operand_of_any_rule(case):
     names = arrays_of(sides_of(case, 1)[0])

@@ -71,6 +71,7 @@ def test_arguments_have_numpys_names_and_positions():
     assert wrong == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_the_value_is_numpys_with_and_without_a_tape(case):
     for sides in sides_of(case, 3):

@@ -47,6 +47,7 @@ def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.thorough
 def test_one_starts_a_lesson_and_checks_it(capsys):
     assert teach("start", "3") == 0
     assert sorted(path.name for path in Path().iterdir()) == ["3_ring.ipynb", "my_ring.py"]

@@ -124,6 +124,7 @@ def test_yes_or_no_has_two_classes_and_ties_count_half():
     assert found["balanced_accuracy"] == pytest.approx(metrics.balanced_accuracy_score(truth, logits > 0))
 
 
+@pytest.mark.thorough
 def test_the_auc_of_very_many_outputs_is_close_and_the_same_on_any_ranks():
     generator = np.random.default_rng(0)
     truth = generator.integers(0, 2, (8, 40_000))

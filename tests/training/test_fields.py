@@ -171,6 +171,7 @@ def test_masks_from_the_first_look_to_the_export(here, tmp_path):
     assert here("checkpoint", "export", "run")[0] == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("x", "y", "expected"),
     [

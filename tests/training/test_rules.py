@@ -314,6 +314,8 @@ def test_every_rule_has_an_example():
     assert all(one.command or one.program for one in EXAMPLES)
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
 @pytest.mark.parametrize("one", examples("command"))
 def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
     code, _, err = command(one.command)

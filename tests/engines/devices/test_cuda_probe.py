@@ -17,6 +17,7 @@ ENDS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("program", "obstacle"), ENDS)
 def test_how_a_trial_ends(program, obstacle):
     assert answer_of(program, 0.5 if "sleep" in program else 20) == obstacle

@@ -32,6 +32,7 @@ def test_all_data_of_one_rank_stay_as_they_are(world, collective):
             check_calls(world, collective, algorithm, count, xp.asarray)
 
 
+@pytest.mark.thorough
 def test_a_mean_of_one_is_itself(world):
     for dtype in (np.float16, ml_dtypes.bfloat16, np.float32, np.float64):
         data = np.array([1.5, -2.0], dtype)

@@ -74,6 +74,7 @@ def test_an_exchange_of_two_is_staged_and_acknowledged():
     assert rank_1[2].actions[0].how.side is LEFT
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("algorithm", ALGORITHMS, ids=str)
 def test_only_exchanges_are_staged(algorithm, size):

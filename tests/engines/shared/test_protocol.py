@@ -54,7 +54,7 @@ def check_and_overwrite(part):
     part.run.input[:] = part.run.output[:] = np.nan
 
 
-@pytest.mark.thorough(except_for=["-3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [2, 3, 5, pytest.param(8, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize(("collective", "algorithm"), EVERY)
 def test_every_algorithm_in_any_order_of_the_ranks(executor, collective, algorithm, size):

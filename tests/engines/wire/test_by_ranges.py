@@ -46,7 +46,7 @@ def test_every_algorithm_gives_numpys_result(monkeypatch, collective, name, node
                 assert np.array_equal(call.array, given)
 
 
-@pytest.mark.thorough(except_for=["even-allreduce-hierarchical"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("collective", "name"),
     [

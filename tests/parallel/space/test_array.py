@@ -32,6 +32,7 @@ def refusals(cases, size, *arguments, **options):
     return first[0]
 
 
+@pytest.mark.thorough
 def test_halos_writes_extremes_and_transforms_equal_one_rank():
     assert refusals([EXCHANGING[at] for at in (0, 1, 6, 11, -1)], 3) == {}
 
