@@ -126,28 +126,35 @@ def test_a_run_evaluates_as_it_did(here, expected):
     }
 
 
-@pytest.mark.parametrize("stored", [run for run in ONE_OF_EACH_FORMAT if run not in OF_PROGRAMS])
-def test_a_run_resumes_to_the_same_end_on_virtual_ranks(here, expected, tmp_path):
-    code, out, err = here("--resume", "runs/stored", "--virtual", expected["ranks"])
-    assert code == 0, err
-    assert f"runs/stored continues at step {expected['killed_after']} of " in out
-    assert final_metrics(tmp_path / "runs/stored") == up_to_rounding(expected["final"])
-
-
-@pytest.mark.thorough(except_for=OF_PROGRAMS)
-@pytest.mark.parametrize("stored", cases("killed_after"))
-def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
-    made_by, run = expected["made_by"], tmp_path / "runs/stored"
-    first_step = (run / "metrics.jsonl").read_text().partition("\n")[0]
-    command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")
-    job = launch(expected["ranks"], *command)
-    out, err = job.communicate(timeout=60)
-    assert job.returncode == 0, err
+def assert_resumed_whole(stored, run, out):
+    """Check the folder `run` and the output of a job that has continued a copy of the `stored` run."""
+    expected = RUNS[stored]
+    made_by = expected["made_by"]
+    first_step = (HERE / stored / "metrics.jsonl").read_text().partition("\n")[0]
     out = out[out.find("runs/stored") :] if made_by in WITH_NOTES else out
     out = out.partition("\n")[2] if "harvest" in made_by and out.startswith(("line 202", "1 row")) else out  # its note
     assert out.startswith(f"runs/stored continues at step {expected['killed_after']} of ")  # nothing was dropped
     assert (run / "metrics.jsonl").read_text().startswith(first_step)
     assert final_metrics(run) == up_to_rounding(expected["final"])
+
+
+@pytest.mark.parametrize("stored", [run for run in ONE_OF_EACH_FORMAT if run not in OF_PROGRAMS])
+def test_a_run_resumes_to_the_same_end_on_virtual_ranks(here, stored, expected, tmp_path):
+    code, out, err = here("--resume", "runs/stored", "--virtual", expected["ranks"])
+    assert code == 0, err
+    out = out.partition("\n")[2]  # the first line describes the virtual ranks
+    assert_resumed_whole(stored, tmp_path / "runs/stored", out)
+
+
+@pytest.mark.thorough(except_for=OF_PROGRAMS)
+@pytest.mark.parametrize("stored", cases("killed_after"))
+def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
+    made_by = expected["made_by"]
+    command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")
+    job = launch(expected["ranks"], *command)
+    out, err = job.communicate(timeout=60)
+    assert job.returncode == 0, err
+    assert_resumed_whole(stored, tmp_path / "runs/stored", out)
 
 
 def test_every_format_of_sweeps_has_a_stored_sweep():
