@@ -97,8 +97,10 @@ def test_a_sentence_may_begin_with_the_word_hash(read):
         ("# SYM", "NN VB", True, True),
         ("#tea HT", "NN VB", True, True),
         ("# #", "NN VB", True, False),
-        ("# sign", "noun sign", True, False),
-        ("# 0", "0 1", True, True),
+        ("#tea HASHTAG", "B-X O", True, True),
+        ("# .", "NN .", True, True),
+        ("# en", "es en", False, True),
+        ("# 0", "0 1", False, True),
     ],
 )
 def test_the_other_tags_show_whether_a_line_is_a_comment(read, line, tags, is_word, is_noted):
@@ -106,6 +108,12 @@ def test_the_other_tags_show_whether_a_line_is_a_comment(read, line, tags, is_wo
     found = [samples.schema.classes[tag] for tag in samples.test_batch(slice(1)).targets[0] if tag != IGNORED]
     assert found == line.split()[1:] * is_word + tags.split()
     assert ("3 lines with # could be comments or words" in str(samples.report.notes)) == is_noted
+
+
+@pytest.mark.parametrize("line", ["##s X", "#tea hashtag"])
+def test_a_word_inside_a_sentence_may_have_a_tag_that_no_other_has(read, line):
+    samples = read("bert", "a.conll", f"tea B-X\n{line}\nis O\n#end document\n\n" * 3)
+    assert set(samples.schema.classes) == {"B-X", line.split()[1], "O"}
 
 
 @pytest.mark.parametrize(("line", "is_noted"), [("My corpus", True), ("Export 2024", True), ("Ivo B-PER", False)])

@@ -37,7 +37,7 @@ from mpitrain.tensor_files import releasable
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
 
-VERSION = 6
+VERSION = 7
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
 
 SMALL = 1 << 22

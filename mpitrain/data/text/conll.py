@@ -237,13 +237,15 @@ def _judge(row: list[str], is_leading: bool, columns: TagColumns, tags: Collecti
     if is_setting or (is_leading and row[0].startswith("# ")):
         return is_leading or tag not in tags, tag not in tags
     if is_heading and tag.isdigit():  # perhaps the number of the sentence
-        return tag not in tags, _has_entities(list(tags))
+        return True, _has_entities(list(tags))
+    if is_heading and tag in tags and not (ENTITY_TAG.fullmatch(tag) or OTHER_TAG.fullmatch(tag)):  # or its language
+        return True, False
     if tag in tags or tag in ("O", row[0]):
-        return False, True
+        return False, not (is_heading and tag in ".!?")  # a comment may repeat the sentence
     if ENTITY_TAG.fullmatch(tag):
         return False, not is_heading
     if _has_entities(list(tags)):
-        return True, is_heading
+        return is_heading or row[0] in ("#", "#end") or (is_leading and not tag.isupper()), is_heading
     return is_heading and not re.fullmatch(r"[A-Z]*\W*", tag), False
 
 
