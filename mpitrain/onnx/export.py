@@ -110,6 +110,8 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         if scaling.of_inputs is None or getattr(examples, "dtype", None) != np.float64:
             raise
         proto, worst = _checked(runtime, model, scaling, examples, np.float64)
+    if (statistics := scaling.of_inputs) is not None and (statistics.deviation < 1e-12 * abs(statistics.mean)).any():
+        logger.warning("an input was constant in training, up to rounding: other values of it give wrong results")
     write_asked("path", Path(path), [content := proto.SerializeToString()])
     shapes = (
         {

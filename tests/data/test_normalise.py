@@ -85,4 +85,16 @@ def test_a_stored_rounding_error_is_named_once_where_it_spoils_results(caplog):
     stored = Statistics(rows.mean(axis=0), rows.std(axis=0))
     assert abs(stored.normalised(rows)) == pytest.approx(1) and not caplog.messages
     stored.normalised(rows + 0.1)
-    assert len(caplog.messages) == 1 and "was always 0.1 in training has other values here" in caplog.text
+    assert len(caplog.messages) == 1 and "a variable that was 0.1 in training" in caplog.text
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("constant", [lambda x: (x + 0.1) - x, lambda x: (x + 0.1) - x - 0.1])
+def test_so_is_the_noise_of_a_computed_constant(constant, dtype, caplog):
+    normalise._warn_once.cache_clear()
+    rows = constant(np.linspace(1, 20, 101, dtype=dtype))[:, None]
+    statistics = Statistics.of(rows)
+    statistics.normalised(rows)
+    assert not caplog.messages
+    statistics.normalised(rows + 0.01)
+    assert "results for these samples are unreliable" in caplog.text

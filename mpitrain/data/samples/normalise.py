@@ -23,6 +23,12 @@ AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larg
 ROUNDING = 16 * 2.0**-52
 """Numbers that differ by at most this share of their size count as equal, such as 0.3 and 0.1 + 0.2."""
 
+NOISE = 1e-5
+"""A deviation below this share of the mean, or of 1, may come from a few steps in float32."""
+
+HUGE = 10_000
+"""Deviations from the mean. Of n numbers none is more than sqrt(n) away, so the measured floats stay below."""
+
 
 class Statistics(NamedTuple):
     """Mean and deviation of each channel, float64 (channels,); the deviation of a constant counts as 1."""
@@ -72,16 +78,19 @@ class Statistics(NamedTuple):
 
 
 def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
-    """Warn if a rounding error, which runs up to 0.5.0 stored as a constant's deviation, has made values huge.
+    """Warn if a deviation that may be a rounding error has made values huge.
 
-    Such a deviation cannot be replaced: the model was trained on what it makes of the constant, which is not 0.
+    The noise of a computed constant looks like a small signal, until other values come. Runs up to 0.5.0 have such a
+    deviation for exact constants, too. It cannot be replaced: the model was trained with it.
     """
-    for channel in np.flatnonzero(statistics.deviation < 1e-12 * abs(statistics.mean)):
-        if (abs(normalised[..., channel]) > 1000).any():
+    mean, deviation = statistics
+    is_tiny = deviation < NOISE * np.maximum(abs(mean), 1)
+    if is_tiny.any() and (is_huge := abs(normalised) > HUGE).any():
+        for channel in np.flatnonzero(is_tiny & is_huge.reshape(-1, len(mean)).any(axis=0))[:1]:
             _warn_once(
-                f"a variable that was always {statistics.mean[channel]:.10g} in training has other values here. The "
-                f"run divides it by a deviation of {statistics.deviation[channel]:.1e}, so the results for these "
-                f"samples are wrong; train anew, or give it that value"
+                f"a variable that was {mean[channel]:.7g} in training, with a deviation of {deviation[channel]:.1e}, "
+                f"is over {HUGE:,} deviations away here, so the results for these samples are unreliable; if it was "
+                f"a constant, round or omit it, and train anew without --init-weights"
             )
 
 
