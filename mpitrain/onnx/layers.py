@@ -105,7 +105,10 @@ def _linear(layer: Linear, x: Any) -> Any:
 
 def _branches(layer: Branches, x: Any) -> Any:
     results = [through(branch, x) for branch in layer.layers.values()]
-    return reduce(np.add, results) if layer.join == "sum" else np.concatenate(results, axis=-1)
+    if layer.join != "sum":
+        return np.concatenate(results, axis=-1)
+    total = reduce(np.add, results)
+    return total if results[0].dtype == np.float64 else _in_float32(total)  # the sum has the first branch's type
 
 
 def _skip(layer: Skip, x: Any) -> Any:

@@ -272,6 +272,12 @@ def test_float64_passes_from_one_custom_layer_to_the_next(tmp_path):
     np.testing.assert_allclose(run(tmp_path / "net.onnx", 100 * ROWS)[0], 100 * ROWS, rtol=1e-6)
 
 
+def test_a_residual_sum_has_the_type_of_its_input(tmp_path, caplog):
+    model = nn.Sequential(nn.Residual(OwnBackward(lambda x: x / np.sqrt(2))))
+    mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx")
+    assert model.predict(ROWS).dtype == np.float32 and not caplog.messages
+
+
 @pytest.mark.parametrize("name", ["longdouble", "float16"])
 def test_other_floats_are_refused_by_name(name, tmp_path):
     with pytest.raises(UsageError, match=rf"astype\({np.dtype(name)}\)"):
