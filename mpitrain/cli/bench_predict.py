@@ -54,6 +54,8 @@ def table(calibrations: Sequence[Calibration], records: Sequence[Record]) -> str
     predicted = [record["predicted_us"] for record in told]
     errors = Errors.of(predicted, [record["quartile_us"] for record in told])
     medians = Errors.of(predicted, [record["median_us"] for record in told])
+    if any(nearest(calibrations, record["barrier_us"] / 1e6).about.get("arrays") != "written" for record in told):
+        lines.append("the calibration is of untouched arrays, which take less time than these; calibrate again")
     return "\n".join([
         *lines,
         nearness(calibrations, records),

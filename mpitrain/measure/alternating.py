@@ -1,6 +1,6 @@
 """Measuring: two or more ways to do one thing take turns, so that all of them meet the same noise.
 
-A sample is some calls in a row, after a barrier; its time is that of the slowest rank. The turns are always taken in
+A sample is the mean of some calls; its time is that of the slowest rank. The turns are always taken in
 the same order, round by round, and the first round only warms up. Every way has the same loop, barrier and number of
 calls, and waits in the same process. That matters where ranks outnumber cores: the ranks leave the barrier one after
 the other as they get a core, so that a sample holds some of that wait, on all sides alike. Medians, and
@@ -52,7 +52,8 @@ def machine_of(world: World) -> dict[str, Any]:
 
 def method_of(rounds: int) -> dict[str, Any]:
     """Return how and when the plans of a tuning table or a calibration are measured."""
-    return {"date": time.strftime("%Y-%m-%d"), "dtype": "float32", "memory": "world.empty", "rounds": rounds}
+    date = time.strftime("%Y-%m-%d")
+    return {"date": date, "dtype": "float32", "memory": "world.empty", "arrays": "written", "rounds": rounds}
 
 
 def mpi_library() -> str | None:

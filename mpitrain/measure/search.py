@@ -37,7 +37,7 @@ MATTERS = 1.08
 """How many times longer a neighbour's best way must take than the best one for that."""
 
 SAMPLE = 2e-3
-"""Seconds that a sample of the best way should last, by as many calls in a row, at most 100."""
+"""Seconds that a sample of the best way should last, by as many calls, at most 100."""
 
 TOKEN = 1  # bytes, by which a barrier is looked up
 

@@ -101,12 +101,12 @@ def model(engine, microseconds, nanoseconds_per_kib):
     return CostModel(engine, 4096, 1 << 18, counted, moved, 120, Errors(0.0234, 0.0567, 0.789))
 
 
-def calibration(barrier=5e-7):
+def calibration(barrier=5e-7, arrays="written"):
     models = {
         "shared": model("shared", {"call": 1.0, "group": 0.25, "wait": 0.5}, {"copy": 16, "combine": 64}),
         "mpi": model("mpi", {"call": 1.0, "stage": 2.0, "receive_long": 1.5}, {"pull": 32, "write": 32}),
     }
-    return Calibration(PLACE, barrier, models, Flat(1.5e-6, 8e-11, 5e-11))
+    return Calibration(PLACE, barrier, models, Flat(1.5e-6, 8e-11, 5e-11), about={"arrays": arrays})
 
 
 PRINTED = """\
@@ -168,6 +168,7 @@ measured: the lower quartile of the samples, as calibrated; error: predicted / m
 a barrier took 0.50 to 0.50 us, 0.50 when calibrated
 2 runs, absolute error: median 8.9%, mean 8.9%, largest 9.0%; beside the samples' medians: median 45.6%"""
     )
+    assert "is of untouched arrays" in predicted_table([calibration(arrays=None)], records)
     predict(Two(), [calibration()], records[2:])
     assert predicted_table([calibration()], records[2:]) == "nothing to predict: the library's steps are its own"
 

@@ -41,7 +41,7 @@ FINE = 0.03
 
 
 class Sample(NamedTuple):
-    """Seconds of a call, one of several in a row; `nbytes` are those of the whole buffer."""
+    """Seconds of a call; `nbytes` are those of the whole buffer."""
 
     schedule: Schedule
     nbytes: float
@@ -78,7 +78,7 @@ class CostModel:
     errors: Errors
 
     def predict(self, schedule: Schedule, nbytes: float) -> float:
-        """Return the seconds of a call, in a row of such calls."""
+        """Return the seconds of a call."""
         costs = self._costs()
         return float(_walk(self.engine, schedule, nbytes, self.eager, self.tile).terms(costs) @ costs)
 

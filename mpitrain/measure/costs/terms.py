@@ -161,9 +161,12 @@ def vectors(engine: str, order: Sequence[Placed], calls: int) -> np.ndarray:
 
 # Clocks walk through all ranks' parts, some calls after each other: what the time of a call is made of.
 #
-# A bench makes calls in a row, so that what counts is by how much time grows with each: ranks that have less to do run
+# The model has calls in a row, so that what counts is by how much time grows with each: ranks that have less to do run
 # ahead, as far as the others let them. The first calls fill caches and are not counted. The longest chain of parts
 # through the other calls makes up the time; what ranks move meanwhile shares the way to memory with it.
+#
+# A bench writes its arrays and has a barrier between the calls. The fitted costs absorb that: terms for it predict no
+# better on 2 real ranks, and stored calibrations hold the costs of these terms.
 
 FIRST, TIMED = 2, 2
 """Calls that do not count, and calls that do."""
