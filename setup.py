@@ -71,7 +71,7 @@ class BuildKernels(build_ext):
             with copied_stderr() as messages:
                 super().build_extension(extension)
         except (BaseError, CCompilerError, OSError) as error:
-            self.fault = explain_failure(self.compiler.compiler_so[0], [*messages, f"error: {error}"])
+            self.fault = explain_failure(self.compiler.compiler_so[0], [*filter(str.strip, messages)] or [str(error)])
             raise
 
 
@@ -94,9 +94,13 @@ def copied_stderr() -> Iterator[list[str]]:
 
 def explain_failure(compiler: str, messages: list[str]) -> str:
     """Return two lines: why the build has failed, and what to do before the next installation."""
+    if compiler.startswith("-"):
+        return "CC names no compiler\nunset CC, or set it to gcc or clang"
     if not shutil.which(compiler):
         return f"the compiler {compiler} was not found\ninstall or load gcc or clang, or set CC to one"
-    first = next(line for line in messages if re.search(r"(?i)\berror\b|\bld: (?!warning)", line))
+    # The compiler may speak another language, or ask for a licence.
+    faults = (line for line in messages if re.search(r"(?i)\berror\b|\bld: (?!warning)|Python\.h ?: ", line))
+    first = next(faults, messages[0])
     if "Python.h" in first:
         return "Python's headers are missing\ninstall them (python3-dev or python3-devel)"
     remedy = "check CC, CFLAGS and LDFLAGS (gcc from 8.5 on and clang work; pip install -v shows all messages)"

@@ -147,6 +147,10 @@ def test_a_failed_build_leaves_its_reason_and_no_older_extension(tmp_path):
     assert "Python's headers are missing" in build_in_place(tmp_path, "#include <elsewhere/Python.h>")
     assert "-no-such-option" in build_in_place(tmp_path, "", CFLAGS="-no-such-option")
     assert "cannot find -lnowhere" in build_in_place(tmp_path, "", LDFLAGS="-lnowhere")
+    assert "CC names no compiler" in build_in_place(tmp_path, "", CC="")
+    for said, reason in (("No licence", 'said "No licence"'), ("Fehler: Python.h: fehlt", "headers are missing")):
+        (tmp_path / "cc").write_text(f"echo '{said}' >&2; exit 1")
+        assert reason in build_in_place(tmp_path, "", CC="sh cc")
     assert build_in_place(tmp_path, "") is None
 
 
