@@ -156,7 +156,9 @@ def numa(report: Report) -> Judgement | None:
     most = max(len(ranks[rank]["numa_nodes"]) for rank in spanning)
     text = f"{numbered(spanning)} may run on {most} NUMA nodes: threads may be far from their memory, which is slower"
     command = f"{_numa_launch(ranks[spanning[0]])} python -m mpitrain"
-    return NOTE, text, f"start a multiple of {most} ranks on each host, bind them, and compare the speed: {command}"
+    host = ranks[spanning[0]]["host"]
+    count = len({node for facts in ranks if facts["host"] == host for node in facts["numa_nodes"] or ()})
+    return NOTE, text, f"start a multiple of {count} ranks on each host, bind them, and compare the speed: {command}"
 
 
 def _numa_launch(facts: Facts) -> str:

@@ -277,6 +277,11 @@ def test_ranks_that_span_numa_nodes_get_their_launchers_command(launcher, librar
     assert found.mend.endswith(f": {command} python -m mpitrain")
 
 
+def test_the_advice_leaves_no_numa_node_of_the_host_idle():
+    ranks = [rank(number, 4, numa_nodes=[2 * number, 2 * number + 1]) for number in range(4)]
+    assert finding(job(*ranks), "NUMA").mend.startswith("start a multiple of 8 ranks")
+
+
 def test_alone_the_numa_nodes_of_the_launched_ranks_count():
     assert CHECKS["NUMA"](alone(numa_nodes=[0, 1])) is None
     unbound = trial(answer=told(*(rank(number, 2, numa_nodes=[0, 1]) for number in range(2))))
