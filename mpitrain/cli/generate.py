@@ -134,6 +134,7 @@ def _line(record: Record, answer: str) -> str:
 
 def _stream(model: LanguageModel, prompt: str, ids: list[int], most: int) -> None:
     """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
+    model.sampler.warn_of_settings()
     tokens = takewhile(lambda token: token not in model.ends, islice(model.sampler.tokens(ids), most))
     if not isinstance(model.prompting.tokenizer, Tokenizer):
         _stream_bytes(bytes(ids), tokens)

@@ -123,7 +123,6 @@ class Sampler:
     def tokens(self, ids: Sequence[int]) -> Iterator[int]:
         """Yield the tokens that follow one prompt, without end."""
         text = self._begin(0, ids)
-        self.warn_of_settings()
         while True:
             self._step([text])
             yield text.drawn.pop()
@@ -209,7 +208,9 @@ def generate(
     Raises:
         UsageError: The model is not causal, or the prompt is empty.
     """
-    yield from Sampler(model, temperature, top, seed).tokens(ids)
+    sampler = Sampler(model, temperature, top, seed)
+    sampler.warn_of_settings()
+    yield from sampler.tokens(ids)
 
 
 def _penalised(logits: np.ndarray, tokens: list[int], penalty: float) -> np.ndarray:
