@@ -159,7 +159,7 @@ test-newest:  ## the main tests and those against PyTorch, with the newest versi
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
 test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSanitizer: reads and writes beside their arrays
 	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
-	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
+	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -O1 -g1' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
 MINUTES ?= 10
 FAULTS  ?= 100

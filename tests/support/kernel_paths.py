@@ -1,8 +1,8 @@
 """Every path of the compiled kernels that this machine can run, by force, and how to compare one with NumPy.
 
 The installed extension gives the paths of this processor. Two more are built here: the source for AVX-512, with its 16
-lanes, in the instructions of AVX2; and the fastest path by clang. With MPITRAIN_KERNEL_FLAGS (make test-asan) all are
-built here, with those flags.
+lanes, in the instructions of AVX2 if the processor has no wider ones; and the fastest path by clang. With
+MPITRAIN_KERNEL_FLAGS (make test-asan) all are built here, with those flags.
 """
 
 import fcntl
@@ -32,7 +32,7 @@ WARNINGS = ("-Wall", "-Wextra", "-Wno-unused-parameter", "-Wno-missing-field-ini
 
 assert native.extension() is not None, "the kernels are not compiled: pip install -v --editable . says why"
 INSTALLED = list(native.extension().paths())
-REBUILT = [*(["16 lanes"] if "avx2" in INSTALLED else []), *([] if FLAGS else ["clang"])]
+REBUILT = [*(["16 lanes"] if INSTALLED[0] == "avx2" else []), *([] if FLAGS else ["clang"])]
 
 every_path = pytest.mark.parametrize(
     "path", [*INSTALLED, *(pytest.param(path, marks=pytest.mark.rebuilds) for path in REBUILT)]
@@ -47,8 +47,8 @@ POSITIVE = SIZES.filter(bool)
 def build(compiler, *flags):
     """Compile the extension as setup.py does, but without any warning, and load it. Workers share the result."""
     extension = runpy.run_path(ROOT / "setup.py")["KERNELS"]
-    command = [compiler, "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}", *extension.extra_compile_args]
-    command += [*WARNINGS, *flags, *extension.sources, "-lm"]
+    command = [compiler, "-fPIC", f"-I{sysconfig.get_path('include')}", *extension.extra_compile_args]
+    command += [*WARNINGS, *flags]
     sources = b"".join(path.read_bytes() for path in sorted(ROOT.glob("kernels/native/*.[ch]")))
     name = hashlib.sha256(" ".join(command).encode() + sources).hexdigest()[:16]
     library = ROOT / "build" / "kernels" / f"{name}.so"
@@ -56,7 +56,10 @@ def build(compiler, *flags):
     with library.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not library.exists():
-            if subprocess.run([*command, "-o", library.with_suffix(".part")], cwd=ROOT).returncode:
+            objects = {source: library.with_suffix(f".{Path(source).stem}.o") for source in extension.sources}
+            jobs = [subprocess.Popen([*command, "-c", source, "-o", objects[source]], cwd=ROOT) for source in objects]
+            link = [*command, "-shared", *objects.values(), "-lm", "-o", library.with_suffix(".part")]
+            if {job.wait() for job in jobs} != {0} or subprocess.run(link).returncode:
                 pytest.exit(f"{' '.join(command)} has failed", 1)  # else every example would try again
             library.with_suffix(".part").rename(library)
     spec = importlib.util.spec_from_file_location("_native", library)

@@ -18,16 +18,10 @@ from mpitrain.ops.product_precision import Products
 pytestmark = pytest.mark.kernels
 
 HAVING = [path for path in INSTALLED if hasattr(load(path)[1], "integer_matmul")]
+# A processor with AVX-512 but no VNNI runs that source only in the instructions of AVX2.
+OTHERS = REBUILT if INSTALLED[0] in HAVING else ["16 lanes"] * bool(HAVING)
 every_path = pytest.mark.parametrize(
-    "path",
-    [
-        *HAVING,
-        *(
-            pytest.param(path, marks=pytest.mark.rebuilds)
-            for path in REBUILT
-            if path != "clang" or INSTALLED[0] in HAVING
-        ),
-    ],
+    "path", [*HAVING, *(pytest.param(path, marks=pytest.mark.rebuilds) for path in OTHERS)]
 )
 
 
