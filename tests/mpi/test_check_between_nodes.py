@@ -19,10 +19,11 @@ pytestmark = [
 ]
 
 SIZE = MPI.COMM_WORLD.size
+PER_NODE = min(2, SIZE - 1)
 ODD = MPI.COMM_WORLD.rank == SIZE - 1
 
 
-@pytest.fixture(autouse=True, params=sorted({1, min(2, SIZE - 1)}), ids="{} a node".format)
+@pytest.fixture(autouse=True, params=sorted({1, PER_NODE}), ids="{} a node".format)
 def nodes(request, monkeypatch):
     monkeypatch.setenv("MPITRAIN_CHECK", "0")
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(request.param))
@@ -76,7 +77,7 @@ DIFFERENCES = {
 }
 
 
-@pytest.mark.thorough(except_for=["2 a node-in count"])
+@pytest.mark.thorough(except_for=[f"{PER_NODE} a node-in count"])
 @pytest.mark.parametrize("difference", DIFFERENCES)
 def test_other_differences(world, difference):
     refused(lambda: DIFFERENCES[difference](world), difference)
@@ -171,7 +172,7 @@ def test_plans_of_the_library_in_another_order(world):
     refused(plans[ODD].run, "call")
 
 
-@pytest.mark.thorough(except_for=["2 a node-True-library"])
+@pytest.mark.thorough(except_for=[f"{PER_NODE} a node-True-library"])
 @pytest.mark.parametrize("algorithm", ["auto", "library"])
 @pytest.mark.parametrize("started", [False, True])
 def test_a_communicators_calls(algorithm, started):

@@ -9,7 +9,10 @@ from kernel_paths import forced
 from one_node import BUFFER_BYTES, WAYS, channels, parts
 
 from mpitrain import native
+from mpitrain.collectives.catalogue import CATALOGUE
+from mpitrain.engines.call import Call
 from mpitrain.engines.executor.channel import Run, announcement_of
+from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.executor.rows import COPY
 from mpitrain.engines.shared import lockstep, protocol, tables
 from mpitrain.engines.shared.tables import ANNOUNCING, MEETING
@@ -204,3 +207,14 @@ def test_arrays_that_are_too_short_are_refused():
     end.queue.append(part.run)
     with pytest.raises(ValueError, match="the table is for larger arrays"):
         end.advance(part.run, 0)
+
+
+@pytest.mark.parametrize(("intel", "kib"), [(False, 32), (True, 192)])
+def test_from_which_size_the_operating_system_copies_a_block(intel, kib):
+    def is_staged(nbytes):
+        call = Call("alltoall", 0, 2, np.zeros(2 * nbytes, np.uint8), received=np.zeros(2 * nbytes, np.uint8))
+        shape = shape_of(call, CATALOGUE["alltoall"]["linear"], meets=False)
+        table = tables.ordinary_table(shape, tables.Limits(BUFFER_BYTES, transfer=True, intel=intel))
+        return table == tables.staged_table(shape, BUFFER_BYTES)
+
+    assert is_staged(1024 * kib - 1) and not is_staged(1024 * kib)
