@@ -156,12 +156,35 @@ class Rounding(Trainer):
             self.strategy.masters[...] = exact
 
 
-def test_the_weights_and_the_best_weights_obey_an_overridden_consensus(tmp_path):
+def test_the_weights_and_the_best_weights_obey_an_overridden_consensus(tmp_path, caplog):
     fit(training := trainer(kind=Rounding), tmp_path, callbacks=[KeepBest("loss")])
+    assert "weights.safetensors and the checkpoints lack what your `consensus` does" in caplog.text
     weights, exact = dict(training.weights()), dict(training.parameters())
     np.testing.assert_equal(weights, {name: array.round(1) for name, array in exact.items()})
     np.testing.assert_equal(load_file(tmp_path / "best.safetensors"), weights)
     assert (weights["0.weight"] != exact["0.weight"]).all()
+
+
+def test_an_overridden_consensus_may_read_the_weights():
+    class Reading(Rounding):
+        def consensus(self):
+            self.seen = dict(self.weights())
+            return super().consensus()
+
+    with trainer(kind=Reading) as training:
+        for _ in range(2):
+            np.testing.assert_equal(dict(training.weights())["0.weight"], training.seen["0.weight"].round(1))
+        np.testing.assert_equal(training.seen, dict(training.parameters()))
+
+
+def test_a_callback_may_change_or_remove_the_best_result_of_the_summary(tmp_path):
+    def summary(name, change):
+        changing = type("Changing", (Callback,), {"on_end": lambda self, run: change(run.summary)})
+        return fit(trainer(), tmp_path / name, callbacks=[KeepBest("loss"), changing()])
+
+    assert "best" not in summary("a", lambda entries: entries.pop("best"))
+    changed = summary("b", lambda entries: entries["best"].update(value="low"))
+    assert changed["best"]["value"] == "low" and changed["mpitrain.callbacks"]["ours"]["best"]["value"] > 0
 
 
 def test_a_subclass_may_say_that_the_statistics_of_its_ranks_differ():

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -176,9 +177,8 @@ class KeepBest(Monitor):
         super().on_start(run)
         if sum(isinstance(callback, KeepBest) for callback in run.callbacks) > 1:
             raise UsageError("KeepBest: found several, expected one: a run has one file of best weights", agreed=True)
-        continues = run.step > 0 and run.world.rank == 0
-        best = from_rank_0(run.world, lambda: about_best(run.files.best) if continues else {})
-        self._about = best if best.get("metric") == self.metric and not run.new_data else {}
+        best = from_rank_0(run.world, lambda: about_best(run.files.best))
+        self._about = best if run.step and best.get("metric") == self.metric and not run.new_data else {}
         known = {name: one for name, one in best.items() if one is not None}
         self._best = self._restored(run, known, self._about.get("value"))
         if self._best is not None:
@@ -207,15 +207,19 @@ class KeepBest(Monitor):
 
     def on_end(self, run: "Run") -> None:
         if self._about:
-            run._our_summary["best"] = best = dict(self._about)
-            run.summary.setdefault("best", best)  # for later callbacks
+            run._our_summary["best"] = dict(self._about)
+            run.summary.setdefault("best", dict(self._about))  # later callbacks may change or remove it
 
 
 def _set_aside(file: Path, about: Mapping[str, Any]) -> None:
-    """Move the best weights by another metric or on other data out of the way."""
-    kept = file.with_stem(f"{file.stem}-{about['step']}")
+    """Move best weights that this run cannot compare with its own to a name that is free."""
+    stem = f"{file.stem}-{about['step']}"
+    names = (file.with_stem(f"{stem}-{number}" if number > 1 else stem) for number in count(1))
+    kept = next(name for name in names if not name.exists())
     try:
         file.replace(kept)
     except OSError as error:
         raise cannot_write(kept, error) from None
-    logger.warning("%s was the best by another metric or on other data: it is now %s", file, kept.name)
+    logger.warning(
+        "%s was the best by another metric or on other data, or of an earlier start: it is now %s", file, kept.name
+    )

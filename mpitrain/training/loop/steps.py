@@ -25,6 +25,7 @@ from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Every, Options
@@ -529,10 +530,16 @@ class TrainingLoop(Run):
         summary |= {"resumed_at": self._first} | ({} if self.stopped is None else {"stopped": self.stopped})
         if world.rank == 0:
             write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
+            if type(trainer).consensus is not BaseTrainer.consensus:
+                logger.warning(
+                    "%s and the checkpoints lack what your `consensus` does to the weights; for those that were "
+                    "evaluated, use trainer.weights() or KeepBest",
+                    files.weights,
+                )
         self._hooks.call("on_end", lambda: (self,))
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
-        summary |= self._our_summary
+        summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}
         if world.rank == 0:
             summary["stalls"] = stalls_in(files.calls)
             summary |= {} if self._recovery is None else self._recovery.summary()

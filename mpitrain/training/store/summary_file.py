@@ -18,9 +18,9 @@ ADDED = "mpitrain.callbacks"
 
 def merge_summaries(ours: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of summary.json: our entries, and those that callbacks have `added`."""
-    keys = [key for key, value in added.items() if key not in ours or value is not ours[key]]
+    keys = [key for key, value in added.items() if key not in ours or value != ours[key]]
     note = {"keys": keys, "ours": {key: ours[key] for key in keys if key in ours}}
-    return {**ours, **added, ADDED: note} if keys else dict(ours)
+    return {**ours, **added, ADDED: note} if keys else {**ours, **added}
 
 
 def without_added(summary: Mapping[str, Any]) -> dict[str, Any]:

@@ -84,6 +84,7 @@ class BaseTrainer(ABC):
         self.done = 0
         self.last_loss = math.nan
         self._last_step: StepDone | None = None
+        self._gives_weights = False
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
@@ -209,7 +210,11 @@ class BaseTrainer(ABC):
         with ExitStack() as stack:
             for learner in self._learners.values():
                 stack.enter_context(learner.statistics_kept())
-            stack.enter_context(self.consensus())
+            is_nested = self._gives_weights  # an overridden `consensus` may ask for the weights itself
+            if not is_nested:
+                self._gives_weights = True
+                stack.callback(setattr, self, "_gives_weights", False)
+            stack.enter_context(BaseTrainer.consensus(self) if is_nested else self.consensus())
             for learner in self._learners.values():
                 yield from learner.weight_blocks(but)
 
