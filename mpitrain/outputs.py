@@ -21,7 +21,7 @@ Inputs = Iterable[str | Path | None]
 FILE_OF_A_RUN = re.compile(
     r"""
     (state/)? (config\.toml | metrics\.jsonl | summary\.json | weights\.safetensors)
-    | timeline\.json | best(-\d+)?\.safetensors | diverged\.txt | \.lock
+    | timeline\.json | best(-\d+)*\.safetensors | config-given-\d+\.toml | diverged\.txt | \.lock
     | (checkpoints/\d+ | frozen) / (\d[^/]*\.safetensors | manifest\.json | schema\.json)
     | state/checkpoint\.safetensors | pretrained/.+ | calls/.+\.calls | tensorboard/events\..+
     """,
@@ -59,6 +59,15 @@ def check_nothing_lost(outputs: Outputs, inputs: Inputs) -> None:
             raise UsageError(f"{output}: expected another file than the inputs; it is {source}, which would be lost")
 
 
+def check_second_file(option: str, path: Path, begin: bytes) -> None:
+    """Raise `UsageError` if a file that a command writes beside its output is not from an earlier call.
+
+    The user has not named that file. `begin` is a regular expression for the first bytes that the command writes.
+    """
+    if (found := first_bytes(path)) and not re.match(begin, found):
+        raise UsageError(f"{option}: it also writes {path}, which would be lost; expected another name")
+
+
 def mapped_files(arrays: Iterable[object]) -> Inputs:
     """Yield the files of which these arrays, or those that they are views of, are maps."""
     for array in arrays:
@@ -89,12 +98,12 @@ def _owner_of(path: Path) -> str:
         if file.name in ("sweep.json", ".lock") and SWEEP_BEGIN.match(first_bytes(file.with_name("sweep.json"))):
             return f"the sweep {file.parent}"
         for folder in file.parents:
-            if FILE_OF_A_RUN.fullmatch(str(file.relative_to(folder))) and _is_run(folder):
+            if FILE_OF_A_RUN.fullmatch(str(file.relative_to(folder))) and is_run(folder):
                 return f"the run {folder}"
     return ""
 
 
-def _is_run(folder: Path) -> bool:
+def is_run(folder: Path) -> bool:
     """Return whether a folder holds a run. A user's project may have a config.toml and checkpoints/, too."""
     has_metrics = first_bytes(folder / "metrics.jsonl").startswith(METRICS_BEGIN)
     return has_metrics or any(folder.glob("checkpoints/[0-9]*/manifest.json"))

@@ -16,7 +16,7 @@ from mpitrain.measure.calibration import MEASURED, flat_network, measure, networ
 from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
 from mpitrain.measure.costs.model import CostModel, Sample, fit
 from mpitrain.measure.costs.terms import COUNTED
-from mpitrain.outputs import check_outputs
+from mpitrain.outputs import check_outputs, check_second_file
 from mpitrain.sizes import KIB, MIB, format_size
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
@@ -77,6 +77,8 @@ def _check(world: World, out: Path, sizes: list[int]) -> tuple[Calibration, ...]
         return ()
     for path in (out, out.with_suffix(".toml")):
         check_outputs({"--out": path}, [tuning_file()])
+    if out.suffix != ".toml":
+        check_second_file(f"--out {out}", out.with_suffix(".toml"), rb"# [\d,]+ ranks on ")
     if out.suffix == ".toml" or not out.is_file() or b"\ntopology = " in read(out, "a calibration"):
         return ()  # 0.2.0 wrote the flat network under any name
     return read_calibrations(out, "--out")

@@ -151,7 +151,8 @@ def exec(
 
 def _named_files(command: Sequence[str]) -> list[str]:
     """Return the words of a program's command line that may be files which it reads, and the program itself."""
-    module = [f"{name.replace('.', '/')}.py" for name in command[1:2] if command[0] == "-m"]
+    stems = [name.replace(".", "/") for name in command[1:2] if command[0] == "-m"]
+    module = [stem + end for stem in stems for end in (".py", "/__init__.py", "/__main__.py")]
     return [*module, *command, *(word.partition("=")[2] for word in command)]
 
 

@@ -25,11 +25,18 @@ def tuning_file(given: Path | None = None) -> str | Path | None:
 
 def files_in(source: str | Path | None, samples: object = None) -> Iterator[Path]:
     """Yield the files of a path, folder or pattern. If `samples` were read from it, omit what their reader ignores."""
+    from mpitrain.data.loading.folders import HDF5_ENDINGS, ending
+    from mpitrain.data.loading.stores import linked_files
     from mpitrain.data.recognise import files_read
+    from mpitrain.data.samples.report import Report
 
-    if source is not None:
-        reader = getattr(getattr(samples, "report", None), "reader", "")
-        yield from files_read(Path(os.path.expanduser(source)), reader)
+    if source is None:
+        return
+    report = getattr(samples, "report", None) or Report()
+    for file in report.files or files_read(Path(os.path.expanduser(source)), report.reader):
+        yield file
+        if report.reader == "hdf5" or ending(file) in HDF5_ENDINGS:
+            yield from linked_files(file)
 
 
 def training_files(options: "Options", samples: object = None) -> Iterator[str | Path | None]:

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -97,7 +98,9 @@ def predict(
         answers, samples = Answers(readings[0].schema, ensemble=len(readings) > 1), readings[0].samples
         agreed(world, lambda: _check_ensemble(readings))
         if output is not None:
-            from_rank_0(world, lambda: check_nothing_lost({"--output": output}, files_in(file, samples)))
+            trained_on = [one.saved.config.data for one in readings if one.saved.config]
+            inputs = chain(trained_on, files_in(file, samples))
+            from_rank_0(world, lambda: check_nothing_lost({"--output": output}, inputs))
             agreed(world, lambda: check_format(output, answers.schema))
         for note in notes_of(samples) if world.rank == 0 else ():
             print(note, file=sys.stderr)

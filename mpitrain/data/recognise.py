@@ -41,7 +41,7 @@ BY_ENDING = {
 }
 
 KINDS_OF_FILES = {
-    **{reader: (reader,) for reader in ("npy", "pictures", "tokens")},
+    **{reader: (reader,) for reader in ("pictures", "tokens")},
     **dict.fromkeys(("conll", "lines", "text", "text classes"), ("table", "text")),
     **dict.fromkeys(("idx", "ts"), ("text",)),
     **dict.fromkeys(("cifar10", "cifar100"), ("tokens", "text")),

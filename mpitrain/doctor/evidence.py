@@ -33,7 +33,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import write_asked
 from mpitrain.measure.alternating import cpu_model
 from mpitrain.measure.records import Record
-from mpitrain.outputs import check_outputs
+from mpitrain.outputs import check_outputs, check_second_file
 from mpitrain.pages.doctor import doctor_page
 from mpitrain.tuning.measured import VARIABLE
 from mpitrain.world import World
@@ -89,6 +89,8 @@ class Evidence:
         try:
             for file in (page, page.with_suffix(".json")) * writes:
                 check_outputs({"--report": file}, [os.environ.get(VARIABLE)])
+            if writes:
+                check_second_file(f"--report {page}", page.with_suffix(".json"), rb'{\s*"(mpitrain|findings)"')
             self._begin(START)
         except UsageError as error:
             self._refusal, self._writes = str(error), False

@@ -4,6 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from PIL import Image
@@ -85,6 +86,7 @@ OVER_A_RUN = [
     "checkpoint export run -o run/weights.safetensors",  # which it will have at its end
     "checkpoint export run --layout onnx -o saved/manifest.json",
     "report run -o run/config.toml",
+    "report run -o run/config-given-1.toml",
     "price --json run/summary.json",
     "doctor --report run/summary.html",
     "--virtual 2 --trace run/timeline.json",
@@ -110,6 +112,8 @@ def test_a_command_refuses_in_one_line_and_changes_nothing(here, folder, line):
         "exec --json program.py program.py",
         "tune --out run/summary.json",
         "calibrate --out run/config.json",
+        "calibrate --out options.json",
+        "doctor --report costs.html",
         "doctor --json run/timeline.json",
         "bench step --json run/timeline.json",
     ],
@@ -158,6 +162,26 @@ def test_a_table_of_results_may_lie_among_images_but_replaces_none(here):
     assert [here("predict", "run", "photos", "-o", f"photos/{name}")[0] for name in names] == [0, 0, 2]
 
 
+@pytest.mark.gate
+@pytest.mark.thorough
+def test_predictions_may_lie_among_arrays_but_replace_no_data(here):
+    x = np.random.default_rng(0).normal(size=(31, 2))
+    Path("arrays").mkdir()
+    np.save("arrays/x.npy", x)
+    np.save("arrays/y.npy", x[:, 0])
+    np.savez("trained.npz", x=x, y=x[:, 0])
+    with h5py.File("part.h5", "w") as part, h5py.File("link.h5", "w") as link, h5py.File("virtual.h5", "w") as virtual:
+        part["x"] = x
+        link["x"] = h5py.ExternalLink("part.h5", "x")
+        layout = h5py.VirtualLayout(x.shape, x.dtype)
+        layout[:] = h5py.VirtualSource(part["x"])
+        virtual.create_virtual_dataset("x", layout)
+    assert here("--data", "trained.npz", "--steps", 1, "--folder", "run")[0] == 0
+    assert [here("predict", "run", "arrays", "-o", f"arrays/{name}.npy")[0] for name in "ppxy"] == [0, 0, 2, 2]
+    for source, output in (("link.h5", "part.h5"), ("virtual.h5", "part.h5"), ("arrays", "trained.npz")):
+        assert "another file than the inputs" in here("predict", "run", source, "-o", output)[2]
+
+
 def test_the_inputs_of_a_pattern_and_of_zarr(tmp_path):
     for name in ("a1.nc", "a2.zarr/zarr.json", "a2.zarr/u/0", "b.nc", "results.csv"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -195,13 +219,29 @@ def test_a_trace_does_not_replace_a_file_of_its_own_run(here, folder):
     assert mpitrain.load("new").parameters()
 
 
-@pytest.mark.parametrize("name", ["calls/monday.csv", "timeline.json"])
+@pytest.mark.parametrize("name", ["calls/monday.csv", "calls/.notes", "timeline.json", "metrics.jsonl"])
 def test_a_new_run_refuses_a_folder_where_it_would_destroy_a_file(here, folder, name):
     Path("new", name).parent.mkdir(parents=True)
-    shutil.copy("rows.csv", f"new/{name}")
+    Path("new", name).write_text(text := '{"kind": "mine", "step": 7}')
     code, _, err = here(*f"--data rows.csv {TRAIN} --folder new".split())
     assert code == 2 and f"new holds {name}" in err
-    assert Path("new", name).read_bytes() == Path("rows.csv").read_bytes()
+    assert Path("new", name).read_text() == text
+
+
+@pytest.mark.gate
+@pytest.mark.thorough
+def test_a_new_run_keeps_the_best_weights_from_which_it_starts(here, folder):
+    line = f"--data rows.csv {TRAIN} --folder".split()
+    assert here(*line, "old")[0] == 0
+    Path("new").mkdir()
+    best = Path(shutil.copy("old/best.safetensors", "new")).read_bytes()
+    line += ["new", "--init-weights", "new/best.safetensors"]
+    assert "new holds best.safetensors" in here(*line)[2]
+    shutil.copy("old/metrics.jsonl", "new")  # as a run leaves it that is killed before its first checkpoint
+    Path("new/best-1.safetensors").write_bytes(b"older")
+    code, _, err = here(*line)
+    assert code == 0 and "it is now best-1-2.safetensors" in err
+    assert {path.read_bytes() for path in Path("new").glob("best-*")} == {b"older", best}
 
 
 @pytest.mark.gate

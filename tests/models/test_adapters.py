@@ -149,6 +149,14 @@ def test_an_adapter_without_its_base_model_is_refused(adapter):
         assert told in refused(pretrained, adapter)
 
 
+def test_an_export_replaces_neither_the_base_of_its_adapter_nor_a_checkpoint(llama, adapter, tmp_path):
+    save_pretrained(pretrained(llama), base := tmp_path / "base")
+    change(adapter, base_model_name_or_path=str(base))
+    assert "which would be lost" in refused(save_pretrained, pretrained(adapter), base)
+    (tmp_path / "metrics.jsonl").write_text('{"kind": "step"}')
+    assert "its run will delete" in refused(save_pretrained, pretrained(adapter), tmp_path / "checkpoints/99")
+
+
 def test_the_export_of_an_adapter_loses_nothing(llama, adapter, tmp_path):
     model = pretrained(llama, lora=2)
     assert "no adapters, expected a training with --lora" in refused(

@@ -70,6 +70,11 @@ class Request:
     roles: Roles = field(default_factory=Roles)
     reader: str = ""
 
+    @classmethod
+    def alone(cls, path: Path) -> "Request":
+        """Return a request for one file that needs no other rank."""
+        return cls(path.name, path, Cache(None, Team(), path, ""), Options())
+
     @property
     def team(self) -> Team:
         """The team that prepares the data."""

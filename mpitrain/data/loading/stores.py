@@ -8,6 +8,7 @@ import math
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -122,6 +123,19 @@ def open_hdf5(request: Request) -> Store:
 
     openers = {name: partial(opened, name) for name in [*objects, *broken]}
     return Store(openers, check, axes, coordinates, objects, scalars, stored)
+
+
+def linked_files(path: Path) -> Iterator[Path]:
+    """Yield the files that hold the arrays of an HDF5 file, behind links or virtual data sets. Skip what is damaged."""
+    with suppress(UsageError), library_faults(str(path)):
+        h5py = library("h5py", f"{path}: HDF5")
+        file, request = _open_file(h5py, path), Request.alone(path)
+        for name in _hdf5_names(h5py, file)[0]:
+            array = _closing(file[name])
+            yield Path(array.file.filename)
+            if array.is_virtual or array.external:
+                with suppress(UsageError):
+                    yield from map(Path, _files_behind(request, h5py, name, array, set()))
 
 
 def _hdf5_described(array: Any) -> Described:

@@ -93,7 +93,11 @@ def read_npy(request: Request) -> Labelled:
     if not named:
         inside = (file for file in sorted(path.glob("*/[!.]*.npy")) if is_only_a_part(file.parent.name))
         named = {f"{file.parent.name}/{file.stem}": file for file in inside}
-    return _samples(request, Store({name: partial(open_npy, file) for name, file in named.items()}))
+    used: list[str] = []
+    samples = _samples(request, Store({name: partial(open_npy, file) for name, file in named.items()}, used.extend))
+    assert samples.schema is not None
+    used += [name for name in named if _split_name(request, name)[1] in samples.schema.targets]
+    return replace(samples, report=samples.report._replace(files=tuple(named[name] for name in used)))
 
 
 def read_safetensors(request: Request) -> Labelled:

@@ -1,6 +1,7 @@
 """How data were read, and what is predicted for them, for people."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,6 +39,7 @@ class Report(NamedTuple):
     keys: Keys | None = None
     grid: Callable[[], Grid] | None = None  # reads the coordinates of the held-out samples, for `predict`
     reader: str = ""  # its key in `catalogue.FORMATS`
+    files: tuple[Path, ...] = ()  # those that hold the samples, if the reader has chosen them by name
 
 
 class Predictions(NamedTuple):

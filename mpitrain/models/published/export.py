@@ -57,6 +57,7 @@ from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.lora import A, B
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.selection import select
+from mpitrain.outputs import is_run
 from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
@@ -124,7 +125,7 @@ def save_pretrained(
         schema = scaling.schema
     folder, kind = Path(folder), _AdapterTensors if layout == "peft" else _Tensors
     tensors = kind(model, _present(model) if weights is None else weights, schema)
-    _check_free(folder, Path(model.published.name), layout)
+    _check_free(folder, [Path(model.published.name), Path(model.published.base)], layout)
     kinds, ending = tensors.kinds(dtype), _ending(model, schema)
     companions = model._task.export_files(_companions(model, schema), model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
@@ -257,8 +258,10 @@ def _warn_of_differences(folder: Path, model: Pretrained, schema: Schema) -> Non
         )
 
 
-def _check_free(folder: Path, source: Path, layout: str) -> None:
-    """Raise `UsageError` if the export would overwrite anything but an earlier one of its `layout`."""
+def _check_free(folder: Path, sources: list[Path], layout: str) -> None:
+    """Raise `UsageError` if the export would overwrite a source, or anything but an earlier export of its `layout`."""
+    if folder.match("checkpoints/*") and folder.name.isdecimal() and is_run(folder.parent.parent):
+        raise UsageError(f"{folder}: the place of a checkpoint, which its run will delete; expected another folder")
     if layout == "peft" and (found := files_in(folder, (WEIGHTS, INDEX, CONFIG))):
         raise UsageError(f"{folder}: it has {found[0]}, which the adapter would change; expected a new folder")
     if layout != "peft" and (folder / ADAPTER).exists():
@@ -270,7 +273,7 @@ def _check_free(folder: Path, source: Path, layout: str) -> None:
         return
     try:
         about = map_safetensors(folder / LAYOUTS[layout][0]).about
-        ours = ABOUT.items() <= about.items() and not (source.exists() and folder.samefile(source))
+        ours = ABOUT.items() <= about.items() and not any(map(folder.samefile, filter(Path.exists, sources)))
     except (OSError, DamagedTensors):
         ours = False
     if not ours:

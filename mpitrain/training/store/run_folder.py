@@ -44,13 +44,12 @@ from mpitrain.models.published.files import (
     TYPES,
     matches,
 )
-from mpitrain.outputs import METRICS_BEGIN
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import LOCK, FolderLock, check_attempt, unwatch_lock
 from mpitrain.training.store.formats import refuse_newer
-from mpitrain.training.store.metric_fields import EVENTS, TEXTS
+from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
@@ -70,6 +69,7 @@ UNSEALED = re.compile(
 SWEEP = "sweep.json"
 """The file by which the folder of a sweep is known."""
 
+LINES_BEGIN = tuple(f'{{"kind": "{kind}"'.encode() for kind in KINDS)
 EVENTS_BEGIN = tuple(f'{{"kind": "{kind}"' for kind in EVENTS)
 
 
@@ -180,17 +180,18 @@ class RunFolder:
                 f"its command"
             )
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
-        found += [self.best] if self.best.exists() and not about_best(self.best) else []
+        found += [self.best] if self.best.exists() and not (self.metrics.exists() and about_best(self.best)) else []
         ours = (self.pretrained / TYPES).exists()  # written first
         copied = (*COMPANIONS, MORE_TEMPLATES, CONFIG, EDITION_FILE, ADAPTER_TRAINING, TYPES) if ours else (TYPES,)
         names = {path: path.relative_to(self.pretrained).as_posix() for path in sorted(self.pretrained.rglob("*"))}
         found += [path for path, name in names.items() if not matches(name.removesuffix(".unfinished"), copied)]
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
-        found += [path for path in sorted(self.calls.glob("[!.]*")) if path.suffix != ".calls"]
-        for path, begin in ((self.metrics, METRICS_BEGIN), (self.timeline, TIMELINE_BEGIN)):
+        found += [path for path in sorted(self.calls.glob("*")) if not re.fullmatch(r".+\.calls|\.nfs.+", path.name)]
+        for path, begins in ((self.metrics, LINES_BEGIN), (self.timeline, [TIMELINE_BEGIN])):
             with suppress(FileNotFoundError), path.open("rb") as file:
-                found += [] if begin.startswith(file.read(len(begin))) else [path]
+                head = file.read(max(map(len, begins)))
+                found += [] if any(begin.startswith(head[: len(begin)]) for begin in begins) else [path]
         if found:
             raise UsageError(
                 f"{self.path} holds {found[0].relative_to(self.path)}, but no checkpoint that this mpitrain can "

@@ -16,13 +16,11 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from mpitrain.data.loading.cache import Cache
 from mpitrain.data.loading.cf_conventions import Coding, attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.folders import ending
-from mpitrain.data.loading.request import Options, Request
+from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
-from mpitrain.data.loading.team import Team
 from mpitrain.data.readers.npy_files import check_members, open_npz
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.samples.protocols import Indices, bands, positions
@@ -77,16 +75,11 @@ class File(NamedTuple):
     grid: dict[str, list[float]]
 
 
-def _alone(path: Path) -> Request:
-    """Return a request for one file that needs no other rank."""
-    return Request(path.name, path, Cache(None, Team(), path, ""), Options())
-
-
 def open_store(path: Path, request: Request | None = None) -> Store:
     """Open one file of a set, without the other ranks."""
     if ending(path) == ".npz" and path.is_file():
         return Store(open_npz(path), partial(check_members, path))
-    return (open_zarr if path.is_dir() else open_hdf5)(request or _alone(path))
+    return (open_zarr if path.is_dir() else open_hdf5)(request or Request.alone(path))
 
 
 def values_of(store: Store, name: str) -> np.ndarray:
@@ -192,7 +185,7 @@ def _time_coordinate(store: Store, axes: Collection[str]) -> str | None:
 
 def note_doubts(request: Request, path: Path, name: str) -> None:
     """Note what is in doubt about the missing values of a variable in one file."""
-    own = _alone(path)
+    own = Request.alone(path)
     try:
         open_store(path, own).arrays.get(name, list)()
     finally:
