@@ -157,12 +157,11 @@ test-newest:  ## the main tests and those against PyTorch, with the newest versi
 	$(MAKE) VENV=.venv-newest-torch CONSTRAINTS= test-torch
 
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
-# Each change is then slow, so whole trainings are omitted. At -O1, gcc 12 takes locals of unrolled loops for out of scope.
+# At -O1, gcc 12 takes locals of unrolled loops for out of scope.
 SANITIZER := -fsanitize=address -fno-sanitize-address-use-after-scope -O1 -g1
 test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSanitizer: reads and writes beside their arrays
 	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
-	    MPITRAIN_KERNEL_FLAGS='$(SANITIZER)' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal \
-	    $(addprefix --ignore=tests/,cli parallel training virtual)
+	    MPITRAIN_KERNEL_FLAGS='$(SANITIZER)' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
 MINUTES ?= 10
 FAULTS  ?= 100

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <csetjmp>
 #include <cstdio>
+#include <dlfcn.h>
 #include <random>
 #include <sys/mman.h>
 #include <ucontext.h>
@@ -54,9 +55,16 @@ static void become(int thread) {
     threadIdx = {t % blockDim.x, t / blockDim.x % blockDim.y, t / (blockDim.x * blockDim.y)};
 }
 
+#ifdef __SANITIZE_ADDRESS__
+// The sanitizer's longjmp asks the system for the stack, to forget the frames that are left. Ours are all resumed.
+static const auto jump = (void (*)(jmp_buf, int))dlsym(dlopen("libc.so.6", RTLD_LAZY), "_longjmp");
+#else
+constexpr auto jump = _longjmp;
+#endif
+
 static void leave() {
     if (!_setjmp(fibers[threads[current].fiber]->place))
-        _longjmp(scheduler, 1);
+        jump(scheduler, 1);
 }
 
 static void run_threads() {
@@ -76,7 +84,7 @@ static void enter(int fiber) {
     if (_setjmp(scheduler))
         return;
     if ((int)fibers.size() > fiber)
-        _longjmp(fibers[fiber]->place, 1);
+        jump(fibers[fiber]->place, 1);
     fibers.push_back(new Fiber);
     Fiber &made = *fibers.back();
     made.stack = mmap(nullptr, STACK, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
