@@ -14,7 +14,7 @@ Result = dict[str, Any]
 Cells = dict[tuple[str, ...], str]
 
 COUNTED_FROM = 1 << 16  # bytes from which on a size counts in means
-MEASURED = ("median_us", "ratio")
+MEASURED = ("median_us", "library_median_us", "busbw", "ratio")
 
 
 class Column(NamedTuple):
