@@ -6,6 +6,7 @@ import os
 import re
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -125,7 +126,10 @@ def save_pretrained(
         schema = scaling.schema
     folder, kind = Path(folder), _AdapterTensors if layout == "peft" else _Tensors
     tensors = kind(model, _present(model) if weights is None else weights, schema)
-    _check_free(folder, [Path(model.published.name), Path(model.published.base)], layout)
+    sources = [Path(model.published.name)]
+    with suppress(UsageError):  # a model from scratch has not read its adapter, which may be of any kind
+        sources.append(Path(model.published.base))
+    _check_free(folder, sources, layout)
     kinds, ending = tensors.kinds(dtype), _ending(model, schema)
     companions = model._task.export_files(_companions(model, schema), model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
