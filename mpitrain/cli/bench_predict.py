@@ -39,27 +39,27 @@ def predict(world: World, calibrations: Sequence[Calibration], records: Sequence
 
 def table(calibrations: Sequence[Calibration], records: Sequence[Record]) -> str:
     """Return a line for each measurement, and a summary of the errors."""
-    told = [record for record in records if record["predicted_us"] is not None]
-    if not told:
+    compared = [record for record in records if record["predicted_us"] is not None]
+    if not compared:
         return "nothing to predict: the library's steps are its own"
     lines = [
         "measured: the lower quartile of the samples, as calibrated; error: predicted / measured - 1",
         f"{'bytes':>11} {'algorithm':<22} {'engine':<6} {'measured us':>12} {'predicted us':>12} {'error':>7}",
     ]
-    for record in told:
+    for record in compared:
         lines.append(
             f"{record['nbytes']:>11,} {record['algorithm']:<22} {record['engine']:<6} {record['quartile_us']:>12,.1f} "
             f"{record['predicted_us']:>12,.1f} {record['error']:>+7.1%}"
         )
-    predicted = [record["predicted_us"] for record in told]
-    errors = Errors.of(predicted, [record["quartile_us"] for record in told])
-    medians = Errors.of(predicted, [record["median_us"] for record in told])
-    if any(nearest(calibrations, record["barrier_us"] / 1e6).about.get("arrays") != "written" for record in told):
+    predicted = [record["predicted_us"] for record in compared]
+    errors = Errors.of(predicted, [record["quartile_us"] for record in compared])
+    medians = Errors.of(predicted, [record["median_us"] for record in compared])
+    if any(nearest(calibrations, record["barrier_us"] / 1e6).about.get("arrays") != "written" for record in compared):
         lines.append("the calibration is of untouched arrays, which take less time than these; calibrate again")
     return "\n".join([
         *lines,
         nearness(calibrations, records),
-        f"{len(told)} runs, absolute error: {errors}; beside the samples' medians: median "
+        f"{len(compared)} runs, absolute error: {errors}; beside the samples' medians: median "
         f"{medians.median:.1%}",
     ])  # fmt: skip
 

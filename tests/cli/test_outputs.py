@@ -41,6 +41,8 @@ def folder(here, tmp_path, monkeypatch):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(RELEASED / source, name)
     Path("program.py").write_text("pass\n")
+    Path("package").mkdir()
+    Path("package/__main__.py").write_text("pass\n")
     Path("options.toml").write_text("seed = 3  # a comment\n")
     Path("linked").symlink_to("months")
     Path("saved").symlink_to("run/checkpoints/13")
@@ -68,6 +70,7 @@ OVER_AN_INPUT = [
     "exec --virtual 2 --json program.py program.py",
     "exec --virtual 2 --trace rows.csv program.py --data=rows.csv",
     "exec --virtual 2 --trace program.py -m program",
+    "exec --virtual 2 --json package/__main__.py -m package",
     "teach check class/ada/my_ring.py --html class/ada/my_ring.py",
     "teach grade class --csv class/ada/my_ring.py",
     "bench --predict costs.json --json costs.json",
