@@ -20,7 +20,7 @@ from typing import Any
 _IN_NN = {
     "layers": "activation attention batch_norm convolution dropout embedding experts group_norm layer_norm linear lora "
     "pooling recurrent shape skip upsample",
-    "modules": "calls cross_attention definitions exchanges layer_step module module_backward outline random_numbers "
+    "modules": "calls cross_attention exchanges layer_step module module_backward outline random_numbers "
     "recompute recording",
 }
 SHORT_PATHS = {f"nn.{name}": f"nn.{folder}.{name}" for folder, names in _IN_NN.items() for name in names.split()}

@@ -17,6 +17,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Container, Sequential
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Finished, Later
 from mpitrain.nn.layers.embedding import Embedding
@@ -105,3 +106,13 @@ class DLRM(Container):
     ) -> Any:
         report = self._reports(finished, name)
         return self.layers[name].backward(contexts.pop(name), dy, accumulate, report, input_gradient)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        bottom = scope.run(self.layers["bottom"], x[0])
+        rows = [scope.run(self.layers[name], x[1][:, column]) for column, name in enumerate(self.tables)]
+        vectors = np.stack([bottom, *rows], axis=1)
+        products = (vectors @ vectors.swapaxes(1, 2))[:, self.pairs[0], self.pairs[1]]
+        return scope.run(self.layers["top"], np.concatenate([bottom, products], axis=1))[:, 0]

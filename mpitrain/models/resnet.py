@@ -9,9 +9,12 @@ channels.
 from collections.abc import Callable
 from typing import Any, Self
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Residual, Sequential
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.activation import ReLU
@@ -50,6 +53,12 @@ class Subsample(Windowed):
         dx[...] = 0
         dx[:, ::2, ::2] = dy[..., : context[3]]
         return dx
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="window")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return np.pad(x[:, ::2, ::2], [(0, 0)] * 3 + [(0, self.outputs - x.shape[3])])
 
 
 def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "sync") -> Sequential:

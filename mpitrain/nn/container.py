@@ -16,14 +16,17 @@ import inspect
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, partial, reduce
 from itertools import accumulate as running_sums
 from typing import Any, Literal
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope, declaration_of
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
-from mpitrain.nn.notes import annotate, notes_on, rebind
+from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.ops.cast import add
 
 
@@ -194,6 +197,12 @@ def descendants(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
     yield path, layer
     for name, child in layer.children().items():
         yield from descendants(child, joined(path, name))
+
+
+def subclasses_in(model: Layer) -> dict[str, Layer]:
+    """Return by path the built-in layers in which a program has overridden something that they declare."""
+    ours = {id(one) for _, one in descendants(model) if is_built_in(one) and one.children()}
+    return {path: one for path, one in descendants(model) if declaration_of(one).overridden and id(one) not in ours}
 
 
 def _holder_of(layer: Layer, name: str) -> str:
@@ -384,6 +393,14 @@ class Sequential(Container):
             dy = layer.backward_input(*layer.prepare_backward(layer_context, dy))
         return dy
 
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, mixes="nothing", joins="chain", packs=True, cut="layers")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        for layer in self.layers.values():
+            x = scope.run(layer, x)
+        return x
+
 
 # Layers side by side, from one input: residual connections and parallel branches.
 #
@@ -452,6 +469,23 @@ class Branches(Container):
         ]
         return _sum_of_slopes(parts[::-1])
 
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define,
+            is_differentiable=True,
+            mixes="channels",
+            joins="branches",
+            packs=True,
+            reads_mask=any(declaration_of(branch).reads_mask for branch in self.layers.values()),
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        results = [scope.run(branch, x) for branch in self.layers.values()]
+        if self.join != "sum":
+            return np.concatenate(results, axis=-1)
+        total = reduce(np.add, results)
+        return total.astype(results[0].dtype, copy=False) if results[0].dtype.kind == "f" else total
+
 
 class Residual(Branches):
     """A residual connection: body(x) + shortcut(x) (He et al. 2016, section 3.2).
@@ -476,6 +510,11 @@ class Identity(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         return dy
+
+    def _declare(self) -> Declaration:
+        return Declaration(
+            lambda x, scope: x, is_differentiable=True, mixes="nothing", packs=True, cut="elements", role="reshape"
+        )
 
 
 def _part(dy: Array, ends: list[int] | None, number: int) -> Array:

@@ -27,6 +27,7 @@ from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
+from mpitrain.tape.tape import OPEN
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
 #
@@ -86,6 +87,9 @@ class Call(NamedTuple):
     positions: Positions | None = None
     sample_weight: float = 0.0
     loads: dict[str, Array] | None = None
+
+
+INFERENCE = Call(False, forgetting=True)
 
 
 class Cut(NamedTuple):
@@ -181,6 +185,19 @@ UNBOUND = _Unbound()
 
 RECORDING: ContextVar[Any] = ContextVar("recording", default=None)
 """The `Recording` of the module whose own code runs now; see recording.py. Each virtual rank has its own."""
+
+
+class Paused:
+    """Suspend all recording inside a `with` block, so that a layer's forward reads its parameters as plain arrays."""
+
+    __slots__ = ("_tokens",)
+
+    def __enter__(self) -> None:
+        self._tokens = RECORDING.set(None), OPEN.set(())
+
+    def __exit__(self, *error: object) -> None:
+        RECORDING.reset(self._tokens[0])
+        OPEN.reset(self._tokens[1])
 
 
 class Runners:
@@ -509,3 +526,8 @@ class Layer:
             One row for each sample: for classes their logits, for numbers the predictions in their own unit.
         """
         return Runners.predict(self, inputs, mask, batch)
+
+
+def named(layer: Layer) -> str:
+    """Return the words for a layer in a message."""
+    return f"{layer.path} ({type(layer).__name__})" if layer.path else type(layer).__name__

@@ -20,7 +20,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.container import Sequential, Wrapper, with_layers
+from mpitrain.nn.container import Wrapper, with_layers
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Finished, Later, Layer
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
@@ -51,7 +52,7 @@ LossOfRows = Callable[[Array, slice], Scored]
 
 def final_layers(network: Layer) -> dict[str, Layer]:
     """Return the last layer of a plain `Sequential` by name; if that is a cap, first the one before it. Else none."""
-    if type(network).forward is not Sequential.forward:
+    if declaration_of(network).joins != "chain" or "backward" in declaration_of(network).overridden:
         return {}
     layers = list(network.children().items())
     return dict(layers[-2:] if layers and type(layers[-1][1]) is SoftCap else layers[-1:])

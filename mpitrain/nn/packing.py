@@ -27,26 +27,15 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.container import Branches, Identity, Sequential, Wrapper, descendants, joined, with_layers
+from mpitrain.nn.container import Container, Wrapper, descendants, joined, with_layers
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.activation import Activation, SwiGLU
 from mpitrain.nn.layers.attention import Attention
-from mpitrain.nn.layers.dropout import Dropout
-from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
-from mpitrain.nn.layers.experts import MixtureOfExperts
-from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
-from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Bounds, Variant
 from mpitrain.ops.gather import Origins, gather
-
-DIVISIBLE = (
-    Activation, Attention, Branches, Dropout, Embedding, Identity, LayerNorm, LearnedPositions, Linear,
-    MixtureOfExperts, RMSNorm, Sequential, SwiGLU,
-)  # fmt: skip
-"""The layers whose `forward` can take a part of each sequence."""
 
 # Below either of these, packing costs more than it saves.
 LEAST_SHARE = 0.02  # of the positions that are skipped: the others are copied
@@ -216,17 +205,16 @@ class Packed(Wrapper):
 
 def is_divisible(layer: Layer) -> bool:
     """Return whether the layer's own forward mixes no positions, other than by attention."""
-    return layer.positionwise or any(type(layer).forward is kind.forward for kind in DIVISIBLE)
+    return layer.positionwise or declaration_of(layer).mixes in ("nothing", "channels", "sequence")
 
 
 def is_packable(layer: Layer) -> bool:
     """Return whether the layer, and all in it, can compute packed samples. Experts skip the padding themselves."""
-    return all(
-        is_divisible(one)
-        and is_built_in(one)
-        and not isinstance(one, Embedding | LearnedPositions | MixtureOfExperts | Inlined)
-        for _, one in descendants(layer)
-    )
+    return all(declaration_of(one).packs for _, one in descendants(layer))
+
+
+def _roles(layer: Layer) -> set[str]:
+    return {declaration_of(one).role for _, one in descendants(layer)}
 
 
 def skippable(network: Layer, is_read: bool) -> set[str]:
@@ -238,26 +226,26 @@ def skippable(network: Layer, is_read: bool) -> set[str]:
 
     def reads_padding(layer: Layer, path: str, is_read: bool) -> bool:
         """Return whether the padding of the layer's input matters, given whether that of its result `is_read`."""
-        kinds = [type(one) for _, one in descendants(layer)]
         if layer.ignores_padding and is_built_in(layer):
             return False
         if path and is_packable(layer):
-            if not is_read and any(issubclass(kind, Attention | Linear) for kind in kinds):
+            if not is_read and _roles(layer) & {"attention", "linear"}:
                 paths.add(path)
             return is_read
         children = [(child, joined(path, name)) for name, child in layer.children().items()]
-        if type(layer).forward is Sequential.forward:
+        joins = declaration_of(layer).joins
+        if joins == "chain":
             for child in reversed(children):
                 is_read = reads_padding(*child, is_read)
             return is_read
-        if type(layer).forward is Branches.forward:
+        if joins == "branches":
             return max(reads_padding(*child, is_read) for child in children)
         # A user's code may fail on zeros, as x / |x| does.
         return is_read or not all(
             is_divisible(one) and is_built_in(one) and not isinstance(one, Inlined) for _, one in descendants(layer)
         )
 
-    if any(isinstance(layer, Attention) for _, layer in descendants(network)):
+    if "attention" in _roles(network):
         reads_padding(network, "", is_read)
     return paths
 
@@ -272,5 +260,5 @@ def packed(layer: Layer, paths: Collection[str], path: str = "") -> Layer:
         wrapper = copy(layer)
         wrapper.layer = packed(layer.layer, paths, path)
         return wrapper
-    assert isinstance(layer, Sequential | Branches)
+    assert isinstance(layer, Container)
     return with_layers(layer, {name: packed(one, paths, joined(path, name)) for name, one in layer.layers.items()})

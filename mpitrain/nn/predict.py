@@ -9,11 +9,10 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph, as_graph, map_arrays, row_counts
-from mpitrain.nn.container import Identity, Sequential, descendants
+from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.embedding import Embedding
-from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
 from mpitrain.nn.modules.outline import all_with_conditions
 from mpitrain.nn.notes import as_stored, notes_on
@@ -154,11 +153,12 @@ def some_parameter(model: Layer) -> Array:
 
 def _needs_floats(layer: Layer) -> bool:
     """Return whether the first layer is known to compute with its input. Others may take integers as ids."""
-    if type(layer) is Sequential:
-        working = [child for child in layer.layers.values() if not isinstance(child, Flatten | Identity)]
-        return bool(working) and _needs_floats(working[0])
-    ours = type(layer).__module__.startswith("mpitrain.nn.")
-    return ours and not layer.children() and not isinstance(layer, Embedding)
+    declared = declaration_of(layer)
+    children = [(child, declaration_of(child)) for child in layer.children().values()]
+    working = [child for child, its in children if its.role != "reshape" or its.definition is None]
+    if declared.joins:
+        return bool(working) and all(map(_needs_floats, working[:1] if declared.joins == "chain" else working))
+    return bool(declared.definition or declared.operator) and not children and declared.role != "table"
 
 
 def _placed(inputs: Any, like: Array) -> Any:

@@ -18,7 +18,7 @@ from mpitrain.tape.rules.indexing import setitem
 from mpitrain.tape.traced import FUNCTIONS, Distributed, Operand, Traced, constant, flattened, mapped, overwrite, plain
 
 RULES: dict[Any, Callable[..., Any]] = {}
-"""The table: for a function of NumPy or of the tape, or the `forward` of a layer, what records a call of it."""
+"""The table: for a function of NumPy or of the tape, what records a call of it."""
 
 LISTED = "expected what docs/inference.md lists"
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.nn.modules import definitions
+from mpitrain.nn.layers import activation
 from mpitrain.onnx.array import RULES, NoOperator, Recorded, example_of, recorded_in, value_of, wrapped
 from mpitrain.onnx.graph import OnnxGraph, type_in_file
 from mpitrain.tape import functions, traced
@@ -398,7 +398,7 @@ _WRITTEN: dict[Any, Emit] = {
     elementwise._at_most: _each("Min"),
     elementwise._copy: _each("Identity"),
     elementwise._astype: lambda graph, y, x, dtype: value_of(x, y.dtype),
-    definitions._exact_gelu: _gelu,
+    activation._exact_gelu: _gelu,
     products._matmul: _each("MatMul"),
     reductions._root: _each("Sqrt"),
     reductions._sum: _sum,

@@ -17,6 +17,7 @@ With T tokens on a rank, k experts for each and an even load, a rank sends 4 k T
 """
 
 from collections.abc import Collection
+from typing import Any
 
 import numpy as np
 
@@ -25,6 +26,7 @@ from mpitrain.data import share
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.container import Container, joined, leaves, with_layers
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer, Transfer
 from mpitrain.nn.layers.experts import Dispatch, MixtureOfExperts
 from mpitrain.ops.embedding import gather
@@ -92,7 +94,7 @@ class ExpertParallel(MixtureOfExperts):
 
 def expert(model: Layer, world: World) -> Layer:
     """Return the network with its experts dealt to the ranks of `world`. Raise `UsageError` if it has none."""
-    if not experts_in(model):
+    if not mixtures(model):
         raise UsageError(
             "expert: this model has no mixture of experts, expected gpt with --experts, or a model such as Mixtral",
             agreed=True,
@@ -100,8 +102,8 @@ def expert(model: Layer, world: World) -> Layer:
     return _dealt(model, world)
 
 
-def _dealt(layer: Layer, world: World) -> Layer:
-    if isinstance(layer, MixtureOfExperts):
+def _dealt(layer: Any, world: World) -> Layer:
+    if declaration_of(layer).cut == "experts":
         return ExpertParallel(layer, world)
     if not isinstance(layer, Container):
         return layer
@@ -110,13 +112,13 @@ def _dealt(layer: Layer, world: World) -> Layer:
     return with_layers(layer, {name: _dealt(child, world) for name, child in layer.children().items()})
 
 
-def mixtures(model: Layer) -> dict[str, MixtureOfExperts]:
+def mixtures(model: Layer) -> dict[str, Any]:
     """Return the network's mixtures of experts by path."""
-    return {path: layer for path, layer in leaves(model) if isinstance(layer, MixtureOfExperts)}
+    return {path: layer for path, layer in leaves(model) if declaration_of(layer).role == "experts"}
 
 
 def experts_in(model: Layer) -> set[str]:
-    """Return the names of the parameters of all experts."""
+    """Return the names of the parameters of all experts that ranks can share."""
     return {name for path, layer in mixtures(model).items() for row in _names(path, layer) for name in row}
 
 
@@ -131,5 +133,7 @@ def check_frozen_alike(model: Layer, frozen: Collection[str]) -> None:
 
 
 def _names(path: str, layer: MixtureOfExperts) -> list[list[str]]:
-    """Return the names of the parameters of each expert."""
+    """Return the names of the parameters of each expert. A subclass that stays whole has none."""
+    if declaration_of(layer).cut != "experts":
+        return []
     return [[joined(path, one.name) for one in layer.parameters_of(number)] for number in range(layer.experts)]

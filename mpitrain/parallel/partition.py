@@ -10,10 +10,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
-from mpitrain.nn import Embedding
 from mpitrain.nn.boxes import BLOCK, box_shape, boxes
 from mpitrain.nn.container import copied, leaves
 from mpitrain.nn.cost import cost
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.expert import check_frozen_alike, expert, experts_in
@@ -50,7 +50,7 @@ class ModelPartition:
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
         groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
         self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
-        self.embeddings = {path for path, layer in leaves(model) if isinstance(layer, Embedding)}  # in all stages
+        self.embeddings = {path for path, layer in leaves(model) if declaration_of(layer).role == "table"}
         self.lockstep: Lockstep | None = None  # for modules; a trainer sets it, which knows the strategy
         self.tied: dict[str, World] = {}  # parameters that other stages have, too
         entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]

@@ -20,10 +20,11 @@ from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential, joined
 from mpitrain.nn.cost import try_forward
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
-from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.logits import DeferredLogits, sketched
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.modules.outline import Group, Inlined
 from mpitrain.parallel.pipeline_check import (
     ActivationShape,
     OwnLayerWatch,
@@ -42,7 +43,6 @@ from mpitrain.parallel.pipeline_schedules import (
     ScheduleEntry,
 )
 from mpitrain.parallel.pipeline_timeline import arrivals
-from mpitrain.parallel.tensor import ColumnParallelLinear, RowParallelLinear
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import Event, Work, World
 
@@ -77,18 +77,55 @@ def cuts(costs: Sequence[float], stages: int) -> list[int]:
     return found[::-1]
 
 
+def _check_chain(model: Layer) -> None:
+    """Raise `UsageError` if a model has code around its layers, which no stage would run."""
+    kind = type(model).__name__
+    if isinstance(model, Inlined):
+        raise UsageError(
+            f"pipeline: the code of the module {kind} cannot be cut into stages, expected a Sequential of its blocks; "
+            f"if it calls them in turn, write {_as_sequential(model)}, with a small Module for any code between them",
+            agreed=True,
+        )
+    if overridden := declaration_of(model).overridden:
+        raise UsageError(
+            f"pipeline: {kind} overrides {' and '.join(overridden)}, which no stage would run, expected a plain "
+            f"Sequential; move that code into a layer or a Module among its layers",
+            agreed=True,
+        )
+
+
+def _as_sequential(module: Inlined) -> str:
+    """Return the code that makes a `Sequential` of the layers of a module, which it calls `model`."""
+    layers, paths = [], []
+    for name, layer in module.children().items():
+        if isinstance(layer, Group):
+            layers.append(f"*model.{name}{'.values()' * isinstance(getattr(module, name), dict)}")
+            paths += [f"{name}.{key}." for key in layer.children()]
+        elif declaration_of(layer).role != "weight":
+            layers.append(f"model.{name}" if name else "...")
+            paths.append(f"{name}.")
+
+    def renamed(name: str) -> str:
+        return next((f"{at}.{name.removeprefix(one)}" for at, one in enumerate(paths) if name.startswith(one)), name)
+
+    ties = {renamed(user): renamed(owner) for user, owner in module.ties.items()}
+    return f"nn.Sequential({', '.join([json.dumps(ties)] * bool(ties) + layers)})"
+
+
 class PipelineSplit:
     """A network in so many parts in a row, dealt to the stages in turn; `costs` by the name of a layer. `UsageError` if
     it is no row of enough layers."""
 
-    def __init__(self, model: Layer, costs: Mapping[str, float], stages: int, parts: int = 1):
+    def __init__(self, model: Any, costs: Mapping[str, float], stages: int, parts: int = 1):
+        _check_chain(model)
         rows, inside = list[list[str]](), False
         for name, layer in model.children().items():  # what tensor ranks have between two layers does not travel
-            if not (inside or (rows and isinstance(layer, SoftCap))):  # nor do the logits before their cap
+            declared = declaration_of(layer)
+            if not (inside or (rows and declared.role == "cap")):  # nor do the logits before their cap
                 rows.append([])
             rows[-1].append(name)
-            inside = isinstance(layer, ColumnParallelLinear) or (inside and not isinstance(layer, RowParallelLinear))
-        if not isinstance(model, Sequential) or len(rows) < stages * parts:
+            inside = declared.cut == "columns" or (inside and declared.cut != "rows")
+        if declaration_of(model).cut != "layers" or len(rows) < stages * parts:
             raise UsageError(
                 f"pipeline: {stages * parts} parts need a Sequential of as many layers or more, found "
                 f"{type(model).__name__} of {len(rows)}",

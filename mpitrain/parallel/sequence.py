@@ -22,7 +22,7 @@ For each attention layer a rank sends 3 (p - 1) / p times the keys and values of
 """
 
 from collections.abc import Callable, Collection, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -34,6 +34,7 @@ from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import pass_flops
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.packing import is_divisible
@@ -185,9 +186,9 @@ def _filled(value: float, shape: tuple[int, ...], dtype: np.dtype, like: Array) 
     return array
 
 
-def flops_in_ring(layer: Layer, x_shape: tuple[int, ...]) -> float:
+def flops_in_ring(layer: Any, x_shape: tuple[int, ...]) -> float:
     """Return the operations of a layer's forward between the ring's messages. The backward has twice as many."""
-    return layer.attending_flops(x_shape) if isinstance(layer, Attention) else 0.0
+    return layer.attending_flops(x_shape) if declaration_of(layer).role == "attention" else 0.0
 
 
 def flops_beside_ring(
@@ -201,7 +202,7 @@ def flops_beside_ring(
 def check_divisible(model: Layer) -> None:
     """Raise `UsageError` unless the network has attention, and no other layer that mixes positions."""
     layers = dict(descendants(model))
-    if not any(isinstance(layer, Attention) for layer in layers.values()):
+    if not any(declaration_of(layer).role == "attention" for layer in layers.values()):
         raise UsageError("sequence: this model has no attention, expected a transformer such as gpt", agreed=True)
     for path, layer in layers.items():
         if not is_divisible(layer):

@@ -26,16 +26,16 @@ from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.nn.container import Container, Identity, Sequential, descendants, with_layers
-from mpitrain.nn.layer import Call, Cut, Layer, Parameter, Transfer
-from mpitrain.nn.layers.activation import Activation, SwiGLU, activated
+from mpitrain.nn.container import Container, descendants, subclasses_in, with_layers
+from mpitrain.nn.declaration import Declaration, declaration_of
+from mpitrain.nn.layer import Call, Cut, Layer, Parameter, Transfer, named
+from mpitrain.nn.layers.activation import activated
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layers.layer_norm import RMSNorm
-from mpitrain.nn.layers.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.lora import A, B
 from mpitrain.nn.modules.outline import Inlined
-from mpitrain.nn.modules.recording import named
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import counters_on_device
 from mpitrain.ops.embedding import check_ids
@@ -124,6 +124,9 @@ class ColumnParallelLinear(Linear):
     def backward_input(self, context: Any, dy: Array) -> Array:
         return self._group.scatter(super().backward_input(context, dy), context[2])
 
+    def _declare(self) -> Declaration:
+        return Declaration(cut="columns", role="linear")
+
 
 class RowParallelLinear(Linear):
     """Megatron-LM's row parallel linear layer: each rank holds some rows of the weight.
@@ -169,6 +172,9 @@ class RowParallelLinear(Linear):
         x, _, own = context
         self._store_weight_gradient(x, dy, accumulate)
         self._store_bias_gradient(own, accumulate)
+
+    def _declare(self) -> Declaration:
+        return Declaration(cut="rows", role="linear")
 
 
 class HeadParallelAttention(Attention):
@@ -362,14 +368,15 @@ def tensor(model: Layer, world: World) -> Layer:
     """Return the network with its large layers shared among the ranks of `world`.
 
     These are attention, embeddings, a `VocabularyHead`, and pairs of linear layers with only elementwise functions
-    between them. Layers with tied parameters stay whole, except for such a head and its embedding.
+    between them. Layers with tied parameters stay whole, except for such a head and its embedding. So does a
+    subclass with code of its own.
     """
     return _shared(model, TensorParallelGroup(world))
 
 
 def check_shared(model: Layer) -> None:
-    """Raise `UsageError` if no layer of the network is shared."""
-    if all(parameter.cut is None for parameter in model.parameters()):
+    """Raise `UsageError` if no layer of the model is shared, unless a subclass may be the reason."""
+    if all(parameter.cut is None for parameter in model.parameters()) and not subclasses_in(model):
         modules = [named(layer) for _, layer in descendants(model) if isinstance(layer, Inlined)]
         remedy = f"; the code of {modules[0]} cannot be shared, so put such pairs into a Sequential" if modules else ""
         raise UsageError(
@@ -379,44 +386,46 @@ def check_shared(model: Layer) -> None:
         )
 
 
-def _shared(layer: Layer, group: TensorParallelGroup) -> Layer:
-    if isinstance(layer, Attention):
+def _shared(layer: Any, group: TensorParallelGroup) -> Layer:
+    declared = declaration_of(layer)
+    if declared.cut == "heads":
         return HeadParallelAttention(layer, group)
-    if type(layer) is Embedding and layer.count >= group.world.size:
+    if (declared.cut, declared.role) == ("tokens", "table") and layer.count >= group.world.size:
         return VocabParallelEmbedding(layer, group)
-    if type(layer) is VocabularyHead and layer.outputs >= group.world.size:
+    if (declared.cut, declared.role) == ("tokens", "linear") and layer.outputs >= group.world.size:
         return VocabParallelHead(layer, group)
     if not isinstance(layer, Container):
         return layer
     tied = {name.partition(".")[0] for tie in layer.ties.items() if not _is_vocabulary(layer, tie) for name in tie}
     layers = {name: child if name in tied else _shared(child, group) for name, child in layer.children().items()}
-    return with_layers(layer, _paired(layers, tied, group) if isinstance(layer, Sequential) else layers)
+    return with_layers(layer, _paired(layers, tied, group) if declared.cut == "layers" else layers)
 
 
 def _is_vocabulary(container: Container, tie: tuple[str, str]) -> bool:
     """Return whether this is the only tie, and joins a head and an embedding, which are cut alike."""
     try:
-        user, owner = (type(container.at(name.rpartition(".")[0])) for name in tie)
+        user, owner = (declaration_of(container.at(name.rpartition(".")[0])) for name in tie)
     except KeyError:  # a parameter with a dot in its name
         return False
-    return len(container.ties) == 1 and (user, owner) == (VocabularyHead, Embedding)
+    return len(container.ties) == 1 and user.cut == owner.cut == "tokens" and user.role != owner.role == "table"
 
 
-def _paired(layers: Mapping[str, Layer], tied: set[str], group: TensorParallelGroup) -> dict[str, Layer]:
+def _paired(layers: Mapping[str, Any], tied: set[str], group: TensorParallelGroup) -> dict[str, Layer]:
     """Return the layers with the first of each pair of linear layers cut by columns, and the second by rows."""
     found, first, halves = dict(layers), "", 1
     for name, layer in layers.items():
-        if type(layer) is Linear and name not in tied:
+        cut = declaration_of(layer).cut
+        if cut == "features" and name not in tied:
             before = layers.get(first)
-            if isinstance(before, Linear) and before.outputs // halves == layer.inputs >= group.world.size:
+            if before is not None and before.outputs // halves == layer.inputs >= group.world.size:
                 found[first] = ColumnParallelLinear(before, group, halves)
                 found[name] = RowParallelLinear(layer, group)
                 first = ""
             else:
                 first = name
             halves = 1
-        elif isinstance(layer, SwiGLU) and halves == 1:
+        elif cut == "halves" and halves == 1:
             halves = 2
-        elif not isinstance(layer, Activation | Identity):
+        elif cut != "elements":
             first = ""
     return found

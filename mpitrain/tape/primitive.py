@@ -18,7 +18,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.ops.cast import wide_type
+from mpitrain.ops.cast import is_half, wide_type
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.tape import OPEN, Pull, Step, Tape
 from mpitrain.tape.traced import (
@@ -29,6 +29,7 @@ from mpitrain.tape.traced import (
     alias,
     check_subclass,
     constant,
+    is_array,
     is_inexact,
     plain,
     recorded,
@@ -259,3 +260,20 @@ def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> S
         return found
 
     return guarded
+
+
+def fitted(x: Any, like: Array | None, is_shared: bool = False) -> Any:
+    """Return a plain array without gaps, on the device of `like`, and with its type if it has real floats.
+
+    If its memory `is_shared`, the result is never the array itself.
+    """
+    if type(x) is not np.ndarray:
+        if not is_array(x):
+            return x
+        x = np.asarray(x) if isinstance(x, np.generic) else x
+    given = x
+    if like is not None and (x.dtype != like.dtype or type(x) is not type(like)):
+        if x.dtype != like.dtype and (x.dtype.kind == "f" or is_half(x.dtype)):
+            x = x.astype(like.dtype)
+        x = namespace(like).asarray(x) if isinstance(x, np.ndarray) else x
+    return copied(x) if not x.flags.c_contiguous or (is_shared and x is given) else x

@@ -4,15 +4,23 @@ Their formulas and costs are in ops/bias_activation.py. `Linear(activation=...)`
 result, together with the bias; as layers of their own they are for where no Linear stands before.
 """
 
+import math
+from collections.abc import Callable
 from typing import Any
+
+import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
+from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, activation_backward, bias_activation, keeps_slope
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
+from mpitrain.tape.functions import sigmoid
+from mpitrain.tape.primitive import copied, primitive
+from mpitrain.tape.rules.elementwise import relu
 
 
 class Activation(Layer):
@@ -39,6 +47,12 @@ class Activation(Layer):
         dx = empty(dy.shape, dy.dtype, namespace(dy))
         activation_backward(context, dy, self.function, dx)
         return dx
+
+    def _declare(self) -> Declaration:
+        return _elementwise(self._define)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return ACTIVATIONS[self.function](x)
 
 
 class ReLU(Activation):
@@ -82,6 +96,12 @@ class LeakyReLU(Activation):
         xp.maximum(dx, self.negative_slope, out=dx)  # `where` would mispredict every second branch
         dx *= wide
         return dx.astype(dy.dtype, copy=False)
+
+    def _declare(self) -> Declaration:
+        return _elementwise(self._define)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return np.where(x > 0, x, self.negative_slope * x)
 
 
 class GELU(Activation):
@@ -166,6 +186,12 @@ class SwiGLU(Layer):
     def backward_input(self, context: Any, dy: Array) -> Array:
         return swiglu_backward(context, as_rows(dy), self.activation).reshape(*dy.shape[:-1], context.shape[1])
 
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="channels", packs=True, cut="halves")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return None if x.shape[-1] % 2 else gated(x, self.activation)
+
 
 class Scale(Layer):
     """Each element times a constant `factor`."""
@@ -180,6 +206,12 @@ class Scale(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         return _scaled(dy, self.factor)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="nothing", packs=True)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return x * self.factor
 
 
 class SoftCap(Layer):
@@ -201,6 +233,12 @@ class SoftCap(Layer):
         activation_backward(_scaled(context, 1 / self.limit), dy, "tanh", dx)
         return dx
 
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="nothing", packs=True, role="cap")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return self.limit * np.tanh(x / self.limit)
+
 
 def _scaled(x: Array, factor: float) -> Array:
     xp, wide = namespace(x), widened(x)
@@ -215,3 +253,43 @@ def activated(x: Array, bias: Array | None, function: str, call: Call, out: Arra
     slope = empty(x.shape, x.dtype, namespace(x)) if call.training or not call.forgetting else None
     bias_activation(x, bias, function, out, slope)
     return out, slope
+
+
+def _elementwise(definition: Callable[[Any, Scope], Any]) -> Declaration:
+    return Declaration(definition, is_differentiable=True, mixes="nothing", packs=True, cut="elements")
+
+
+# The same in functions of the tape.
+
+
+def _compute_exact_gelu(x: Array, slope: bool) -> Array:
+    y, steepness = empty((2, *x.shape), x.dtype, namespace(x))
+    bias_activation(copied(x), None, "gelu_exact", y, steepness)
+    return steepness if slope else y
+
+
+def _exact_gelu_rule(y: Array, x: Array, slope: bool) -> Any:
+    if slope:
+        return lambda dy: dy * np.exp(x * x / -2) * (2 - x * x) / math.sqrt(2 * math.pi)
+    return lambda dy: dy * _exact_gelu(x, slope=True)
+
+
+_exact_gelu = primitive(_compute_exact_gelu, (_exact_gelu_rule,))
+"""Returns the exact GELU or its `slope`, by the kernel: NumPy has no error function."""
+
+
+ACTIVATIONS: dict[str, Callable[[Array], Array]] = {
+    "identity": lambda z: z,
+    "relu": relu,
+    "tanh": np.tanh,
+    "sigmoid": sigmoid,
+    "silu": lambda z: z * sigmoid(z),
+    "gelu": lambda z: z * (1 + np.tanh(STEEPNESS * (z + CUBIC * z * z * z))) / 2,
+    "gelu_exact": lambda z: _exact_gelu(z, slope=False),
+}
+
+
+def gated(x: Any, function: str) -> Any:
+    """Return the `function` of the first half of the last axis, times the second half."""
+    half = x.shape[-1] // 2
+    return ACTIVATIONS[function](x[..., :half]) * x[..., half:]

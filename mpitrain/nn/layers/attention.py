@@ -11,6 +11,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, SampleBytes, Scope, TorchName, declaration_of
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.layer import Call, Layer, Parameter
@@ -22,8 +23,17 @@ from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Variant, attend_last, attention, attention_backward, band_of, pairs_seen
 from mpitrain.ops.dropout import LEVELS, WeightDropout, counters_on_device, drop_level, philox_key
 from mpitrain.ops.rotary import Rotary, rotate
+from mpitrain.tape.functions import softmax
+from mpitrain.tape.traced import Distributed
 
 NORMS = ("q_norm", "k_norm")
+
+TORCH_NAMES = {
+    "qkv.weight": TorchName("in_proj_weight", np.transpose),
+    "qkv.bias": TorchName("in_proj_bias"),
+    "out.weight": TorchName("out_proj.weight", np.transpose),
+    "out.bias": TorchName("out_proj.bias"),
+}
 
 
 class Prepared(NamedTuple):
@@ -352,6 +362,65 @@ class Attention(Layer):
         total[...] = repeated[:, :, : self.key_heads]
         for start in range(self.key_heads, self.heads, self.key_heads):
             total += repeated[:, :, start : start + self.key_heads]
+
+    def _declare(self) -> Declaration:
+        parts = [declaration_of(part) for part in self.parts.values()]
+        custom = tuple(
+            f"the part {name}"
+            for name, one in zip(self.parts, parts, strict=True)
+            if one.overridden or one.mixes not in ("nothing", "channels")
+        )
+        return Declaration(
+            self._define,
+            mixes="sequence" if all(one.mixes in ("nothing", "channels", "unknown") for one in parts) else "unknown",
+            packs=all(one.packs for one in parts),
+            cut="" if custom else "heads",
+            role="attention",
+            reads_mask=True,
+            drops=bool(self.dropout),
+            torch_names=TORCH_NAMES,
+            memory=self._planned_bytes,
+            overridden=custom,
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        length = x.shape[1]
+        heads = scope.run(bound_part(self, "qkv"), x).reshape(*x.shape[:2], -1, self.each)
+        *turned, v = np.split(heads, [self.heads, self.heads + self.key_heads], axis=2)
+        for number, name in enumerate(NORMS if NORMS[0] in self.parts else ()):
+            rows = turned[number].reshape(*x.shape[:2], -1) if self.norm_all_heads else turned[number]
+            turned[number] = scope.run(bound_part(self, name), rows).reshape(turned[number].shape)
+        if self.rotary is not None:
+            turns = np.tile(np.array([1, 0], x.dtype), (1, length, 1, self.each // 2))
+            rotate(turns, self.rotary)
+            cos = turns[..., 0::2].repeat(2, -1)
+            sin = turns[..., 1::2].repeat(2, -1) * np.resize([-1, 1], self.each)
+            turned = [one * cos + one[..., np.arange(self.each) ^ 1] * sin for one in turned]
+        k, v = (one[:, :, np.arange(self.heads) % self.key_heads] for one in (turned[1], v))
+        behind = np.subtract.outer(np.arange(length), np.arange(length))
+        seen = (abs(behind) < (self.window or math.inf)) & (behind >= (0 if self.causal else -math.inf))
+        return scope.run(bound_part(self, "out"), attended(turned[0], k, v, self.scale, self.cap, seen))
+
+    def _planned_bytes(self, size: SampleBytes) -> tuple[float, float, float]:
+        mixed = size.given * self.heads * self.each / self.width * size.uneven
+        qkv = mixed * (1 + 2 / self.queries_a_key)
+        repeated = 4 * mixed if self.queries_a_key > 1 and not size.in_ring else 0.0
+        normalised = (qkv + mixed) / 2 * (NORMS[0] in self.parts)  # the gradients of queries and keys, once more
+        scratch = size.dy + qkv + max(mixed + max(repeated, normalised), size.x)
+        return size.kept, size.x + mixed + qkv + normalised + size.dy, scratch
+
+
+def attended(q: Any, k: Any, v: Any, scale: float, cap: float | None = None, seen: np.ndarray | None = None) -> Any:
+    """Compute attention in functions of the tape, and join the heads. `seen` marks the keys of each query."""
+    scores = q.transpose(0, 2, 1, 3) @ k.transpose(0, 2, 3, 1) * scale
+    scores = scores if cap is None else cap * np.tanh(scores / cap)
+    scores = scores if seen is None or seen.all() else scores + np.where(seen, 0, -np.inf)
+    return (attention_weights(scores) @ v.transpose(0, 2, 1, 3)).transpose(0, 2, 1, 3).reshape(*q.shape[:2], -1)
+
+
+def attention_weights(scores: Any) -> Any:
+    """Return the softmax of scores of which each row has a finite one. An export has a single operator for that."""
+    return scores.apply(attention_weights, scores) if isinstance(scores, Distributed) else softmax(scores)
 
 
 @cache

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.nn.declaration import GAIN_AND_BIAS, Declaration, Scope, TorchName
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Reduce, Transfer
 from mpitrain.nn.positions import Positions
@@ -90,6 +91,19 @@ class BatchNorm(Layer):
         dx = ops.gradient(*rows, context.by, self.values["gain"], sums, context.rows)
         return dx if rows[0].shape == dy.shape else dx.reshape(dy.shape)
 
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define,
+            mixes="statistics",
+            torch_names=GAIN_AND_BIAS | {"mean": TorchName("running_mean"), "variance": TorchName("running_var")},
+            finish_torch=lambda entries: entries.update(num_batches_tracked=np.array(0)),
+            summed_bytes=(0, 16),
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        factor = self.values["gain"] / np.sqrt(self.running["variance"] + self.epsilon)
+        return (x - self.running["mean"]) * factor + self.values["bias"]
+
 
 def _over_positions(reduce: Reduce | None, positions: Positions | None) -> Reduce | None:
     """Return a sum that also takes in the ranks with other `positions` of the same samples, if there are any."""
@@ -119,6 +133,9 @@ class SyncBatchNorm(BatchNorm):
 
     def transfers(self, taken: float, given: float) -> tuple[Transfer, ...]:
         return tuple(Transfer(when, "allreduce", None, fixed=16 * self.channels) for when in ("forward", "input"))
+
+    def _declare(self) -> Declaration:
+        return super()._declare()._replace(sums_statistics=True)
 
 
 # Batch normalisation over the rows of all ranks, or of each rank alone: the models that normalise take either.

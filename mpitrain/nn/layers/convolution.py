@@ -8,10 +8,14 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Self
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.layers.convolution_rules import convolve
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
 from mpitrain.nn.notes import kept_for_weight, notes_on
 from mpitrain.ops import volumes
@@ -40,6 +44,22 @@ class Convolution(Windowed):
         """Overwrite its gradient, or add to it, if there is one."""
         if self.bias:
             take_row_sum(self.gradients["bias"], dy.reshape(-1, self.outputs), self.adds("bias", accumulate))
+
+    def _declaration(self, definition: Callable[[Any, Scope], Any]) -> Declaration:
+        """Return the declaration of a convolution that has this `definition`."""
+        return Declaration(
+            definition,
+            is_differentiable=True,
+            operator="ConvTranspose" if isinstance(self, Transposed) else "Conv",
+            mixes="window",
+            role="convolution",
+            torch_names={"weight": TorchName("weight", self._channels_first), "bias": TorchName("bias")},
+        )
+
+    def _channels_first(self, weight: np.ndarray) -> np.ndarray:
+        """Return the weight as PyTorch and ONNX have it, with the axes of the kernel last."""
+        weight = swapped(weight, self.groups) if isinstance(self, Transposed) else weight
+        return np.moveaxis(weight[0] if isinstance(self, AsImage) else weight, (-1, -2), (0, 1))
 
 
 class Conv2d(Convolution):
@@ -98,6 +118,9 @@ class Conv2d(Convolution):
             add_weight_gradient(context, dy, self.gradients["weight"], self.window, self.groups, adds)
         self.take_bias(dy, accumulate)
 
+    def _declare(self) -> Declaration:
+        return self._declaration(lambda x, scope: convolve(Conv2d, self, x))
+
 
 class Conv1d(AsImage, Conv2d):
     """A convolution of series, from (batch, length, inputs) to (batch, out length, outputs).
@@ -139,6 +162,9 @@ class Conv1d(AsImage, Conv2d):
         across = (1, kernel), (1, stride), (0, padding), (1, dilation)
         (mode,) = padding_modes(padding_mode, (padding,))
         super().__init__(inputs, outputs, *across, groups, bias, initialise, mode)
+
+    def _declare(self) -> Declaration:
+        return self._declaration(lambda x, scope: convolve(Conv2d, self, x[:, None])[:, 0])
 
 
 class Conv3d(Convolution, OnVolumes):
@@ -198,6 +224,9 @@ class Conv3d(Convolution, OnVolumes):
         adds = self.adds("weight", accumulate)
         volumes.add_weight_gradient(context, dy, self.gradients["weight"], self._volume_window, self.groups, adds)
         self.take_bias(dy, accumulate)
+
+    def _declare(self) -> Declaration:
+        return self._declaration(lambda x, scope: convolve(Conv3d, self, x))
 
 
 class WeightNormConv1d(Layer):
@@ -278,6 +307,14 @@ class WeightNormConv1d(Layer):
     def _initial_gain(self, generator: Any, shape: tuple[int, ...]) -> Array:
         """Return the norm that the initial direction has on average."""
         return zeros(generator, shape) + 2 * math.sqrt(self.channels / self.groups / self.kernel)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        plain = Conv1d(self.channels, self.channels, self.kernel, padding=self.kernel // 2, groups=self.groups)
+        plain.values = {"weight": self._weight(), "bias": self.values["bias"]}
+        return scope.run(plain, x)[:, : x.shape[1]]
 
 
 def _scaled(a: Array, factor: Array) -> Array:
@@ -408,6 +445,9 @@ class ConvTranspose2d(Transposed):
             )
         return down, across
 
+    def _declare(self) -> Declaration:
+        return self._declaration(lambda x, scope: convolve(ConvTranspose2d, self, x))
+
 
 class ConvTranspose3d(Transposed, OnVolumes):
     """A transposed convolution, which enlarges volumes.
@@ -477,3 +517,6 @@ class ConvTranspose3d(Transposed, OnVolumes):
                 f"{sides}; use less padding"
             )
         return sides
+
+    def _declare(self) -> Declaration:
+        return self._declaration(lambda x, scope: convolve(ConvTranspose3d, self, x))

@@ -7,6 +7,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.positions import spans
 from mpitrain.ops.dropout import BLOCK, LEVELS, drop_level, dropout, dropout_backward, philox_key
@@ -66,6 +67,15 @@ class Dropout(Layer):
             dropout_backward(kept, rows, self.level, out)
             dx[:, span] = out[:, lead:].reshape(dx[:, span].shape)
         return dx
+
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define, is_differentiable=True, mixes="nothing", counts_positions=True, packs=True, drops=bool(self.p)
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        """Multiply by the layer's mask: what it makes of ones, which have no gradient."""
+        return x * scope.run(self, np.ones_like(x)) if scope.call.training else x
 
 
 def _led(piece: Array, lead: int) -> Array:

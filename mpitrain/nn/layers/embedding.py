@@ -5,6 +5,7 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.nn.notes import as_stored, notes_on
@@ -12,6 +13,7 @@ from mpitrain.nn.positions import spans
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import converted
 from mpitrain.ops.embedding import gather, scatter_add
+from mpitrain.tape.rules.indexing import getitem
 
 # Learned positions: each place of a sequence has a vector of its own, which is added to what stands there.
 
@@ -62,6 +64,19 @@ class LearnedPositions(Layer):
         if not adds:
             gradient[done:] = 0
 
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define,
+            is_differentiable=True,
+            mixes="nothing",
+            counts_positions=True,
+            torch_names={"weight": TorchName("weight")},
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        is_whole = scope.call.positions is None and scope.call.cache is None and x.shape[1] <= self.longest
+        return x + self.values["weight"][: x.shape[1]] if is_whole else None
+
 
 class Embedding(Layer):
     """A lookup table: each integer id gives its row of `weight` (count, width).
@@ -107,3 +122,15 @@ class Embedding(Layer):
         if self.padding is not None:
             dy = dy * (context != self.padding)[..., None]
         scatter_add(self.gradients["weight"], context, dy, self.adds("weight", accumulate))
+
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define,
+            mixes="nothing",
+            cut="tokens" if type(self) is Embedding else "",  # a method that a subclass adds may read all rows
+            role="table",
+            torch_names={"weight": TorchName("weight")},
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return getitem(self.values["weight"], x)

@@ -15,20 +15,24 @@ taken for each sequence of T tokens alone, so it does not depend on which sequen
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, SampleBytes, Scope
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, Transfer, take_product, take_row_sum
+from mpitrain.nn.layers.activation import ACTIVATIONS, gated
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import gather, scatter_add
 from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
+from mpitrain.tape.functions import softmax
 
 
 class Dispatch:
@@ -285,6 +289,36 @@ class MixtureOfExperts(Layer):
             take_product(self.gradients[weight], inputs.T, gradient, self.adds(weight, accumulate))
         if self.bias and layer != "router" and bias not in notes_on(self).frozen:
             take_row_sum(self.gradients[bias], gradient, self.adds(bias, accumulate))
+
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define, mixes="sequence", cut="experts", role="experts", reads_mask=True, memory=self._planned_bytes
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        """Let every expert compute every token, so that all shapes are fixed. The gates of the others are zero."""
+
+        def projected(name: str, x: Any) -> Any:
+            y = x @ self.values[f"{name}.weight"]
+            return y + self.values[f"{name}.bias"] if self.bias else y
+
+        logits = x @ self.values["router.weight"]
+        chosen = np.argsort(-logits)[..., : self.per_token, np.newaxis]
+        gates = softmax(logits) * np.any(chosen == np.arange(self.experts), axis=-2)
+        gates = gates / gates.sum(axis=-1, keepdims=True) if self.renormalise else gates
+        activate = partial(gated, function=self.activation) if self.gated else ACTIVATIONS[self.activation]
+        results = (
+            projected(f"expert{at}.down", activate(projected(f"expert{at}.up", x))) for at in range(self.experts)
+        )
+        return reduce(np.add, (y * gates[..., at : at + 1] for at, y in enumerate(results)))
+
+    def _planned_bytes(self, size: SampleBytes) -> tuple[float, float, float]:
+        rows = self.per_token * size.taken
+        arrived = rows * (size.arriving or 1.0)
+        hidden = arrived * self.hidden / self.width
+        up = arrived * self.up_width / self.width
+        kept = size.x + rows + arrived + hidden + up
+        return kept, kept, size.dy + size.x + up + 2 * rows + 2 * rows * size.arriving
 
 
 def _like(rows: Array, width: int) -> Array:

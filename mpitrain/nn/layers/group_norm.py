@@ -12,8 +12,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import GAIN_AND_BIAS, Declaration, Scope
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.nn.layers.layer_norm import normalised
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops import batch_norm as ops
@@ -104,6 +106,19 @@ class GroupNorm(Layer):
         """Return `sums` with the number of each channel replaced by the mean of its group."""
         size = self.channels // self.groups
         return namespace(sums).repeat(sums.reshape(sums.size // size, size).mean(axis=1), size).reshape(sums.shape)
+
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define, is_differentiable=True, mixes="statistics", torch_names=GAIN_AND_BIAS, summed_bytes=(16, 0)
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        if x.ndim < 2 or x.shape[-1] != self.channels:
+            return None
+        gain = self.values["gain"]
+        groups = x.reshape(*x.shape[:-1], self.groups, self.channels // self.groups)
+        y = normalised(groups, (*range(1, x.ndim - 1), x.ndim), self.eps).reshape(x.shape)
+        return (y * gain + self.values["bias"]).astype(gain.dtype, copy=False)
 
 
 def _by_sample(x: Array) -> Array:

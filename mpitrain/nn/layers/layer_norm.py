@@ -5,10 +5,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.nn.declaration import GAIN_AND_BIAS, Declaration, Scope
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.notes import is_built_in, notes_on
-from mpitrain.ops.cast import widened
+from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.normalise import (
     input_gradient_on_device,
@@ -114,6 +115,18 @@ class LayerNorm(Layer):
             if parameter.name not in notes_on(self).frozen:
                 self.store_gradient(parameter.name, gradient, accumulate)
 
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define, is_differentiable=True, mixes="channels", packs=True, torch_names=GAIN_AND_BIAS
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        if x.shape[-1:] != (self.width,):
+            return None
+        gain = self.values["gain"]
+        y = normalised(x, (-1,), self.eps, self.centred) * (gain.astype(wide_type(gain.dtype)) + self.offset)
+        return (y + self.values["bias"] if self.with_bias else y).astype(gain.dtype, copy=False)
+
 
 # Root-mean-square normalisation: layer normalisation that leaves the mean alone (Zhang and Sennrich 2019).
 
@@ -136,3 +149,13 @@ class RMSNorm(LayerNorm):
         super().__init__(width, eps, bias)
         if offset:  # stored runs know a layer by its attributes
             self.offset = offset
+
+    def _declare(self) -> Declaration:
+        return super()._declare()
+
+
+def normalised(x: Array, axes: tuple[int, ...], eps: float, centred: bool = True) -> Array:
+    """Return `x` with a mean square of 1 over some axes, and a mean of 0 if `centred`; in float32 at least."""
+    x = x.astype(wide_type(x.dtype), copy=False)
+    x = x - x.mean(axis=axes, keepdims=True) if centred else x
+    return x / np.sqrt((x * x).mean(axis=axes, keepdims=True) + eps)

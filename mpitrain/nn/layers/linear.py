@@ -8,12 +8,16 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, SampleBytes, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
-from mpitrain.nn.layers.lora import Adapter
+from mpitrain.nn.layers.activation import ACTIVATIONS
+from mpitrain.nn.layers.lora import A, Adapter, B
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
+from mpitrain.tape.rules.products import affine
+from mpitrain.tape.traced import Distributed
 
 
 class Linear(Layer):
@@ -137,6 +141,38 @@ class Linear(Layer):
     def _initialise_transposed(self, generator: Any, shape: tuple[int, ...]) -> Array:
         return self.initialise(generator, shape[::-1]).T
 
+    def _declare(self) -> Declaration:
+        return Declaration(
+            self._define,
+            is_differentiable=self.adapter is None,
+            mixes="channels",
+            packs=True,
+            cut="features" if type(self) is Linear else "",  # a method that a subclass adds may read the whole weight
+            role="linear",
+            torch_names={
+                "weight": TorchName("weight", np.asarray if self.transposed else np.transpose),
+                "bias": TorchName("bias"),
+            },
+            memory=self._planned_bytes,
+        )
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        if x.shape[-1:] != (self.inputs,):
+            return None
+        weight = self.values["weight"].T if self.transposed else self.values["weight"]
+        if self.adapter is not None:
+            weight = self.adapter.merged(weight, self.values[A], self.values[B])
+        rows = x.astype(weight.dtype, copy=False)
+        if isinstance(x, Distributed):  # its positions cannot become rows
+            return ACTIVATIONS[self.activation](rows @ weight + self.values["bias"] if self.bias else rows @ weight)
+        rows = rows if x.ndim == 2 else rows.reshape(math.prod(x.shape[:-1]), self.inputs)
+        y = ACTIVATIONS[self.activation](affine(rows, weight, self.values["bias"]) if self.bias else rows @ weight)
+        return y if x.ndim == 2 else y.reshape(*x.shape[:-1], self.outputs)
+
+    def _planned_bytes(self, size: SampleBytes) -> tuple[float, float, float]:
+        before_activation = size.given * size.uneven * (self.activation != "identity")
+        return size.kept, size.x + size.dy, size.dy + size.x + before_activation
+
 
 class VocabularyHead(Linear):
     """The last layer of a language model, from (..., width) to one logit for each token of the vocabulary.
@@ -153,3 +189,6 @@ class VocabularyHead(Linear):
 
     def __init__(self, width: int, vocabulary: int, initialise: Callable[..., Array] = he_normal, bias: bool = False):
         super().__init__(width, vocabulary, initialise, bias=bias, transposed=True)
+
+    def _declare(self) -> Declaration:
+        return super()._declare()._replace(cut="tokens" if type(self) is VocabularyHead else "")

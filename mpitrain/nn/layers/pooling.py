@@ -6,6 +6,7 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient
@@ -50,6 +51,9 @@ class MaxPool2d(Windowed):
     def _first_axis(self) -> AxisWindow:
         return super()._first_axis()._replace(mode="lowest")
 
+    def _declare(self) -> Declaration:
+        return Declaration(operator="MaxPool", mixes="window")
+
 
 class MaxPool1d(AsImage, MaxPool2d):
     """Max pooling of series: the largest element of each window, by channel.
@@ -68,6 +72,9 @@ class MaxPool1d(AsImage, MaxPool2d):
 
     def __init__(self, window: int, stride: int | None = None, padding: int = 0):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
+
+    def _declare(self) -> Declaration:
+        return Declaration(operator="MaxPool", mixes="window")
 
 
 class AveragePool2d(Windowed):
@@ -97,6 +104,9 @@ class AveragePool2d(Windowed):
     def backward_input(self, context: Any, dy: Array) -> Array:
         return average_pool_gradient(dy, self.window, context)
 
+    def _declare(self) -> Declaration:
+        return Declaration(operator="AveragePool", mixes="window")
+
 
 class AveragePool1d(AsImage, AveragePool2d):
     """Average pooling of series: the mean of each window, by channel.
@@ -115,6 +125,9 @@ class AveragePool1d(AsImage, AveragePool2d):
 
     def __init__(self, window: int, stride: int | None = None, padding: int = 0):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
+
+    def _declare(self) -> Declaration:
+        return Declaration(operator="AveragePool", mixes="window")
 
 
 class VolumePool(OnVolumes):
@@ -172,6 +185,9 @@ class MaxPool3d(VolumePool):
     def _first_axis(self) -> AxisWindow:
         return super()._first_axis()._replace(mode="lowest")
 
+    def _declare(self) -> Declaration:
+        return Declaration(operator="MaxPool", mixes="window")
+
 
 class AveragePool3d(VolumePool):
     """Average pooling of volumes: the mean of each window, by channel.
@@ -189,6 +205,9 @@ class AveragePool3d(VolumePool):
     """
 
     _of_images = AveragePool2d
+
+    def _declare(self) -> Declaration:
+        return Declaration(operator="AveragePool", mixes="window")
 
 
 class GlobalAveragePool(Layer):
@@ -221,6 +240,14 @@ class GlobalAveragePool(Layer):
         dx = empty((len(dy), count, shape[-1]), dy.dtype, xp)
         dx[...] = (dy / count)[:, None] if shares is None else shares.swapaxes(1, 2) * dy[:, None]
         return dx.reshape(shape)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="mean", reads_mask=True, summed_bytes=(8, 0))
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        if x.ndim == 3 and scope.call.mask is not None:
+            return None
+        return x.mean(axis=tuple(range(1, x.ndim - 1)))
 
 
 def pooled(window: int | Pair, stride: int | Pair | None, padding: int | Pair) -> Window:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.ops.cast import widened
@@ -169,6 +170,9 @@ class LSTM(Recurrent):
             matmul(gradients[t], weight, out=of_state)
         return gradients, gradients
 
+    def _declare(self) -> Declaration:
+        return Declaration(operator="LSTM", reads_mask=self.last)
+
 
 class GRU(Recurrent):
     """The gated recurrent unit (Cho et al. 2014).
@@ -239,6 +243,9 @@ class GRU(Recurrent):
         super().backward_weights(context, dy, accumulate)
         of_offers = as_rows(context.of_states)[:, 2 * self.hidden :]
         take_row_sum(self.gradients["state_bias"], of_offers, self.adds("state_bias", accumulate))
+
+    def _declare(self) -> Declaration:
+        return Declaration(operator="GRU", reads_mask=self.last)
 
 
 def _last_positions(mask: Array) -> Array:

@@ -8,6 +8,7 @@ from numbers import Integral
 from typing import Any, NamedTuple, Self
 
 from mpitrain.array import Array
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.ops.convolution import Window, padding_modes
 from mpitrain.ops.volumes import VolumeWindow
@@ -22,9 +23,10 @@ class AxisWindow(NamedTuple):
         reach: Positions from the first to the last of a window, both included, so with the dilation.
         stride: The distance between two windows.
         padding: Positions added at each end; those removed from the result, if the layer is transposed.
-        mode: What the padding holds: "zeros", "periodic", "reflect", or "lowest" for max pooling.
+        mode: What the padding holds: "zeros", "periodic", "reflect", "edge", or "lowest" for max pooling.
         is_transposed: The windows lie in the result, one for each position of the input.
         output_padding: Positions that a transposed layer adds at the far end.
+        margin: The further positions that a transposed layer reads on each side, as an interpolation does.
     """
 
     reach: int
@@ -33,10 +35,11 @@ class AxisWindow(NamedTuple):
     mode: str = "zeros"
     is_transposed: bool = False
     output_padding: int = 0
+    margin: int = 0
 
 
 class Windowed(Layer):
-    """A layer that slides a window over its input: a convolution or a pooling."""
+    """A layer that slides a window over its input: a convolution, a pooling or an upsampling."""
 
     window: Window
     _axis = 0  # the axis of `window` that slides along axis 1 of the input
@@ -51,6 +54,10 @@ class Windowed(Layer):
         vars(other).pop("forward", None)  # that of `watching`, which would run this layer
         other.window = self.window.with_padding(self._axis, zeros)
         return other
+
+    def _windows(self) -> tuple[Window, ...]:
+        """Return the window of the last two sides, after that of the depth if there is one."""
+        return (self.window,)
 
 
 def _along(window: Window, axis: int) -> AxisWindow:
@@ -92,6 +99,9 @@ class OnVolumes(Windowed):
         other.window, other._deep = self.window, self._deep.with_padding(0, zeros)
         other.padding = (zeros, *self.padding[1:])
         return other
+
+    def _windows(self) -> tuple[Window, ...]:
+        return self._deep, self.window
 
     def _check_axes(self, x: Array, channels: int | None = None) -> None:
         """Raise ValueError unless `x` is a batch of volumes, with so many channels if they are given."""
@@ -150,3 +160,9 @@ class Flatten(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         return dy.reshape(context)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="field", role="reshape")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        return x.reshape(len(x), math.prod(x.shape[1:]))

@@ -2,9 +2,12 @@
 
 from typing import Any
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Container, put_off
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Finished, Later, Layer
 
 
@@ -52,6 +55,13 @@ class Skip(Container):
     def backward_input(self, context: Any, dy: Array) -> Array:
         (shape, of_body), body = context, self.layers["body"]
         return _with_skipped(body.backward_input(*body.prepare_backward(of_body, _of_body(dy, shape))), dy)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="channels", joins="skip")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        inner = scope.run(self.layers["body"], x)
+        return np.concatenate([x, inner[(slice(None), *_corner(x.shape)[1:])]], axis=-1)
 
 
 def _corner(shape: tuple[int, ...]) -> tuple[slice, ...]:

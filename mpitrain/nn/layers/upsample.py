@@ -1,9 +1,13 @@
 """Upsampling: the way back to a finer grid. The sides grow one after the other, so any number of them is one case."""
 
-from typing import Any, Literal
+from typing import Any, Literal, Self
+
+import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.declaration import Declaration, Scope
+from mpitrain.nn.layer import Call
+from mpitrain.nn.layers.shape import AxisWindow, Windowed
 from mpitrain.ops.cast import widened
 from mpitrain.ops.upsample import upsample, upsample_gradient
 
@@ -12,7 +16,7 @@ SIDES = {"nearest": None, "linear": None, "bilinear": 2, "trilinear": 3}
 """How many sides an input must have in each mode; None for any number."""
 
 
-class Upsample(Layer):
+class Upsample(Windowed):
     """Enlarges series, images or volumes, as `torch.nn.Upsample` does with its default, `align_corners=False`.
 
     It takes (batch, ..., channels) to the same with each side `factor` times as long. It keeps nothing.
@@ -50,3 +54,25 @@ class Upsample(Layer):
         for axis in range(1, dy.ndim - 1):
             dx = upsample_gradient(dx, axis, self.factor, self.mode != "nearest")
         return dx.astype(dy.dtype, copy=False)
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define, is_differentiable=True, mixes="window")
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        if x.ndim < 3 or SIDES[self.mode] not in (None, x.ndim - 2):
+            return None
+        for axis in range(1, x.ndim - 1):
+            pixels = np.arange(x.shape[axis] * self.factor)
+            if self.mode == "nearest":
+                x = np.take(x, pixels // self.factor, axis)
+                continue
+            places = ((pixels + 0.5) / self.factor - 0.5).clip(0, x.shape[axis] - 1)
+            low, high = (np.take(x, one(places).astype(int), axis) for one in (np.floor, np.ceil))
+            x = low + (high - low) * (places % 1).reshape(-1, *(1,) * (x.ndim - 1 - axis))
+        return x
+
+    def _first_axis(self) -> AxisWindow:
+        return AxisWindow(self.factor, self.factor, 0, "edge", is_transposed=True, margin=int(self.mode != "nearest"))
+
+    def _with_first_padding(self, zeros: int) -> Self:
+        return self

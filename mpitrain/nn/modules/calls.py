@@ -2,7 +2,7 @@
 
     a module                 its code runs on the present tape
     a `Sequential`           its layers are called one by one
-    inside a nested `grad`   its definition runs, which the outer tape can see through (definitions.py)
+    inside a nested `grad`   its definition runs, which the outer tape can see through (nn/declaration.py)
     any other layer          one step of the tape (layer_step.py)
 
 Each of these may be a block that is recomputed (recompute.py). Outside any module a layer runs as in an evaluation.
@@ -12,13 +12,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from mpitrain.nn.layer import RECORDING, Layer
-from mpitrain.nn.modules.definitions import DEFINITIONS
+from mpitrain.nn.declaration import Scope
+from mpitrain.nn.layer import RECORDING, Layer, named
 from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
-from mpitrain.nn.modules.recording import Recording, check_thread, fitted, like_parameter, named, present_recording
-from mpitrain.tape.primitive import tapes_in
+from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
+from mpitrain.tape.primitive import fitted, tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
 
@@ -63,9 +63,9 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         return layer._apply(x)
     if member.is_chain:
         return _call_block(recording, member, partial(_call_chain, layer), x)
-    if len(OPEN.get()) > 1 and (definition := DEFINITIONS.get(type(layer).forward)) is not None:
+    if len(OPEN.get()) > 1 and member.definition is not None:
         is_nested = any(tape is not recording.tape for tape in tapes_in([resolved(one) for one in flattened(x)[0]]))
-        if is_nested and (y := definition(layer, x)) is not None:
+        if is_nested and (y := member.definition(x, Scope(recording.call, Layer.__call__))) is not None:
             return y
     if (adapt := recording.conditions.adapt) is not None:
         member = member._replace(layer=adapt(layer))

@@ -4,10 +4,14 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layers.attention import attended
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.modules.module import Module
 from mpitrain.ops.attention import attention, attention_backward
@@ -77,6 +81,23 @@ class CrossAttention(Module):
             )
         return self.out(self.attend(self.query(x), self.key_value(memory), mask=mask))
 
+    def _declare(self) -> Declaration:
+        return Declaration(finish_torch=_join_projections)
+
+
+def _join_projections(entries: dict[str, np.ndarray]) -> None:
+    """Replace the entries of a `CrossAttention` by those of a `torch.nn.MultiheadAttention`."""
+    for kind in ("weight", "bias"):
+        if f"query.{kind}" not in entries:
+            continue
+        query, both, out = (entries.pop(f"{name}.{kind}") for name in ("query", "key_value", "out"))
+        if query.shape[1:] == both.shape[1:]:
+            entries[f"in_proj_{kind}"] = np.concatenate([query, both])
+        else:
+            entries["q_proj_weight"] = query
+            entries["k_proj_weight"], entries["v_proj_weight"] = np.split(both, 2)
+        entries[f"out_proj.{kind}"] = out
+
 
 class Attend(Layer):
     """Attention without projections. It takes queries, and keys beside values: (batch, keys, 2 width)."""
@@ -105,3 +126,10 @@ class Attend(Layer):
         head = (self.heads, queries.shape[2] // self.heads)
         both = keys_values.reshape(*keys_values.shape[:2], 2, *head)
         return queries.reshape(*queries.shape[:2], *head), both[:, :, 0], both[:, :, 1]
+
+    def _declare(self) -> Declaration:
+        return Declaration(self._define)
+
+    def _define(self, x: Any, scope: Scope) -> Any:
+        q, k, v = self._split(*x)
+        return attended(q, k, v, q.shape[3] ** -0.5)

@@ -13,13 +13,13 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import ALONE, Exchanges
 from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
-from mpitrain.nn.modules.recording import Paused, Recording, fitted, like_parameter, named
+from mpitrain.nn.modules.recording import Recording, like_parameter
 from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
+from mpitrain.tape.primitive import fitted, record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.traced import (
     Distributed,

@@ -21,6 +21,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, own_lists
+from mpitrain.nn.declaration import Declaration, TorchName
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.modules.calls import call_module
 from mpitrain.nn.modules.module_backward import run_backward
@@ -110,6 +111,9 @@ class Weight(Layer, Operand):
 
     def __bool__(self) -> bool:
         return True
+
+    def _declare(self) -> Declaration:
+        return Declaration(mixes="nothing", role="weight", torch_names={"": TorchName("")})
 
 
 def _is_in_a_step() -> bool:

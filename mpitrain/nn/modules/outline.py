@@ -13,13 +13,9 @@ from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Branches, Container, Sequential, descendants, joined, leaves, put_off, with_layers
+from mpitrain.nn.container import Container, Sequential, descendants, joined, leaves, put_off, with_layers
+from mpitrain.nn.declaration import Scope, declaration_of
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.attention import Attention
-from mpitrain.nn.layers.dropout import Dropout
-from mpitrain.nn.layers.experts import MixtureOfExperts
-from mpitrain.nn.layers.pooling import GlobalAveragePool
-from mpitrain.nn.layers.recurrent import Recurrent
 from mpitrain.tape.tape import Parts
 
 
@@ -112,6 +108,7 @@ class Member(NamedTuple):
 
     Attributes:
         layer: The layer that works.
+        definition: Its forward in functions of the tape, if that also gives its gradients.
         holders: Its parameters, at any depth.
         is_chain: It is a `Sequential` whose layers are called one by one.
         overwrites: It may overwrite its input.
@@ -126,6 +123,7 @@ class Member(NamedTuple):
     """
 
     layer: Layer
+    definition: Callable[[Any, Scope], Any] | None
     holders: tuple[Holder, ...]
     is_chain: bool
     overwrites: bool
@@ -142,17 +140,19 @@ class Member(NamedTuple):
     def of(cls, layer: Layer, is_own: bool = False, is_inner: bool = False) -> "Member":
         """Describe a layer."""
         inside = [one for _, one in descendants(layer)]
+        declared = [declaration_of(one) for one in inside]
         return cls(
             layer,
+            declared[0].definition if declared[0].is_differentiable else None,
             tuple((one, name) for one in inside for name in own_parameters(one)),
             is_chain(layer),
             _overwrites_input(layer),
             all(put_off(one, []) for one in inside),
             tuple(one for one in inside if type(one).communicates is not Layer.communicates),
             any(parameter.cut is not None for parameter in layer.parameters()),
-            _reads_mask(layer),
-            any(one.p if isinstance(one, Dropout) else isinstance(one, Attention) and one.dropout for one in inside),
-            any(isinstance(one, Inlined | MixtureOfExperts) for one in inside),
+            declared[0].reads_mask,
+            any(one.drops for one in declared),
+            any(isinstance(one, Inlined) for one in inside) or any(one.role == "experts" for one in declared),
             is_own,
             is_inner,
         )
@@ -167,19 +167,11 @@ def own_parameters(layer: Layer) -> list[str]:
 
 def is_chain(layer: Layer) -> bool:
     """Return whether a module calls the layers of this one itself. Pairs that tensor ranks share stay together."""
-    kind = type(layer)
-    if not (kind.forward is Sequential.forward and kind.backward is Sequential.backward):
+    declared = declaration_of(layer)
+    if declared.joins != "chain" or "backward" in declared.overridden:
         return False
     direct = (child for child in layer.children().values() if not child.children())
     return not any(parameter.cut is not None for child in direct for parameter in child.parameters())
-
-
-def _reads_mask(layer: Layer) -> bool:
-    if isinstance(layer, Branches):
-        return any(map(_reads_mask, layer.children().values()))
-    return isinstance(layer, Attention | GlobalAveragePool | MixtureOfExperts) or (
-        isinstance(layer, Recurrent) and layer.last
-    )
 
 
 def _overwrites_input(layer: Layer) -> bool:

@@ -17,15 +17,15 @@ from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph, arrays_of, map_arrays
 from mpitrain.nn.container import joined
-from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Layer
+from mpitrain.nn.layer import INFERENCE, RECORDING, UNBOUND, Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import Exchanges
 from mpitrain.nn.modules.graph_rows import GraphRows
 from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
-from mpitrain.ops.cast import is_half, wide_type
+from mpitrain.ops.cast import wide_type
 from mpitrain.tape.backward import Backward
-from mpitrain.tape.primitive import copied, record_step, tapes_in
+from mpitrain.tape.primitive import copied, fitted, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rows import ORDERS, RowOrders
 from mpitrain.tape.rules.shapes import as_operand
@@ -45,8 +45,6 @@ from mpitrain.tape.traced import (
     resolved,
     watch,
 )
-
-INFERENCE = Call(False, forgetting=True)
 
 _RUNNING: dict[int, tuple[Outline, int]] = {}
 """The outline and the thread of each recording whose code runs on a tape now. Only `check_thread` reads it."""
@@ -425,19 +423,6 @@ def check_thread(layer: Layer) -> None:
             )
 
 
-class Paused:
-    """Suspend all recording inside a `with` block, so that a layer's forward reads its parameters as plain arrays."""
-
-    __slots__ = ("_tokens",)
-
-    def __enter__(self) -> None:
-        self._tokens = RECORDING.set(None), OPEN.set(())
-
-    def __exit__(self, *error: object) -> None:
-        RECORDING.reset(self._tokens[0])
-        OPEN.reset(self._tokens[1])
-
-
 def like_parameter(holder: Holder) -> Array:
     """Return an array with the device and the type of a parameter, which may itself be sharded."""
     layer, name = holder
@@ -447,28 +432,6 @@ def like_parameter(holder: Holder) -> Array:
             f"{named(layer)} has no weights, expected a model of a Trainer, of mpitrain.load or of nn.init_weights"
         )
     return arrays[name]
-
-
-def named(layer: Layer) -> str:
-    """Return the words for a layer in a message."""
-    return f"{layer.path} ({type(layer).__name__})" if layer.path else type(layer).__name__
-
-
-def fitted(x: Any, like: Array | None, is_shared: bool = False) -> Any:
-    """Return a plain array without gaps, on the device of `like`, and with its type if it has real floats.
-
-    If its memory `is_shared`, the result is never the array itself.
-    """
-    if type(x) is not np.ndarray:
-        if not is_array(x):
-            return x
-        x = np.asarray(x) if isinstance(x, np.generic) else x
-    given = x
-    if like is not None and (x.dtype != like.dtype or type(x) is not type(like)):
-        if x.dtype != like.dtype and (x.dtype.kind == "f" or is_half(x.dtype)):
-            x = x.astype(like.dtype)
-        x = namespace(like).asarray(x) if isinstance(x, np.ndarray) else x
-    return copied(x) if not x.flags.c_contiguous or (is_shared and x is given) else x
 
 
 def _blank_of(x: Any) -> tuple[Any, ...] | None:

@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.convolution import Convolution
 from mpitrain.parallel.space.slabs import Route, Slabs, padded
 from mpitrain.parallel.space.windows import MODES
 from mpitrain.tape.primitive import zeros
@@ -24,10 +24,13 @@ THICK = 16
 """A slab with so many rows for each row of a halo is thick. In thinner ones a copy costs less than the strips."""
 
 
-def has_thick_slabs(layer: Convolution, length: int, size: int) -> bool:
+def has_thick_slabs(layer: Any, length: int, size: int) -> bool:
     """Return whether `EdgeConvolution` serves a layer, for an axis of this `length` on `size` ranks."""
-    reach, stride, padding, _, is_transposed, _ = layer._first_axis()
-    return stride == 1 and not is_transposed and reach == 2 * padding + 1 and 0 < THICK * padding <= length // size
+    declared = declaration_of(layer)
+    if declared.operator != "Conv" or declared.overridden:
+        return False
+    reach, stride, padding, *_ = layer._first_axis()
+    return stride == 1 and reach == 2 * padding + 1 and 0 < THICK * padding <= length // size
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,7 @@ class Halo:
 class EdgeConvolution(Layer):
     """Computes a convolution `layer` on this rank's slab of an axis of some `length`. Its passes are collective."""
 
-    def __init__(self, layer: Convolution, slabs: Slabs, length: int):
+    def __init__(self, layer: Any, slabs: Slabs, length: int):
         self._layer, self._slabs, self._length = layer, slabs, length
         self._rows = layer._first_axis().padding
 

@@ -16,28 +16,14 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.container import Branches, Container, Identity, Sequential, Wrapper, descendants, with_layers
+from mpitrain.nn.container import Container, Wrapper, descendants, with_layers
 from mpitrain.nn.cost import pass_flops
-from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.activation import Activation, LeakyReLU, Scale, SoftCap
-from mpitrain.nn.layers.attention import Attention
-from mpitrain.nn.layers.batch_norm import BatchNorm
-from mpitrain.nn.layers.convolution import Convolution
-from mpitrain.nn.layers.dropout import Dropout
-from mpitrain.nn.layers.embedding import Embedding
-from mpitrain.nn.layers.experts import MixtureOfExperts
-from mpitrain.nn.layers.group_norm import GroupNorm
-from mpitrain.nn.layers.layer_norm import LayerNorm
-from mpitrain.nn.layers.linear import Linear
-from mpitrain.nn.layers.pooling import GlobalAveragePool
-from mpitrain.nn.layers.shape import Flatten, Windowed
-from mpitrain.nn.layers.skip import Skip
-from mpitrain.nn.layers.upsample import Upsample
-from mpitrain.nn.modules.convolution_rules import without_bias
+from mpitrain.nn.declaration import declaration_of, says_positionwise
+from mpitrain.nn.layer import Call, Layer, named
+from mpitrain.nn.layers.convolution_rules import without_bias
+from mpitrain.nn.layers.shape import Windowed
 from mpitrain.nn.modules.outline import Inlined, with_conditions
-from mpitrain.nn.modules.recording import named
 from mpitrain.nn.notes import is_built_in, notes_on
-from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
 from mpitrain.parallel.space.array import RULES, Split, SplitError, parts_of
@@ -56,20 +42,22 @@ WITHOUT_SPACE = "or use a mesh without space"
 
 def on_slabs(layer: Layer, slabs: Slabs) -> Layer:
     """Return a layer or a network that takes split arrays. It works with the arrays that `layer` is bound to."""
-    kind = type(layer)
+    declared = declaration_of(layer)
     if isinstance(layer, Inlined):
         return with_conditions(layer, adapt=lambda called: on_slabs(called, slabs), parts=parts_of(slabs))
-    if isinstance(layer, Container) and kind.forward is Sequential.forward:
+    if isinstance(layer, Container) and declared.joins == "chain":
         return with_layers(layer, {name: on_slabs(child, slabs) for name, child in layer.children().items()})
     if isinstance(layer, Wrapper):
         outer = copy.copy(layer)
         outer.layer = on_slabs(layer.layer, slabs)
         return outer
-    if isinstance(layer, Container) and (kind.forward in (Branches.forward, Skip.forward) or layer.positionwise):
+    if isinstance(layer, Container) and (declared.joins or layer.positionwise):
         return BranchesOnSlabs(layer, slabs)
-    if isinstance(layer, Windowed | Upsample) and kind.forward.__module__.startswith("mpitrain."):
+    if declared.mixes == "window":
         return WindowOnSlabs(layer, slabs)
-    return WHOLE_FIELDS.get(kind.forward, OnSlabs)(layer, slabs)
+    if declared.mixes == "mean" and not declared.overridden:
+        return MeanOnSlabs(layer, slabs)
+    return (GatheredOnSlabs if declared.mixes in ("mean", "field") else OnSlabs)(layer, slabs)
 
 
 def has_split(x: Any) -> bool:
@@ -93,13 +81,6 @@ def split_fields(inputs: Any, slabs: Slabs) -> Any:
         return Split(np.ascontiguousarray(x[:, own.start : own.stop]), 1, length, slabs) if is_field else x
 
     return mapped(split, inputs)
-
-
-def _takes_positions_alone(layer: Layer) -> bool:
-    """Return whether a layer is divisible. What a built-in class says does not hold for the forward of a subclass."""
-    owners = (kind for kind in type(layer).__mro__ if {"positionwise", "forward"} & vars(kind).keys())
-    is_said = "positionwise" in vars(layer) or "positionwise" in vars(next(owners))
-    return is_divisible(layer) and (is_said or not isinstance(layer, LeakyReLU | Scale | SoftCap))
 
 
 class SlabPositions(Positions):
@@ -130,6 +111,7 @@ class OnSlabs(Wrapper):
     def __init__(self, layer: Layer, slabs: Slabs):
         super().__init__(layer)
         self.slabs, self.path = slabs, layer.path
+        self.declared = declaration_of(layer)
 
     def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
         if not (is_split := has_split(x)):
@@ -162,17 +144,19 @@ class OnSlabs(Wrapper):
         return dx
 
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
-        layer = self.layer
-        is_norm = type(layer).forward in (BatchNorm.forward, GroupNorm.forward)
-        if not (is_norm or _takes_positions_alone(layer)) or isinstance(layer, Attention | MixtureOfExperts):
+        layer, declared = self.layer, self.declared
+        is_known = declared.mixes in ("nothing", "channels", "statistics")
+        if not (is_known or says_positionwise(layer)) or declared.role in ("attention", "experts"):
             remedy = "if it mixes none, give its class positionwise = True; else write it as a Module"
-            remedy = "pool the field before it" if type(layer).__module__.startswith("mpitrain.") else remedy
+            remedy = "pool the field before it" if is_built_in(layer) else remedy
             raise refusal(
                 f"space: {named(layer)} may mix positions, expected convolutions, pooling, norms, and layers that take "
                 f"each position alone; {remedy}, {WITHOUT_SPACE}"
             )
-        takes_axis = TAKEN_AXES.get(type(layer).forward)
-        if takes_axis is None or not takes_axis(x.axis, x.ndim):
+        takes_axis = (
+            x.axis == 1 if declared.counts_positions else declared.mixes == "nothing" or 0 < x.axis < x.ndim - 1
+        )
+        if not (is_known and takes_axis):
             self._check_axis(x)
         y, context = layer.forward(x.local, call._replace(positions=SlabPositions(x)))
         return x.like(y), context
@@ -191,12 +175,12 @@ class OnSlabs(Wrapper):
 class WindowOnSlabs(OnSlabs):
     """A layer with a window. It runs without padding along the split axis, on its slab with the halos."""
 
-    layer: Windowed | Upsample
+    layer: Windowed
 
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
         self._check_axis(x)
         geometry, slabs = geometry_of(self.layer), self.slabs
-        if isinstance(self.layer, Convolution) and has_thick_slabs(self.layer, x.length, slabs.size):
+        if has_thick_slabs(self.layer, x.length, slabs.size):
             y, context = (edged := EdgeConvolution(self.layer, slabs, x.length)).forward(x.local, call)
             return x.like(y), (edged, context)
         if (length := geometry.results(x.length)) < 1:
@@ -206,7 +190,7 @@ class WindowOnSlabs(OnSlabs):
         rows = self._rows(x.local, halos, route, geometry)
         y, context = self._unpadded().forward(rows, call)
         # The layer before may keep the slab, too. To keep the joined rows would double that memory.
-        is_input = isinstance(self.layer, Convolution) and is_array(context) and context.size == rows.size
+        is_input = self.declared.role == "convolution" and is_array(context) and context.size == rows.size
         kept = (x.local, halos, context.shape) if is_input else None
         own, place = geometry.place(slabs.own(length), route.wanted), y.shape
         y = namespace(y).ascontiguousarray(y[:, own]).reshape(len(x.local), own.stop - own.start, *y.shape[2:])
@@ -235,7 +219,7 @@ class WindowOnSlabs(OnSlabs):
         return x if route.is_own(self.slabs.rank) else joined(x, halos, 1, route, self.slabs.rank, geometry.fill)
 
     def _unpadded(self) -> Layer:
-        return self.layer if isinstance(self.layer, Upsample) else self.layer._with_first_padding(0)
+        return self.layer._with_first_padding(0)
 
 
 def _traced_convolution(function: Callable[..., Array], kind: type, layer: Windowed, x: Split, weight: Array) -> Split:
@@ -271,8 +255,8 @@ class MeanOnSlabs(OnSlabs):
         return dx
 
 
-class FlattenOnSlabs(OnSlabs):
-    """`Flatten`, which gathers the field. The `Linear` that follows has a weight for each of its numbers anyway."""
+class GatheredOnSlabs(OnSlabs):
+    """A layer that gets the whole field. After a `Flatten`, a `Linear` has a weight for each of its numbers anyway."""
 
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
         y, context = self.layer.forward(namespace(x.local).ascontiguousarray(x.whole()), call)
@@ -280,8 +264,9 @@ class FlattenOnSlabs(OnSlabs):
         return y, (context, along(x.axis, slice(own.start, own.stop)))
 
     def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
-        shape, own = context
-        return copied(self.slabs.world.allreduce(copied(dy)).reshape(shape)[own])
+        inner, own = context
+        dx = backward(self.layer, inner, self.slabs.world.allreduce(copied(dy)))
+        return None if dx is None else copied(dx[own])
 
 
 class BranchesOnSlabs(OnSlabs):
@@ -290,10 +275,10 @@ class BranchesOnSlabs(OnSlabs):
     layer: Container
 
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
-        if type(self.layer).forward is not Branches.forward or x.axis == x.local.ndim - 1:
+        if self.declared.joins != "branches" or x.axis == x.local.ndim - 1:
             self._check_axis(x)
         splits: list[tuple[int, int] | None] = []
-        trims = type(self.layer).forward is Skip.forward
+        trims = self.declared.joins == "skip"
         layers = {
             name: Branch(on_slabs(child, self.slabs), self.slabs, (x.axis, x.length), trims, splits)
             for name, child in self.layer.children().items()
@@ -340,14 +325,3 @@ class Branch(OnSlabs):
     def _backward(self, context: Any, dy: Array, backward: Backward) -> Any:
         route, own = context
         return local_part(backward(self.layer, own, dy if route is None else self.slabs.add_to_owners(dy, 1, route)))
-
-
-WHOLE_FIELDS: dict[Any, type[OnSlabs]] = {GlobalAveragePool.forward: MeanOnSlabs, Flatten.forward: FlattenOnSlabs}
-"""By the `forward` that they stand for."""
-
-TAKEN_AXES: dict[Any, Callable[[int, int], bool]] = {
-    **{kind.forward: lambda axis, ndim: True for kind in (Activation, Identity, LeakyReLU)},
-    **{kind.forward: lambda axis, ndim: axis == 1 for kind in (Dropout, Embedding)},
-    **{kind.forward: lambda axis, ndim: 0 < axis < ndim - 1 for kind in (BatchNorm, GroupNorm, LayerNorm, Linear)},
-}
-"""Which split axis a layer takes in an array of so many axes, if not only axis 1 before the channels."""

@@ -12,7 +12,6 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.nn.layers.shape import Windowed
-from mpitrain.nn.layers.upsample import Upsample
 from mpitrain.parallel.space.slabs import Route, padded, route_of
 
 MODES = {"zeros": "constant", "lowest": "constant", "periodic": "wrap", "reflect": "reflect", "edge": "edge"}
@@ -20,11 +19,7 @@ MODES = {"zeros": "constant", "lowest": "constant", "periodic": "wrap", "reflect
 
 
 class SlidingWindow(NamedTuple):
-    """How a window slides along the split axis: the fields of `AxisWindow`. It is called as the `Needs` of a route.
-
-    Attributes:
-        margin: The further rows that a transposed layer reads on each side, as an interpolation does.
-    """
+    """How a window slides along the split axis: the fields of `AxisWindow`. It serves as the `Needs` of a route."""
 
     reach: int
     stride: int
@@ -72,10 +67,8 @@ class SlidingWindow(NamedTuple):
         return slice(start, start + len(own))
 
 
-def geometry_of(layer: Windowed | Upsample) -> SlidingWindow:
+def geometry_of(layer: Windowed) -> SlidingWindow:
     """Return how the window of a layer slides along axis 1 of its input."""
-    if isinstance(layer, Upsample):
-        return SlidingWindow(layer.factor, layer.factor, 0, "edge", True, 0, margin=int(layer.mode != "nearest"))
     return SlidingWindow(*layer._first_axis())
 
 

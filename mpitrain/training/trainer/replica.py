@@ -22,6 +22,7 @@ from mpitrain.models.graph_loss import sum_of_terms
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
 from mpitrain.nn.cost import Cost, cost
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
@@ -93,8 +94,8 @@ def _cast(inputs: Any, dtype: np.dtype) -> Any:
 
 def _forgets_result(layer: Layer) -> bool:
     """Return whether the result is known to be an array of its own that no backward needs."""
-    while isinstance(layer, Sequential) and type(layer).forward is Sequential.forward and layer.layers:
-        *_, layer = layer.layers.values()
+    while declaration_of(layer).joins == "chain" and layer.children():
+        *_, layer = layer.children().values()
     return isinstance(layer, Linear) and is_built_in(layer) and layer.activation == "identity"
 
 

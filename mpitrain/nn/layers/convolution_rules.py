@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.modules.recording import INFERENCE, Paused, fitted
+from mpitrain.nn.layer import INFERENCE, Paused
 from mpitrain.nn.notes import ShapeOnly
 from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.primitive import Function, primitive
+from mpitrain.tape.primitive import Function, fitted, primitive
 from mpitrain.tape.traced import Distributed
 
 
