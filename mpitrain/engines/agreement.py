@@ -98,6 +98,12 @@ def gathered_values(world: World, own: Any) -> list[Any]:
     return [*map(json.loads, gathered_bytes(world, json.dumps(own).encode()))]
 
 
+def differs(world: World, number: int) -> bool:
+    """Return whether the ranks have given different numbers, such as hashes. Collective."""
+    highest, minus_lowest = world.allreduce(np.array([number, -number]), "max").tolist()
+    return bool(highest != -minus_lowest)
+
+
 def first_rank(world: World, holds: bool) -> int | None:
     """Return the lowest rank on which something `holds`; None if there is none. Collective."""
     rank = int(world.allreduce(np.array([world.rank if holds else world.size]), "min")[0])

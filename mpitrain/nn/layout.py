@@ -13,7 +13,7 @@ import hashlib
 import inspect
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -79,6 +79,9 @@ class Layout:
     tied: frozenset[str] = frozenset()
     alignment: int = 1
     inner_blocks: frozenset[str] = frozenset()
+    # Of a rank that has a part of the model: the layout of all that learns, and what an earlier rank holds, too.
+    _whole: "Layout | None" = field(default=None, repr=False, compare=False)
+    _later_copies: frozenset[str] = field(default=frozenset(), repr=False, compare=False)
 
     @classmethod
     def of(cls, model: Layer) -> "Layout":

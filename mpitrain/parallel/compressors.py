@@ -64,10 +64,7 @@ class Compressor:
 
 
 class SharedExactly(Compressor):
-    """Another compressor for a rank of a tensor-parallel group; the parameters that all its ranks have go as they are.
-
-    Else what is sent of them would depend on each rank's own parameters, and their copies would drift apart.
-    """
+    """Another compressor for a tensor rank. What all such ranks repeat, mostly norms and biases, goes as float32."""
 
     def __init__(self, inner: Compressor):
         self.inner, self.layout = inner, inner.layout
@@ -78,7 +75,8 @@ class SharedExactly(Compressor):
         rest = vector.copy()
         for span in self.spans:
             rest[span] = 0
-        return np.concatenate([*(vector[span].view(np.uint8) for span in self.spans), self.inner.pack(rest)])
+        exact = (vector[span].astype(np.float32, copy=False).view(np.uint8) for span in self.spans)
+        return np.concatenate([*exact, self.inner.pack(rest)])
 
     def add(self, packed: Array, out: Array, factor: float) -> None:
         shared = np.concatenate([out[span] for span in self.spans])
@@ -95,6 +93,14 @@ def compressor_for(make: Callable[[Layout, int], Compressor], layout: Layout, ra
     """Make a replica's compressor. Those with a `mean` of their own treat each parameter by itself anyway."""
     made, cut = make(layout, rank), {slot.cut is not None for slot in layout.slots}
     return SharedExactly(made) if len(cut) == 2 and type(made).mean is Compressor.mean else made
+
+
+def without_later_copies(vector: Array, layout: Layout) -> Array:
+    """Set to zero what an earlier rank of the replica compresses (copies.py), and return the `vector`."""
+    for slot in layout.slots:
+        if slot.name in layout._later_copies:
+            vector[slot.span][...] = 0
+    return vector
 
 
 class Half(Compressor):

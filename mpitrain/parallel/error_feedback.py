@@ -11,7 +11,7 @@ import numpy as np
 from mpitrain.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
-from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK
+from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK, without_later_copies
 from mpitrain.world import World
 
 
@@ -32,6 +32,8 @@ class ErrorFeedback:
         if not vector.size:  # a stage without parameters
             return vector
         self.error += vector
+        if (layout := getattr(self.compressor, "layout", None)) is not None:
+            without_later_copies(self.error, layout)
         return self.compressor.mean(self.world, self.error)
 
     def state(self) -> dict[str, Array]:

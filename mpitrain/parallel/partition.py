@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.parallel.copies import Sharing
 from mpitrain.parallel.expert import check_frozen_alike, expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
@@ -89,6 +91,11 @@ class ModelPartition:
         self._unobserve = [world.observe(self._heard) for world in worlds]
         within = mesh[OWN_PARAMETERS]  # the ranks that have one network together
         self.owners = ParameterOwners(self.whole, held, within) if within.size > 1 else None
+        self.sharings: list[Sharing] = [*self._summing, *((world, {name}) for name, world in self.tied.items())]
+        if self.owners is not None:
+            later = frozenset(name for name, is_first in self.owners.first.items() if not is_first)
+            learning = self.whole.only(self.whole.parameters.keys() - frozen)
+            self.layout = replace(self.layout, _whole=learning, _later_copies=later)
 
     @property
     def first(self) -> bool:

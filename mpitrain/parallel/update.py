@@ -23,6 +23,7 @@ from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.lbfgs import Evaluate, Searched
 from mpitrain.optim.muon import Matrix
 from mpitrain.optim.optimiser import needs_of
+from mpitrain.parallel.copies import Copies
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
@@ -92,6 +93,7 @@ class Update:
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
+        self.copies: Copies | None = None  # whose gradients may differ after the exchange; a trainer sets it
 
     def _own(self, span: slice, start: int = 0) -> slice:
         """Return where this rank's share of a range of the layout lies in its values, counted from `start`."""
@@ -171,6 +173,8 @@ class Update:
 
     def apply(self, gradients: Array, lr: float) -> bool:
         """One step down the gradients; False, and no change, if they are not finite. Collective."""
+        if self.copies is not None:
+            self.copies.unify(gradients)
         clipped = self._clipped(gradients)
         finite = bool(np.isfinite(to_host(clipped.norm)).all())
         if self.loss_scale is not None:

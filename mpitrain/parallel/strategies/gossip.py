@@ -24,7 +24,7 @@ from mpitrain.collectives.catalogue import catalogued, gossip_named
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
-from mpitrain.parallel.compressors import Compressor, compressor_for
+from mpitrain.parallel.compressors import Compressor, compressor_for, without_later_copies
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import wide
@@ -171,8 +171,10 @@ class SGP(Gossip):
         kept = self.weight.copy()
         self.weight[...] = 1
         with super().consensus():
-            yield
-            self.weight[...] = kept
+            try:
+                yield
+            finally:
+                self.weight[...] = kept
 
 
 class ChocoSGD(Gossip):
@@ -211,9 +213,11 @@ class ChocoSGD(Gossip):
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
+        if not self.layout.count:  # a stage on which nothing learns
+            return moved
         with self.exchanging():
             world, own = self.world, self._weights
-            packed = self.compressor.pack(self.masters - self.shown)
+            packed = self.compressor.pack(without_later_copies(self.masters - self.shown, self.layout))
             coming = {peer: np.empty_like(packed) for peer in own if peer != world.rank}
             works = [world.start_recv(room, peer) for peer, room in coming.items()]
             works += [world.start_send(packed, peer) for peer in self._hearing]

@@ -305,6 +305,12 @@ EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other dimensions than `data`", *SIDES[1:])
 CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
+INTERLEAVED = among("pipeline", "`--pipeline interleaved`", "interleaved")
+ODD_MICROBATCHES = Trait(
+    "`--microbatches` that are no multiple of the stages",
+    "microbatches",
+    lambda run: (run.options.microbatches or 0) % run.options.stages and not run.options.reproducible,
+)
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
 SHARDED_PARAMETERS = Trait("`--shard parameters`", "shard", lambda run: not run.exchange.keeps_values)
@@ -357,6 +363,7 @@ OF_SIDES = (
     MODEL_SIDES,
     MORE_RANKS_THAN_PARTS,
     UNORDERED_ALGORITHM,
+    ODD_MICROBATCHES,
 )
 """The traits by which the planner leaves out a mesh."""
 
@@ -462,6 +469,7 @@ RULES = (
     needs(OWN_PACE, STREAM, "a synchronous strategy for {it}, or Samples"),
     needs(MEMORY, NOT_PLANNED, "{--mesh} auto with it"),
     needs(SCHEDULE, NO_PIPELINE, "{--mesh pipeline=2} or more with it", tolerated=True),
+    excludes(INTERLEAVED, ODD_MICROBATCHES, lambda run: f"a multiple of the {run.options.stages} stages with {{it}}"),
     excludes(
         PIPELINE, SHARDED_GRADIENTS, "{none or optimiser} with {it}, whose microbatches would each send all gradients"
     ),

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import numpy as np
 
-from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
+from mpitrain.engines.agreement import differs, first_rank, first_text, from_rank_0, text_of
 from mpitrain.errors import WrongBits
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.hub import read_note, write_note
@@ -33,6 +33,11 @@ SUSPECTS = "suspects"
 """The hub's note that has the hostnames of the ranks that have first differed at a start."""
 
 SAME_RATES = "if lr reads a clock or a rank's own loss, broadcast its result"
+
+CHECK_MEMORY = "check the memory there, and code that changes them on some ranks"
+
+ROUNDING = 1e-2
+"""Copies of a parameter that differ by less may have been computed by other processors, or summed in another order."""
 
 KILLED_WITHIN = 30.0
 """Seconds in which `run --survive` ends the ranks, once it has heard of wrong hardware."""
@@ -60,7 +65,7 @@ class HardwareChecks:
         self._passed = -1  # the step
 
     def check(self, cores: bool = True) -> None:
-        """Compare the replicas, and the `cores`, once for a step. Raise `WrongBits` on all ranks if they differ."""
+        """Compare replicas, copies and `cores`, once for a step. Raise `WrongBits` on all ranks if they differ."""
         step = self._trainer.done
         if self._passed == step:
             return
@@ -71,6 +76,8 @@ class HardwareChecks:
         if self._compares_rates and self._rates_differ(self._trainer.world):
             self._compares_rates = False
             self._warn(f"step {step}: the ranks have had different learning rates; the training goes on; {SAME_RATES}")
+        if not self._trainer.partition.complete:
+            self._check_copies()
         if cores and self._compares_cores:
             self._check_cores()
         self._passed = step
@@ -81,26 +88,45 @@ class HardwareChecks:
         drifts = any(drifting_algorithm(one.strategy) for one in trainer._learners.values())
         if first_rank(world, drifts) is not None:  # the trainer has warned of that
             return
-        settings = json.dumps(stored(trainer.description))
-        if first_rank(world, settings != text_of(world, settings)) is not None or self._began_apart:
+        if self._settings_differ() or self._began_apart:
             self._warn(f"{line}; the training goes on, since they began with different weights or settings")
         elif first_rank(world, self._rates_differ(trainer.mesh[REPLICAS])) is not None:
             self._warn(f"{line}; the training goes on, since they have had different learning rates; {SAME_RATES}")
         elif self._has_own_update:
             self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
         else:
-            self._end("bits", found, line, "check the memory there, and code that changes them on some ranks")
+            self._end("bits", found, line, CHECK_MEMORY)
+
+    def _check_copies(self, at_start: bool = False) -> None:
+        """Compare the copies of parameters within each replica. End the run, unless a cause is known. Collective."""
+        trainer, learner, world = self._trainer, self._trainer._main, self._trainer.world
+        distance, name = learner.copies(learner.partition.sharings).farthest(learner.strategy.masters)
+        if not (most := world.allreduce(np.array([distance]), "max")[0]):
+            return
+        where = first_text(world, f"{name} on rank {world.rank}" if distance == most else "")
+        line = f"step {trainer.done}: the copy of {where} differs from the first by {most:.1g} of its size"
+        if most > ROUNDING and not (at_start or self._settings_differ() or self._rates_differ(world)):
+            self._before_end()
+            raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {CHECK_MEMORY}")
+        self._warn(f"{line}; the training goes on, and all copies follow the first")
+        learner.hold_copies_together(every=True)
+        learner.unify_copies()
+
+    def _settings_differ(self) -> bool:
+        """Return whether the ranks have described different runs. Collective."""
+        world, settings = self._trainer.world, json.dumps(stored(self._trainer.description))
+        return first_rank(world, settings != text_of(world, settings)) is not None
 
     def _rates_differ(self, world: World) -> bool:
         """Return whether the ranks of a `world` have had different learning rates in any step. Collective."""
-        own = self._trainer._rates_hash
-        highest, minus_lowest = world.allreduce(np.array([own, -own]), "max").tolist()
-        return bool(highest != -minus_lowest)
+        return differs(world, self._trainer._rates_hash)
 
     def check_at_start(self) -> None:
         """Find out before the first step what a program lets differ between its ranks by design. Collective."""
         if self._trainer.description.caller == "program":
             self._began_apart = self._comparisons.of_replicas() is not None
+            if not self._trainer.partition.complete:
+                self._check_copies(at_start=True)
             self._check_cores_at_start()
 
     def _check_cores_at_start(self) -> None:

@@ -601,6 +601,11 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
     return None
 
 
+def mean_of_rows(rows: np.ndarray) -> np.ndarray:
+    """Return the mean of the ranks' running statistics. Numbers that all ranks have keep their bits."""
+    return np.where((rows == rows[0]).all(axis=0), rows[0], rows.mean(axis=0))
+
+
 class Weights(Mapping[str, np.ndarray]):
     """The parameters and buffers in a checkpoint, by name: each is put together when it is asked for. Of replicas that
     differ it is their mean; and the moving average, if the run has kept one and nobody wants the `latest`."""
@@ -623,7 +628,7 @@ class Weights(Mapping[str, np.ndarray]):
 
     def _lazy(self, name: str) -> LazyArray | np.ndarray:
         if name in self._buffers:
-            return np.array(required(self._state, f"{STATISTICS}/{name}")).mean(axis=0)
+            return mean_of_rows(np.array(required(self._state, f"{STATISTICS}/{name}")))
         found = [required(self._state, *one) for one in self._copies(name)]
         return _in_full_precision(found[0]) if len(found) == 1 else Mean(found)
 

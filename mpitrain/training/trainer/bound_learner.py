@@ -1,7 +1,7 @@
 """One learner of a run on one rank: a network bound to its loss, optimiser, strategy, data and state."""
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -16,11 +16,12 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import leaves
-from mpitrain.nn.layers.batch_norm import BatchNorm
+from mpitrain.nn.declaration import declaration_of
+from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.rank_names import numbered
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
+from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_in, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.initial import Start
@@ -71,7 +72,29 @@ class BoundLearner:
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        self.hold_copies_together(every=False)
         self.take(samples, shown)
+
+    def hold_copies_together(self, every: bool) -> None:
+        """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
+        strategy, sharings = self.strategy, self.partition.sharings
+        is_custom = not (is_built_in(type(strategy)) and is_built_in(type(self.update.plain)))
+        if not (every or is_custom or strategy.feedback or hasattr(strategy, "compressor")):
+            has_orders = strategy.world.size > 2 and not self.options.reproducible  # two numbers have one sum
+            sharings = misaligned(sharings, self.partition.layout) if has_orders else []
+        copies = self.copies(sharings) if sharings else None
+        self.update.copies = copies if strategy.alike else None
+        self._drifting = copies if every or is_custom or not strategy.alike else None
+
+    def copies(self, sharings: Sequence[Sharing]) -> Copies:
+        """Return the copies that some `sharings` have in the strategy's vectors."""
+        return Copies(sharings, self.partition.layout, self.strategy.world, self.strategy.part)
+
+    def unify_copies(self) -> None:
+        """Give the copies of each parameter the values of the first, unless equal gradients keep them equal."""
+        if self._drifting is not None:
+            self._drifting.unify(self.strategy.masters)
+            self.strategy.publish()
 
     def replace(self, start: Start, frozen: frozenset[str]) -> None:
         """Free the learner's parts, and make them for its network as it is now, with these `frozen` parameters."""
@@ -167,28 +190,39 @@ class BoundLearner:
 
     @property
     def statistics_differ(self) -> bool:
-        """Whether each rank keeps running statistics of its own."""
-        if self.options.reproducible or self.world.size == 1:
+        """Whether the ranks may have different running statistics in some layer of the whole model."""
+        if self.options.reproducible or self.world.size == 1 or not self.partition.whole.buffers:
             return False
-        own = not self.strategy.alike and self.layout.buffer_count > 0
-        return own or any(type(layer) is BatchNorm for _, layer in leaves(self.model))
+        summed = sum(len(one.buffers()) for _, one in leaves(self.model) if declaration_of(one).sums_statistics)
+        return summed < len(self.partition.whole.buffers) or not self._run.exchange.one_model
+
+    def average_statistics(self) -> None:
+        """Replace the running statistics that differ between ranks by their mean. The others keep their bits."""
+        buffers, xp = self.replica.buffers, self.device.xp
+        for sides, weight in ((("sequence", "space"), 1.0), (OWN_SAMPLES, self.passes.weight())):
+            if (ranks := self.mesh[sides]).size > 1 and buffers.size:
+                highest, minus_lowest = ranks.allreduce(xp.stack([buffers, -buffers]), "max")
+                mean = ranks.allreduce(buffers * float(weight), "mean")
+                buffers[...] = xp.where(highest == -minus_lowest, buffers, mean)
 
     @contextmanager
     def consensus(self, statistics_differ: bool) -> Iterator[None]:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
         with nullcontext() if self.strategy.alike else self.statistics_kept():
             if statistics_differ:
-                self.replica.buffers[...] *= self.passes.weight()
-                self.mesh[OWN_SAMPLES].allreduce(self.replica.buffers, "mean")
+                self.average_statistics()
             with self.strategy.consensus():
+                self.unify_copies()
                 yield
 
     @contextmanager
     def statistics_kept(self) -> Iterator[None]:
         """Put this rank's running statistics back at the end."""
         kept = self.replica.buffers.copy()
-        yield
-        self.replica.buffers[...] = kept
+        try:
+            yield
+        finally:
+            self.replica.buffers[...] = kept
 
     def close(self) -> None:
         """Free the learner's shared memory and plans. A second call does nothing."""

@@ -53,9 +53,8 @@ class SlabReplica(Replica):
         return cost(on_slabs(part, self.slabs), x, flops_of=lambda *layer: (0.0, 0.0, 0.0))
 
     def prepare_parts(self) -> None:
-        stage, size = self.partition.stage, self.slabs.size
-        if self.terms.has_modules:
-            self.supervise(log=lambda name, total: self.terms.log(name, total / size))
+        stage = self.partition.stage
+        self.terms.repeats = self.slabs.size
         stage.parts = [on_slabs(part, self.slabs) for part in stage.parts]
 
     def skip_unused(self, whole: Layer, is_padded: bool) -> None:

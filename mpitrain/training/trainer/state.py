@@ -14,20 +14,21 @@ each node if it is large (`portion_of`). They broadcast what they have read.
 """
 
 import math
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
+from mpitrain.engines.agreement import TREE, agreed, differs, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
-from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
+from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -87,7 +88,10 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     partition, strategy = learner.partition, learner.strategy
     first, replica = learner.world.rank == 0, learner.mesh.place(REPLICAS)
+    if statistics_differ and learner.options.balance:  # a reader would not know the weights of the mean
+        learner.average_statistics()
     buffers = to_host(partition.gathered_buffers(learner.replica.buffers))
+    statistics_differ = statistics_differ and differs(learner.world, zlib.crc32(buffers.tobytes()))
     every = learner.world.gather(buffers, algorithm=TREE) if statistics_differ else buffers
     state: dict[str, Any] = {}
     if first and every is not None:
@@ -244,7 +248,7 @@ def _read_buffers(learner: BoundLearner, buffers: Sequence[SavedArray]) -> np.nd
     count = world.size if all(one.shape[0] == world.size for one in buffers) else 1
 
     def read() -> np.ndarray:
-        every = (one if len(one) == count else one.mean(axis=0) for one in map(np.array, buffers))
+        every = (one if len(one) == count else mean_of_rows(one) for one in map(np.array, buffers))
         return np.concatenate([one.reshape(count, -1) for one in every], axis=1).ravel()
 
     rows = agreed(world, lambda: read() if world.rank == 0 else None)

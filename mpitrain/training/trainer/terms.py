@@ -27,6 +27,7 @@ class Terms:
 
     def __init__(self) -> None:
         self.has_modules = False  # in any stage of the network
+        self.repeats = 1  # the ranks that log the same term: those that share a field
         self.summands: Summands = []
 
     def begin(self) -> None:
@@ -37,7 +38,7 @@ class Terms:
         """Take the sum of a term over some samples; see `Conditions.log`."""
         if not isinstance(name, str) or not name:
             raise UsageError(f"add_loss({name!r:.40}, ...): expected a name first, as in add_loss('kl', term)")
-        self.summands.append((name, total))
+        self.summands.append((name, total if self.repeats == 1 else total / self.repeats))
 
     def means(self, world: World, samples: int, task: Task) -> dict[str, float]:
         """Return the mean of each term over the `samples` of all ranks of a world. Collective.
