@@ -36,9 +36,9 @@ from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, Pr
 from mpitrain.training.command.reading import samples_for, schema_of
 from mpitrain.training.command.trained import SavedNetwork, saved_network, sides_of_run
 from mpitrain.training.inference.frozen_network import FrozenNetwork, placement_of
-from mpitrain.training.inference.prediction import Member, predict_all
 from mpitrain.training.store.sweep_folder import SweepFolder
 from mpitrain.training.trainer.assembly import warn_without_integers
+from mpitrain.training.trainer.prediction import Member, predict_all
 from mpitrain.world import World
 
 DEFAULTS = FileFlags()

@@ -178,6 +178,7 @@ EXAMPLES = [
     example("OWN_PACE MODEL_SIDES", "--strategy server --mesh tensor=2", strategy="server", mesh="tensor=2", ranks=2),
     example("OWN_PACE STREAM", "", STREAM, strategy="adpsgd", ranks=3),
     example("MEMORY NOT_PLANNED", "--memory 1G"),
+    example("INTERLEAVED ODD_MICROBATCHES", "--mesh pipeline=2 --pipeline interleaved --microbatches 3", mesh="pipeline=2", pipeline="interleaved", microbatches=3),
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
     example("TENSOR WHOLE_MATRICES", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),

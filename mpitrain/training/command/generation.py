@@ -29,8 +29,8 @@ from mpitrain.sizes import format_size
 from mpitrain.tensor_files import release_pages
 from mpitrain.training.command.trained import SavedNetwork, saved_network
 from mpitrain.training.inference.frozen_network import bytes_on, check_finite
-from mpitrain.training.inference.turns import Results, in_order
 from mpitrain.training.trainer.capacity import memory_for_each_rank
+from mpitrain.training.trainer.turns import Results, in_order
 from mpitrain.world import World
 
 TURN_SECONDS = 2.0

@@ -19,7 +19,7 @@ from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.engines.agreement import agreed, gathered_values, text_of
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.training.loop.bar import Bar
+from mpitrain.training.bar import Bar
 from mpitrain.training.loop.signals import END_TOGETHER, Signals
 from mpitrain.world import World
 

@@ -10,24 +10,20 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.data.samples.batch import Batch
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models.task import NUMBERS
 from mpitrain.nn.cost import InputMismatch
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
-from mpitrain.nn.loss import Scored
-from mpitrain.ops.indices import raise_bad_index
-from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.frozen import CONSTANT_FROM, FrozenWeights, frozen_types
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
-from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.sizes import format_size
 from mpitrain.training.trainer.capacity import USABLE, memory_for_each_rank
+from mpitrain.training.trainer.prediction import Inference
 from mpitrain.training.trainer.replica import Replica, own_part, placed
 from mpitrain.training.trainer.slab_replica import SlabReplica
 from mpitrain.world import World
@@ -74,11 +70,8 @@ def placement_of(
     return Placement(sides, shares > 1 and device.on_host and sides.get("pipeline", 1) == 1)
 
 
-class FrozenNetwork:
+class FrozenNetwork(Inference):
     """This rank's part of a network with these lazy `weights`, for inputs like an `example`. Collective to make.
-
-    Attributes:
-        is_coupled: Whether all ranks must compute as many batches, since they need each other for that.
 
     Raises:
         UsageError: On all ranks, if the mesh or the example do not fit the network, or a weight is not finite.
@@ -94,40 +87,14 @@ class FrozenNetwork:
         device: Device,
         precision: str,
     ):
-        self.mesh, self._products = mesh, Products(precision)
         try:
-            self._replica = replica = _frozen_replica(model, weights, example, mesh, sharded, device)
+            replica = _frozen_replica(model, weights, example, mesh, sharded, device)
         except InputMismatch as error:
             raise UsageError(f"the model does not take these inputs: {error}", agreed=True) from error
+        super().__init__(replica, mesh, precision)
         self.is_coupled = mesh.sides["data"] < mesh.world.size or replica.frozen.is_divided
         own = [replica.buffers, *(piece.array for _, piece in replica.frozen.pieces())]
         agreed(mesh.world, lambda: [check_finite(array) for array in own])
-
-    def outputs(self, batch: Batch, samples: range, counts: tuple[int, ...]) -> Any:
-        """Return the outputs for a batch on the host; None on all but one of the ranks that share its samples.
-
-        `counts` are the samples of each tensor rank. Collective if the ranks are coupled.
-        """
-        replica, found = self._replica, list[Any]()
-        mask = replica.place_mask(batch.mask, len(samples))
-        positions, own = replica.own_positions(lambda: batch, lambda flops: None, targets=False)
-        call = Call(False, samples=np.array(samples, np.int64), forgetting=True, mask=mask, counts=counts)
-
-        def keep(output: Array) -> Scored:
-            found.append(replica.whole_outputs(output, positions))
-            return Scored(0.0, 0.0, None)
-
-        call = call._replace(positions=positions)
-        with self._products:
-            microbatch = Microbatch(len(samples), lambda: replica.place(own().inputs), call, keep, lambda *_: None)
-            replica.partition.stage.run([microbatch])
-        replica.partition.waits()  # which would pile up
-        raise_bad_index()
-        return found[0] if found and not self.mesh.place(("sequence", "space")) else None
-
-    def raise_fault(self) -> None:
-        """Raise `UsageError` if a stage of a pipeline could not send its result. Collective."""
-        self._replica.partition.stage.raise_fault(self.mesh.world)
 
     def close(self) -> None:
         """Free what the ranks share. Collective."""

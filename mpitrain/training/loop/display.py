@@ -4,11 +4,12 @@ import os
 import time
 from collections.abc import Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
+from mpitrain.training.bar import whole_lines
 from mpitrain.training.loop.results import Listing
 from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer.base import StepDone
@@ -16,8 +17,6 @@ from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
 
 if TYPE_CHECKING:
-    from rich.progress import Progress
-
     from mpitrain.console import Console
 
 REFRESH_SECONDS = 0.1
@@ -113,18 +112,6 @@ class Plain(Silent):
             f"{name} {value:.4g}  " for name, value in held_out.metrics.items() if name not in ("loss", self.score.key)
         ]
         return f"held-out loss {held_out.loss:<#6.4g}  {score}{''.join(others)}"
-
-
-def whole_lines(*columns: Any, **options: Any) -> "Progress":
-    """Return a bar with an empty line below: mpirun passes on whole lines only, and would keep the bar back."""
-    from rich.console import Group
-    from rich.progress import Progress
-
-    class WholeLines(Progress):
-        def get_renderable(self) -> Group:
-            return Group(*self.get_renderables(), "")
-
-    return WholeLines(*columns, **options)
 
 
 class Live(Plain):

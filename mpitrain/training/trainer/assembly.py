@@ -191,7 +191,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         )  # fmt: skip
     if not run.own_step:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
-    passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
+    replica.counted_length = first.padded_length
+    passes = _kind_of_passes(run, making)(options, mesh, replica, strategy)
     if not run.own_step and _needs_probe(replica.objective, options, mesh):
         passes.probe = CouplingProbe(replica)
     return Assembly(run, passes, samples, shown, first.positions)

@@ -1,10 +1,10 @@
 """Passes without a backward, on any mesh: results on the held-out samples, and outputs for a program's inputs."""
 
-import ast
 import json
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -15,14 +15,15 @@ from mpitrain.data import share
 from mpitrain.data.samples.batch import IGNORED, Batch, counted_targets, has_target_rows, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import different_texts, rows, text_of, texts
+from mpitrain.engines.agreement import different_texts, first_rank
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, arrays_of, number_rows, row_counts
+from mpitrain.graph import Graph, number_rows, row_counts
 from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
-from mpitrain.nn.predict import checked_inputs, concatenated, pixels_in, rows_of, samples_at_once, widened_copy
+from mpitrain.nn.predict import pixels_in, samples_at_once, widened_copy
+from mpitrain.ops.cast import wide_type
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products, enough_samples
 from mpitrain.parallel.expert import mixtures
@@ -32,6 +33,7 @@ from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
 from mpitrain.training.trainer.details import Details, details_of, with_forecast
+from mpitrain.training.trainer.prediction import Inference, Member, RawInputs, predict_on_all
 from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.training.trainer.tallies import Tallies
 from mpitrain.world import Work, World
@@ -123,8 +125,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     sums, loads = MetricSums(task.metrics, trainer.scaling, parts), dict[str, Array]()
     tallies = Tallies(task, trainer.scaling)
 
-    def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        batch = read()
+    def score(part: int, output: Array, batch: Batch, call: Call) -> Scored:
         predictions = batches.predictions if call.positions is None else None
         if has_target_rows(batch):  # tallies know each row by a number
             counts = row_counts(batch.inputs)["targets"]
@@ -142,19 +143,17 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
         size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
         for start in range(0, samples.test_count, size):
             window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
-            yield from _microbatches(
-                trainer, window, batches.held_out, partial(_keep, pieces), not batches.fixed, loads
-            )
+            yield from _microbatches(trainer, window, partial(_keep, pieces), loads)
             if pieces.like is not None:
                 whole = joined(list(pieces.gathered(sharing).values()))
                 if sharing.rank == 0:
                     call = Call(False, samples=np.asarray(window))
-                    found = score(partial(Batch, *whole.batch), 0, call, pieces.placed(whole.outputs))
+                    found = score(0, pieces.placed(whole.outputs), Batch(*whole.batch), call)
                     totals[0][:2] += float(found.loss_sum), float(found.score_sum)
 
     trainer.replica.terms.begin()
     batches.count_held_out()
-    in_shares = _microbatches(trainer, range(samples.test_count), batches.held_out, score, not batches.fixed, loads)
+    in_shares = _microbatches(trainer, range(samples.test_count), score, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
@@ -173,9 +172,9 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     return evaluation
 
 
-def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, output: Any) -> Scored:
+def _keep(pieces: Pieces, part: int, output: Any, batch: Batch, call: Call) -> Scored:
     assert call.samples is not None
-    return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
+    return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, batch)
 
 
 def _first_field(trainer: "BaseTrainer") -> tuple[Batch, np.ndarray]:
@@ -188,61 +187,59 @@ def _first_field(trainer: "BaseTrainer") -> tuple[Batch, np.ndarray]:
 def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | None = None) -> Any:
     """Do the work of `Trainer.predict`, by default with the trainer's `scaling`."""
     scaling = trainer.scaling if scaling is None else scaling
-    inputs, mask, count = checked_inputs(inputs, mask)
-    world, own = trainer.world, list[Any]()
-    said = texts(world, f"predict {inputs_checksum(inputs, mask)}")
-    if not all(text.startswith("predict ") for text in said):
-        raise UsageError("predict: not all ranks call it, expected all; for one rank alone, use model.predict")
-    if len(set(said)) > 1:
-        raise UsageError(
-            "predict: the ranks have different inputs, expected the same on all; for a rank's own inputs, use "
-            "model.predict",
-            agreed=True,
-        )
+    raw, replica, batches = RawInputs.on_all(trainer.world, inputs, mask), trainer.replica, trainer.batches
+    shares = batches.ranks if trainer.parts is None else trainer.parts.turns.parts
+    at_once = min(_at_once(trainer, pixels_in(raw.inputs)), math.ceil(raw.samples / shares) or 1)
 
-    def read(part: slice) -> Batch:
-        return Batch(scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
+    def finish(outputs: Any, part: slice) -> Any:
+        for rows in () if isinstance(raw.inputs, Graph) else (len(y) for y in flattened(outputs)[0] if y.ndim):
+            if rows != (count := part.stop - part.start):
+                raise UsageError(f"predict: an output has {rows} rows, expected one for each of {count} samples")
+        return outputs
 
-    def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        own.append(trainer.replica.whole_outputs(output, call.positions))
-        return Scored(0.0, 0.0, None)
-
-    with trainer.replica.computing_all():
-        _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None, pixels=pixels_in(inputs)))
-    trainer.replica.terms.begin()
-    outputs = concatenated(own) if own else None  # only last stages have any
-    arrays = [
-        array[: 0 if trainer.mesh.place(("sequence", "space")) else None] for array in flattened(outputs)[0] if own
-    ]
-    sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
-    others, nested = flattened(outputs if own else ast.literal_eval(sketch))
-    expected = None if isinstance(inputs, Graph) else count
-    whole = [_gathered(world, arrays[number] if own else None, expected) for number in range(len(others))]
-    return scaling.outputs(nested(whole))
+    passes = _TrainerInference(trainer)
+    member = Member(passes, partial(raw.read, trainer.model, scaling, wide_type(replica.values.dtype)), finish)
+    replica.check_loaded()
+    replica.resume()
+    found = None
+    with (
+        trainer.consensus(),
+        replica.computing_all(),
+        suppress(EvaluationCutShort),
+    ):  # so that `consensus` ends as usual
+        found = predict_on_all(member, raw.samples, at_once, "none")
+    if found is None:
+        raise EvaluationCutShort
+    replica.check_bound()
+    return scaling.outputs(found if passes.nested is None else passes.nested(flattened(found)[0]))
 
 
-def _sketch(outputs: Any) -> Any:
-    """Return the same nesting in plain tuples, lists and dicts, with None for each array."""
+class _TrainerInference(Inference):
+    """The forward passes of a `trainer`, which a signal may end. `nested` nests arrays as its model's outputs are."""
+
+    def __init__(self, trainer: "BaseTrainer"):
+        call = Call(False, trainer.seed, trainer.done, forgetting=True)
+        super().__init__(trainer.replica, trainer.mesh, trainer.precision, call)
+        self._asked_to_end = trainer._asked_to_end
+        self.nested: Callable[[Any], Any] | None = None
+
+    def _kept(self, outputs: Any) -> Any:
+        self.nested = flattened(outputs)[1]
+        return _in_plain_containers(outputs)
+
+    def end_turn(self) -> None:
+        super().end_turn()
+        if self._asked_to_end is not None and first_rank(self.mesh.world, self._asked_to_end()) is not None:
+            raise EvaluationCutShort
+
+
+def _in_plain_containers(outputs: Any) -> Any:
+    """Return the same arrays in plain tuples, lists and dicts: a program's classes may not be picklable."""
     if isinstance(outputs, dict):
-        return {key: _sketch(part) for key, part in outputs.items()}
+        return {key: _in_plain_containers(part) for key, part in outputs.items()}
     if isinstance(outputs, tuple | list):
-        return (list if isinstance(outputs, list) else tuple)(map(_sketch, outputs))
-    return None
-
-
-def _gathered(world: World, outputs: np.ndarray | None, count: int | None) -> np.ndarray:
-    """Return the rows of all ranks, `count` if known, given this rank's. The last rank has an array. Collective."""
-    kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
-    dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
-    counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
-    if (found := int(counts.sum())) != count and count is not None:
-        raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
-    sizes = (counts * math.prod(shape)).tolist()
-    every = np.empty(sum(sizes), dtype)
-    if outputs is not None:
-        every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
-    world.allgather(every, sizes)
-    return every.reshape(found, *shape)
+        return (list if isinstance(outputs, list) else tuple)(map(_in_plain_containers, outputs))
+    return outputs
 
 
 def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -275,29 +272,12 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
     return sums
 
 
-def inputs_checksum(inputs: Any, mask: np.ndarray | None) -> str:
-    """Return the shapes of some arrays, and the sums of some of their rows, as text."""
-    inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
-    arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
-    some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]
-    sums = (np.nansum(np.abs(rows, dtype=float)) for rows in some)
-    return " ".join(f"{one.shape} {total:.4g}" for one, total in zip(arrays, sums, strict=True))
-
-
 def _microbatches(
-    trainer: "BaseTrainer",
-    window: range,
-    read: Callable[[slice], Batch],
-    finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
-    masked: bool,
-    loads: dict[str, Array] | None = None,
-    pixels: int = 0,
+    trainer: "BaseTrainer", window: range, finish: Callable[[int, Array, Batch, Call], Scored], loads: dict[str, Array]
 ) -> Dealt:
-    """Deal a `window` of samples to the ranks, and yield this rank's microbatches with their parts; as many on all.
+    """Deal a `window` of the held-out samples, and yield this rank's microbatches with their parts; as many on all.
 
-    `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
-    count the tokens of experts; without them, the batches have no targets. `pixels` are those of a sample, if it may be
-    larger than the held-out ones.
+    `finish` gets the part and the output of each. `loads` count the tokens of experts.
     """
     batches, replica, count = trainer.batches, trainer.replica, len(window)
 
@@ -306,28 +286,19 @@ def _microbatches(
 
     def microbatch(part: int, shares: list[range]) -> Microbatch:
         own = shares[trainer.partition.group.rank]
-        taken: Callable[[], Batch] = cache(partial(read, slice(own.start, own.stop)))
-        mask = replica.place_mask(taken().mask, len(own)) if masked else None
-        positions, taken = replica.own_positions(taken, computed, targets=loads is not None)
-        call = Call(False, trainer.seed, trainer.done, forgetting=True, mask=mask, counts=tuple(map(len, shares)))
-        call = call._replace(samples=np.arange(own.start, own.stop), positions=positions, loads=loads)
-        return Microbatch(
-            len(own),
-            lambda: replica.place(taken().inputs),
-            call,
-            partial(finish, taken, part, call),
-            lambda layers, back: computed(replica.flops(layers, back) * len(own)),
-        )
+        read, counts = partial(batches.held_out, slice(own.start, own.stop)), tuple(map(len, shares))
+        call = Call(False, trainer.seed, trainer.done, np.arange(own.start, own.stop), forgetting=True, counts=counts)
+        return replica.microbatch(read, call._replace(loads=loads), partial(finish, part), computed, not batches.fixed)
 
     replica.check_loaded()
     replica.resume()
     # The samples are cut into `shares`. Of each of its `rows`, a rank takes that of its place among the tensor ranks.
-    shares, rows, turns, dealing = batches.ranks, [list(batches.group)], batches.microbatches, batches.dealing
+    shares, rows, dealing = batches.ranks, [list(batches.group)], batches.dealing
     if trainer.parts is not None:  # the same microbatches on any number of ranks
-        shares, turns, dealing = trainer.parts.turns.parts, 1, Dealing(trainer.parts.turns.parts)
+        shares, dealing = trainer.parts.turns.parts, Dealing(trainer.parts.turns.parts)
         rows = [[part] for part in share(shares, batches.place, batches.ranks)]
         rows += [[shares]] * (math.ceil(shares / batches.ranks) - len(rows))  # beyond the samples
-    at_once = _at_once(trainer, math.ceil(dealing.largest(batches.global_batch) / turns), max(pixels, batches.pixels))
+    at_once = _at_once(trainer)
     largest = max(1, dealing.largest(count))
     for row in rows:
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
@@ -339,8 +310,12 @@ def _microbatches(
     replica.check_bound()
 
 
-def _at_once(trainer: "BaseTrainer", in_step: int, pixels: int) -> int:
-    """Return how many samples of so many `pixels` a rank takes at once. A microbatch has `in_step`; 0 if unknown."""
+def _at_once(trainer: "BaseTrainer", pixels: int = 0) -> int:
+    """Return how many samples a rank takes at once. They have so many `pixels`, or those of the held-out ones."""
+    batches, pixels = trainer.batches, max(pixels, trainer.batches.pixels)
+    in_step = math.ceil(batches.dealing.largest(batches.global_batch) / batches.microbatches)  # 0 if unknown
+    if trainer.parts is not None:
+        in_step = math.ceil(batches.global_batch / trainer.parts.turns.parts)
     most = max(1, min(enough_samples(trainer.precision, EVALUATED_AT_ONCE), PREDICTED_AT_ONCE // trainer.positions))
     if trainer.partition.whole.size > LARGE and in_step:
         most = min(most, in_step)

@@ -26,7 +26,7 @@ import numpy as np
 
 from mpitrain.array import Array, to_host
 from mpitrain.data.samples.batch import Batch, count_samples
-from mpitrain.engines.agreement import from_rank_0, gathered_values
+from mpitrain.engines.agreement import differs, from_rank_0, gathered_values
 from mpitrain.engines.cores import blas_threads, instruction_set
 from mpitrain.launch.environment import environment_rank
 from mpitrain.nn.boxes import BLOCK
@@ -201,9 +201,9 @@ class Comparisons:
         with nullcontext() if strategy.alike else strategy.consensus(), Products(trainer.precision):
             trainer.mesh["data"].bcast(replica.buffers)
             stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
-            microbatch = self._microbatch(partial(note, stage.last + 1, False), partial(note, end, False))
+            make = partial(self._microbatch, partial(note, stage.last + 1, False), partial(note, end, False))
             try:  # an interleaved pipeline takes a microbatch for each stage
-                stage.run([microbatch] * (stage.world.size if len(parts) > 1 else 1), lambda loss, score: None)
+                stage.run([make() for _ in range(stage.world.size if len(parts) > 1 else 1)], lambda loss, score: None)
             finally:
                 stage.parts = parts
         stage.raise_fault(trainer.world)
@@ -216,27 +216,25 @@ class Comparisons:
     def _microbatch(self, note_loss: Callable[[Any], None], note_gradients: Callable[[Any], None]) -> Microbatch:
         trainer, replica, layout = self.trainer, self.trainer.replica, self.trainer.partition.layout
         count, others = count_samples(self._batch), trainer.mesh[OWN_SAMPLES[1:]]
-        mask = None if trainer.batches.fixed else replica.place_mask(self._batch.mask, count)
-        positions, taken = replica.own_positions(lambda: self._batch, lambda flops: None)
         call = Call(True, trainer.seed, trainer.done, np.arange(count), others.allreduce if others.size > 1 else None)
-        call = call._replace(mask=mask, counts=(count,) * trainer.partition.group.size, positions=positions)
+        call = call._replace(counts=(count,) * trainer.partition.group.size)
         predictions = trainer.batches.predictions if trainer.partition.ring is None else None
         slots = defaultdict(list)
         for slot in layout.slots:
             slots[slot.unit].append(slot.span)
 
-        def loss(output: Any) -> Scored:
-            scored = replica.loss(output, taken(), 1 / (count * trainer.positions), predictions=predictions)
+        def loss(output: Any, batch: Batch, call: Call) -> Scored:
+            scored = replica.loss(output, batch, 1 / (count * trainer.positions), predictions=predictions)
             note_loss((np.array(float(scored.loss_sum)), scored.gradient))
             return scored
 
         def finished(unit: str) -> None:  # now, since sharded gradients have memory for only a few layers
             note_gradients([trainer.strategy.gradients[span] for span in slots.get(unit, ())])
 
-        def inputs() -> Any:
-            return replica.place(rows_of(taken().inputs, slice(None)))
+        def read() -> Batch:
+            return self._batch._replace(inputs=rows_of(self._batch.inputs, slice(None)))
 
-        return Microbatch(count, inputs, call, loss, lambda part, back: None, finished)
+        return replica.microbatch(read, call, loss, masked=not trainer.batches.fixed)._replace(finished=finished)
 
     def _kind(self) -> str:
         """Return all that the bits of this rank's arithmetic may depend on."""
@@ -247,8 +245,7 @@ class Comparisons:
         """Compare the `hashes` of the ranks that differ only along these `sides`."""
         trainer, world = self.trainer, self.trainer.world
         own = hash_of([np.array(sorted(hashes.items()), np.int64)])
-        highest, minus_lowest = trainer.mesh[sides].allreduce(np.array([own, -own]), "max").tolist()
-        differ = highest != -minus_lowest
+        differ = differs(trainer.mesh[sides], own)
         if not (differ if trainer.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):
             return None
         place = trainer.mesh.place(tuple(side for side in SIDES if side not in sides))

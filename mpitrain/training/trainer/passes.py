@@ -10,7 +10,7 @@
 
 import math
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -42,8 +42,6 @@ class Meeting(NamedTuple):
 class Passes:
     """The passes of one rank through its `replica`, whose gradients go to the `strategy`.
 
-    `counted_length` is the length of the padded sample on which the replica has counted its operations; 0 for none.
-
     Attributes:
         gradients: Adds up those of the microbatches.
         own_sums: The sums of loss and score of this rank's last pass.
@@ -54,9 +52,9 @@ class Passes:
         probe: Looks whether a user's loss couples samples; None once that is known.
     """
 
-    def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy, counted_length: int):
+    def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy):
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
-        self.world, self.partition, self._counted_length = mesh.world, replica.partition, counted_length
+        self.world, self.partition = mesh.world, replica.partition
         self.together = mesh[OWN_PARAMETERS] if strategy.of_own_samples else mesh.world
         self.probe: CouplingProbe | None = None
         self.gradients = self._accumulator()
@@ -86,9 +84,8 @@ class Passes:
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
-        scale, replica, numbers = self.strategy.update.scale, self.replica, range(batches.microbatches)
-        microbatches, reads = zip(*(self._microbatch(batches, step, n, counted, scale) for n in numbers), strict=True)
-        scale /= counted.targets or 1
+        replica, numbers = self.replica, range(batches.microbatches)
+        scale = self.strategy.update.scale / (counted.targets or 1)
         predictions = batches.predictions if self.partition.ring is None else None
 
         def own_loss(place: int, output: Any, batch: Batch) -> Scored:
@@ -96,22 +93,21 @@ class Passes:
                 self.probe.watch(place, output, batch)
             return replica.loss(output, batch, scale, predictions=predictions)
 
-        def ending_in(loss: Callable[[int, Any, Batch], Scored]) -> list[Microbatch]:
-            return [
-                microbatches[n]._replace(loss=lambda output, n=n: loss(batches.order(n), output, reads[n]()))
-                for n in numbers
-            ]
+        def finish(number: int, output: Any, batch: Batch, call: Call) -> Scored:
+            return loss(batches.order(number), output, batch)  # whichever it is when the pass runs
 
+        microbatches = [self._microbatch(batches, step, n, counted, partial(finish, n)) for n in numbers]
         loss: Callable[[int, Any, Batch], Scored] = own_loss
         if replica.objective.sees_whole_batch:
             whole = WholeBatchLoss(replica, self.mesh[OWN_SAMPLES], scale, predictions)
             # Reproducible ranks differ in their number of microbatches, and must all take the same way.
             if len(numbers) > 1 or self.options.reproducible:
-                self._forward_only(ending_in(whole.keep))
+                loss = whole.keep
+                self._forward_only(microbatches)
                 whole.compute()
             loss = whole.share
         replica.terms.begin()
-        self._run(ending_in(loss), counted)
+        self._run(microbatches, counted)
 
     def _forward_only(self, microbatches: list[Microbatch]) -> None:
         """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""
@@ -139,41 +135,19 @@ class Passes:
         self.gradients.end()
 
     def _microbatch(
-        self, batches: Batches, step: int, number: int, counted: Totals, scale: float
-    ) -> tuple[Microbatch, Callable[[], Batch]]:
-        """Return a microbatch of a step, still without its loss, and a function that gives its arrays.
-
-        Unless it may have a mask, it is read when a stage asks for it.
-        """
+        self, batches: Batches, step: int, number: int, counted: Totals, finish: Callable[[Any, Batch, Call], Scored]
+    ) -> Microbatch:
+        """Return a microbatch of a step, whose loss is what `finish` returns."""
         replica, (samples, counts) = self.replica, batches.dealt(step, number)
-        taken: Callable[[], Batch] = cache(partial(batches.take, step, number))
-        mask = None if batches.fixed else replica.place_mask(taken().mask, len(samples))
-        if replica.skips_unused and not batches.fixed:
-            self.has_skipped |= not all(one is None or one.all() for one in (taken().mask, taken().target_mask))
-        # Operations were counted for one sample; a batch without its spare padding has another length.
-        work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
-        positions, taken = replica.own_positions(taken, self.computed)
-        call = self.make_call(
-            True,
-            self.options.seed,
-            step,
-            samples,
-            self._sum_over_samples(),
-            mask=mask,
-            counts=counts,
-            positions=positions,
-            sample_weight=scale / (counted.samples or 1) / self.mesh.sides["space"],
-        )
-        microbatch = Microbatch(
-            len(samples),
-            lambda: replica.place(taken().inputs),
-            call,
-            lambda output: Scored(0.0, 0.0, None),
-            lambda part, back: self.computed(replica.flops(part, back) * work),
-            partial(self._finished, work, number),
-            accumulate=self.gradients.accumulate(number),
-        )
-        return microbatch, taken
+        read = partial(batches.take, step, number)
+        if replica.skips_unused and not batches.fixed:  # such batches are read when their step begins
+            self.has_skipped |= not all(mask is None or mask.all() for mask in read()[2:])
+        weight = self.strategy.update.scale / (counted.samples or 1) / self.mesh.sides["space"]
+        reduce = self._sum_over_samples()
+        call = self.make_call(True, self.options.seed, step, samples, reduce, counts=counts, sample_weight=weight)
+        made = replica.microbatch(read, call, finish, self.computed, masked=not batches.fixed)
+        finished = partial(self._finished, replica.work(len(samples), made.call.mask), number)
+        return made._replace(finished=finished, accumulate=self.gradients.accumulate(number))
 
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""

@@ -41,6 +41,7 @@ from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
@@ -129,6 +130,18 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
     return np.asarray(positions.sum(whole))
 
 
+def _once(read: Callable[[], Batch]) -> Callable[[], Batch]:
+    """Return a function that reads a batch at its first call, and keeps it. `functools.cache` takes long to set up."""
+    kept: list[Batch] = []
+
+    def get() -> Batch:
+        if not kept:
+            kept.append(read())
+        return kept[0]
+
+    return get
+
+
 def has_module(network: Layer) -> bool:
     """Return whether a network is a `Module`, or has one."""
     return any(isinstance(layer, Module) for _, layer in descendants(network))
@@ -151,6 +164,7 @@ class Replica:
     `buffers` are what the layers keep, `objective` is the task's loss, and `terms` what modules add to it.
     """
 
+    counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
     skips_unused = False  # see `skip_unused`
     slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
@@ -382,6 +396,44 @@ class Replica:
     def place(self, inputs: Inputs) -> Any:
         """A batch on the host as the network takes it."""
         return placed(self.device, inputs, self.values.dtype)
+
+    def microbatch(
+        self,
+        read: Callable[[], Batch],
+        call: Call,
+        finish: Callable[[Any, Batch, Call], Scored],
+        computed: Callable[[float], None] = lambda flops: None,
+        masked: bool = True,
+        targets: bool = True,
+    ) -> Microbatch:
+        """Make a pass of a batch, for the stage to run. Collective for the ranks that share layers.
+
+        Args:
+            read: Returns the batch. It is called at most once, when this rank first needs it.
+            call: Names the samples. The batch's mask and this rank's positions are added to it.
+            finish: Gets the model's output, this rank's part of the batch, and the complete call.
+            computed: Is called with the operations of each part of the pass.
+            masked: Whether the batch may have a padding mask that the `call` lacks.
+            targets: Whether it has targets.
+        """
+        assert call.samples is not None
+        count, read = len(call.samples), _once(read)
+        mask = self.place_mask(read().mask, count) if masked else call.mask
+        positions, own = self.own_positions(read, computed, targets)
+        if mask is not call.mask or positions is not None:
+            call = call._replace(mask=mask, positions=positions)
+        work = self.work(count, mask) if call.training else count
+        return Microbatch(
+            count,
+            lambda: self.place(own().inputs),
+            call,
+            lambda output: finish(output, own(), call),
+            lambda part, back: computed(self.flops(part, back) * work),
+        )
+
+    def work(self, samples: int, mask: Array | None) -> float:
+        """Return the operations of a batch as a multiple of those of the counted sample, which may be longer."""
+        return samples * (mask.shape[1] / self.counted_length if mask is not None and self.counted_length else 1)
 
     def own_positions(
         self, read: Callable[[], Batch], computed: Callable[[float], None], targets: bool = True

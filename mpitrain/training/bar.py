@@ -3,11 +3,13 @@
 import os
 import sys
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.training.loop.display import whole_lines
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 BAR_AFTER, LINE_AFTER, LINE_EVERY = 0.3, 2.0, 15.0  # seconds
 
@@ -58,3 +60,15 @@ class Bar:
         """End the bar, if there is one."""
         if self._bar is not None:
             self._bar.stop()
+
+
+def whole_lines(*columns: Any, **options: Any) -> "Progress":
+    """Return a bar with an empty line below: mpirun passes on whole lines only, and would keep the bar back."""
+    from rich.console import Group
+    from rich.progress import Progress
+
+    class WholeLines(Progress):
+        def get_renderable(self) -> Group:
+            return Group(*self.get_renderables(), "")
+
+    return WholeLines(*columns, **options)

@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import TREE, agreed
 from mpitrain.errors import UsageError
-from mpitrain.training.loop.bar import Bar
+from mpitrain.training.bar import Bar
 from mpitrain.world import World
 
 Results = Mapping[int, Any]
