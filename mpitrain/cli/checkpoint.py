@@ -7,7 +7,6 @@ from typing import Annotated, Literal
 import numpy as np
 from cyclopts import Parameter
 
-from mpitrain.compat.adapters import share_adapters
 from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.wording import listed
@@ -18,6 +17,7 @@ from mpitrain.files import write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.nn.notes import annotate
+from mpitrain.nn.old_adapters import share_adapters
 from mpitrain.outputs import check_outputs
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors

@@ -8,8 +8,8 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.options import with_other_data
-from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import NAMES, notes_of
+from mpitrain.data.editions import EDITION
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName

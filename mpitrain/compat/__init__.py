@@ -1,1 +1,1 @@
-"""What exists only for the programs and the runs of earlier releases. docs/architecture.md has a map."""
+"""The names and arguments that earlier releases offered. Any module may import this, so it imports none."""

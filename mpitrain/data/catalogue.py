@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
 from weakref import WeakKeyDictionary
 
-from mpitrain.compat.editions import EDITION, Rules, rules_of
+from mpitrain.data.editions import EDITION, Rules, rules_of
 from mpitrain.data.loading.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
 from mpitrain.data.loading.fitting import check_kind, check_task
 from mpitrain.data.loading.folders import is_pattern

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, assign, namespace
-from mpitrain.compat import adapters
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, Box, read_part
 from mpitrain.nn.container import Sequential, check_repeats, descendants, owners_of
@@ -29,6 +28,7 @@ from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 from mpitrain.nn.modules.outline import blocks_of, check_in_place, divided_modules
 from mpitrain.nn.notes import annotate, rebind
+from mpitrain.nn.old_adapters import share_adapters
 from mpitrain.nn.omitted_weights import CHECKSUM, completed
 
 ON_DEVICES = 8
@@ -367,7 +367,7 @@ def take_shapes(model: Layer, weights: Mapping[str, Any]) -> bool:
 
 def adapt_network(model: Layer, weights: Mapping[str, Any]) -> bool:
     """Give the network the tables, ties and adapters of the run that has stored these `weights`. True if it changes."""
-    return take_shapes(model, weights) | adapters.share_adapters(model, weights)
+    return take_shapes(model, weights) | share_adapters(model, weights)
 
 
 def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:

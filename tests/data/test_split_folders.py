@@ -7,8 +7,8 @@ from editions import as_released
 from PIL import Image
 from refusals import refused
 
-from mpitrain.compat.editions import rules_of
 from mpitrain.data import load
+from mpitrain.data.editions import rules_of
 from mpitrain.data.loading.folders import in_parts
 
 

@@ -11,9 +11,9 @@ from network_checksums import built
 from stored_runs import files_in, final_metrics
 
 from mpitrain import nn, virtual
-from mpitrain.compat.run_texts import is_network_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants
+from mpitrain.training.upgrade.run_texts import is_network_of
 
 HERE = Path(__file__).parent
 CHECKSUMS = json.loads((HERE / "a2523c3/networks.json").read_text())

@@ -17,12 +17,12 @@ from stored_runs import final_metrics
 
 import mpitrain
 from mpitrain import Learner, StepTrainer, Trainer, nn
-from mpitrain.compat.tables import resize
 from mpitrain.data import Features
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import SGD
+from mpitrain.training.upgrade.tables import resize
 
 HERE = Path(__file__).parent
 RUNS = {

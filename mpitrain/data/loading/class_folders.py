@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.compat.editions import Rules
+from mpitrain.data.editions import Rules
 from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.folders import (

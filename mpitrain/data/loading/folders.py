@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
-from mpitrain.compat.editions import Rules
+from mpitrain.data.editions import Rules
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from mpitrain.compat.editions import Rules
+from mpitrain.data.editions import Rules
 from mpitrain.data.loading.cache import Cache, Draft, Entry
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes

@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
-from mpitrain.compat.editions import EDITION
+from mpitrain.data.editions import EDITION
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import Form, SampleKind

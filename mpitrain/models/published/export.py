@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.compat.editions import rules_of
+from mpitrain.data.editions import rules_of
 from mpitrain.data.samples.preprocessing import (
     PROCESSOR,
     WHOLE_PROCESSOR,

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.compat.adapters import share_adapters
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
@@ -19,6 +18,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
 from mpitrain.models.forecast import rollout_of
+from mpitrain.nn.old_adapters import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice

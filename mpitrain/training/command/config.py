@@ -13,8 +13,8 @@ from typing import Any
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
-from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
+from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.folders import is_pattern, root_of
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team

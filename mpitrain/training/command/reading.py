@@ -3,8 +3,8 @@
 from dataclasses import replace
 from pathlib import Path
 
-from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import locate
+from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.data.samples.schema import Schema

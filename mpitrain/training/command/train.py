@@ -6,8 +6,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import notes_of
+from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError

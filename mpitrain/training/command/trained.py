@@ -9,8 +9,6 @@ from typing import Any, NamedTuple, overload
 
 import numpy as np
 
-from mpitrain.compat.run_texts import is_network_of
-from mpitrain.compat.tables import resize
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
@@ -36,6 +34,8 @@ from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newes
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
+from mpitrain.training.upgrade.run_texts import is_network_of
+from mpitrain.training.upgrade.tables import resize
 from mpitrain.world import World
 
 HOST = find("cpu")

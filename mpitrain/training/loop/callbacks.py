@@ -6,13 +6,13 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from mpitrain.compat.best import best_without_loss
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer.base import StepDone
+from mpitrain.training.upgrade.best import best_without_loss
 
 if TYPE_CHECKING:
     from mpitrain.training.loop.run import Run

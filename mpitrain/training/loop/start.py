@@ -1,27 +1,26 @@
 """How every run starts or continues, from the command line and from a program alike.
 
 1. `open_folder` locks the folder and finds its newest whole checkpoint. The command line builds its trainer from that.
-2. `resume` lets compat/runs.py adapt the trainer, checks that the checkpoint is of the same run, and loads it.
+2. `resume` checks that the checkpoint is of the same run, and loads it. If not, upgrade/runs.py may adapt the trainer.
 
 description/changes.py says what makes it another run. The learning rate, the clipping and the content of the data may
 change, with a warning, but only if steps are left: else the stored result would pass for that of the new ones.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mpitrain.compat.runs import upgrade
-from mpitrain.engines.agreement import agreed, from_rank_0, text_of
+from mpitrain.engines.agreement import agreed, first_rank, from_rank_0, text_of
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
-from mpitrain.training.description.changes import Change
+from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.store.checkpoint import Checkpoint
+from mpitrain.training.store.checkpoint import Checkpoint, run_notes
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.folder_lock import watch_lock
 from mpitrain.training.store.run_folder import RunFolder
@@ -29,6 +28,7 @@ from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
+from mpitrain.training.upgrade.runs import upgrade
 from mpitrain.world import World
 
 
@@ -75,7 +75,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     saved, world = folder.saved, trainer.world
     if saved is None:
         return []
-    found = upgrade(trainer, saved)
+    notes = _notes_of(world, saved)
+    found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: allowed_changes(found, folder.files.path))
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
@@ -99,6 +100,22 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         changed.append("the data have changed since")
         folder.new_data = True
     return changed
+
+
+def _notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
+    """Return the plain values that the loop has saved; none if they are damaged, which the loop reports. Collective."""
+    return run_notes(saved.state.broadcast(world, {"run"} & set(saved.state.keys)).get("run"))
+
+
+def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
+    """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
+    run, stored, world = trainer.description, saved.origin.description, trainer.world
+    other_data = run.caller == "program" and data_differ(world, trainer.samples, trainer.shown, saved.origin.data)
+    if not other_data and notes.get("whole_fields") is False and "text" not in stored:
+        found = list(changes(stored, run))
+        if first_rank(world, not all(change.allowed for change in found)) is None:
+            return found
+    return upgrade(trainer, saved, notes, other_data)
 
 
 def allowed_changes(found: Iterable[Change], folder: Path) -> list[str]:

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.compat.migrations import migrate_epoch
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
@@ -50,6 +49,7 @@ from mpitrain.training.store.checkpoint import (
     write_weights,
 )
 from mpitrain.training.store.folder_lock import check_attempt
+from mpitrain.training.store.migrations import migrate_epoch
 from mpitrain.training.store.summary_file import merge_summaries, without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort

@@ -32,7 +32,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from mpitrain.compat.migrations import FORMAT1_FOLDER, from_format1, migrate
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, text_of, vector_from
@@ -49,6 +48,7 @@ from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.formats import FORMAT, Manifest, refuse_newer
+from mpitrain.training.store.migrations import FORMAT1_FOLDER, from_format1, migrate
 from mpitrain.training.store.rank_files import EXPECTED, RankFiles, file_name
 from mpitrain.training.store.run_folder import (
     BEST,
@@ -599,6 +599,13 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
             f"{'; '.join(dict.fromkeys(faults))}; no other checkpoint is there: start a new run", agreed=True
         )
     return None
+
+
+def run_notes(saved: Any) -> dict[str, Any]:
+    """Return the plain values in the entry "run" of a state. There are none if it is None, or damaged."""
+    with suppress(*FAULTS, TypeError):
+        return {} if saved is None else dict(json.loads(np.asarray(saved).tobytes()))
+    return {}
 
 
 def mean_of_rows(rows: np.ndarray) -> np.ndarray:

@@ -14,7 +14,7 @@
     12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node;
          in the metrics a line for each failure; in the schema the role of each column
 
-compat/migrations.py turns each into the next, and tests/released/ has stored samples of each.
+migrations.py turns each into the next, and tests/released/ has stored samples of each.
 """
 
 from pathlib import Path

@@ -30,7 +30,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TextIO
 
-from mpitrain.compat.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
@@ -50,6 +49,7 @@ from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking,
 from mpitrain.training.store.folder_lock import LOCK, FolderLock, check_attempt, unwatch_lock
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
+from mpitrain.training.store.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""

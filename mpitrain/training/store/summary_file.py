@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from mpitrain.compat.migrations import migrate_summary
 from mpitrain.files import read_json
+from mpitrain.training.store.migrations import migrate_summary
 
 ADDED = "mpitrain.callbacks"
 

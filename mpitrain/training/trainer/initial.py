@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.compat.adapters import with_own_adapters
 from mpitrain.data import Stream, share
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.protocols import Form
@@ -25,6 +24,7 @@ from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, take_shapes
 from mpitrain.nn.notes import notes_on
+from mpitrain.nn.old_adapters import with_own_adapters
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
 from mpitrain.tape.traced import flattened

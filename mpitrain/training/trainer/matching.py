@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.compat.editions import EDITION
+from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics

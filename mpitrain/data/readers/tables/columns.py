@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.compat.editions import Rules
+from mpitrain.data.editions import Rules
 from mpitrain.data.readers.tables import cells, dates
 from mpitrain.data.samples.schema import ColumnKind
 

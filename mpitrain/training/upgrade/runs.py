@@ -4,19 +4,15 @@ The command line builds its trainer from the checkpoint. A program has built its
 `upgrade` finds the run's samples, changes the network, and then gives each learner what has changed, in one step.
 """
 
-import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from mpitrain.compat.run_texts import Built, text_changes
-from mpitrain.compat.tables import has_same_options, resize
 from mpitrain.data.catalogue import reader_of
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
@@ -29,20 +25,25 @@ from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.initial import Start, schema_of_run
 from mpitrain.training.trainer.matching import scaled_as
 from mpitrain.training.trainer.same_data import data_differ, known_by
+from mpitrain.training.upgrade.run_texts import Built, text_changes
+from mpitrain.training.upgrade.tables import has_same_options, resize
 
 Say = Callable[[str], None]
 
 
-def upgrade(trainer: BaseTrainer, saved: Checkpoint) -> Iterator[Change]:
-    """Adapt a trainer to the run of a checkpoint, and return what still differs between the two. Collective."""
+def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], other_data: bool) -> Iterator[Change]:
+    """Adapt a trainer to the run of a checkpoint, and return what still differs between the two. Collective.
+
+    `notes` are the checkpoint's `run_notes`. `other_data` says whether a program's samples differ from the run's.
+    """
 
     def say(text: str) -> None:
         if trainer.world.rank == 0:
             logger.warning("%s: %s", saved.path, text)
 
     if trainer.description.caller == "program":
-        _adapt(trainer, saved, say)
-    _keep_whole_fields(trainer, saved, say)
+        _adapt(trainer, saved, other_data, say)
+    _keep_whole_fields(trainer, notes, say)
     run, stored = trainer.description, saved.origin.description
     if run.caller == "program" and "text" in stored and not run.own_step:
         return text_changes(
@@ -51,9 +52,9 @@ def upgrade(trainer: BaseTrainer, saved: Checkpoint) -> Iterator[Change]:
     return changes(stored, run)
 
 
-def _adapt(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
+def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) -> None:
     world, today, stored = trainer.world, trainer.samples, Weights(saved, latest=True)
-    samples, shown = _samples_of_run(trainer, saved)
+    samples, shown = _samples_of_run(trainer, saved) if other_data else (today, trainer.shown)
     if _meaning(schema_in(samples)) != _meaning(schema_in(today)):
         say("the run goes on with its data as it has read them so far; a new run reads them otherwise")
     weights, is_resized = agreed(world, stored.stand_ins), False
@@ -103,16 +104,15 @@ def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple
     since, they are the trainer's as they are.
     """
     world, today, checksum = trainer.world, trainer.samples, saved.origin.data
-    if data_differ(world, today, trainer.shown, checksum):
-        schema = agreed(world, lambda: read_schema(saved))
-        for other in (
-            partial(_read_again, today, schema),
-            lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)),
-        ):
-            if (samples := agreed(world, other)) is not None:
-                shown = known_by(world, samples)
-                if not data_differ(world, samples, shown, checksum):
-                    return samples, shown
+    schema = agreed(world, lambda: read_schema(saved))
+    for other in (
+        partial(_read_again, today, schema),
+        lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)),
+    ):
+        if (samples := agreed(world, other)) is not None:
+            shown = known_by(world, samples)
+            if not data_differ(world, samples, shown, checksum):
+                return samples, shown
     return today, trainer.shown
 
 
@@ -158,13 +158,9 @@ def _gained_dropout(model: Layer, origin: Origin) -> list[Attention]:
     return [one for path, one in descendants(model) if isinstance(one, Attention) and one.dropout and path not in had]
 
 
-def _keep_whole_fields(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
-    """Let the loss stay a sum over each field, if a release up to 0.3.0 has begun the run. Collective."""
-    own: dict[str, Any] = {}
-    for text in saved.state.broadcast(trainer.world, {"run"} & set(saved.state.keys)).values():
-        with suppress(*FAULTS, TypeError):  # the loop reports that
-            own = dict(json.loads(text.tobytes()))
-    if own.get("whole_fields", True) and trainer.batches.count_whole_fields() and "whole_fields" not in own:
+def _keep_whole_fields(trainer: BaseTrainer, notes: Mapping[str, Any], say: Say) -> None:
+    """Let the loss stay a sum over each field, if a release up to 0.3.0 has begun the run."""
+    if notes.get("whole_fields", True) and trainer.batches.count_whole_fields() and "whole_fields" not in notes:
         say(
             "the run keeps the loss that it began with, a sum over each field. Its RMSE so far was too large by the "
             "root of a field's size, and is right from here on"

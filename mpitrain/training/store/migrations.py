@@ -1,4 +1,4 @@
-"""The migrations from each format of a run's folder to the next; training/store/formats.py lists the formats.
+"""The migrations from each format of a run's folder to the next; formats.py lists the formats.
 
 They work in memory: to open a run never changes its files.
 """
