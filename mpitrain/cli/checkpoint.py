@@ -161,6 +161,7 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         arrays, schema = weights_of(run, saved, best)[0], schema_of_run(saved, saved.origin.samples)
     else:
         from mpitrain.nn import in_torch
+        from mpitrain.onnx.export import random_samples
 
         if not RunFolder(run).config.exists():
             raise UsageError(
@@ -170,7 +171,7 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         network = saved_network(SoloWorld(), run, best=best)
         assert network.form is not None
         weights, schema = {name: check_finite(np.asarray(one)) for name, one in network.weights.items()}, network.schema
-        arrays = dict(in_torch(network.model, weights, network.form.shape[-1]))
+        arrays = dict(in_torch(network.model, weights, network.form.shape[-1], inputs=random_samples(network.form)))
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
     metadata = metadata_of(schema)
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds), metadata))

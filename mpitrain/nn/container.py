@@ -513,7 +513,7 @@ class Identity(Layer):
 
     def _declare(self) -> Declaration:
         return Declaration(
-            lambda x, scope: x, is_differentiable=True, mixes="nothing", packs=True, cut="elements", role="reshape"
+            lambda x, scope: x, is_differentiable=True, mixes="nothing", packs=True, cut="elements", role="identity"
         )
 
 

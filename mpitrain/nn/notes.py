@@ -20,7 +20,7 @@ class HasValues(Protocol):
 
 
 class WeightNotes(NamedTuple):
-    """The notes on the values of one layer. The last two stay when it is bound to other arrays; see `rebind`.
+    """The notes on the values of one layer. Some stay when it is bound to other arrays; see `rebind`.
 
     Attributes:
         frozen: The parameters that do not learn: nobody reads their gradients.
@@ -32,6 +32,8 @@ class WeightNotes(NamedTuple):
         stored: Weights in files, from which every trainer starts; see stored_weights.py.
         scaling: Of a whole network: the `Scaling` of its training data, for `predict`.
         precision: Of a whole network: that in which `predict` computes.
+        input_shapes: Of a whole network: the shape and the type of each input of one sample of its trainer.
+        trained: A trainer has taken steps with them.
     """
 
     frozen: frozenset[str] = frozenset()
@@ -43,6 +45,8 @@ class WeightNotes(NamedTuple):
     stored: Mapping[str, Any] | None = None
     scaling: Any = None
     precision: str = "fp32"
+    input_shapes: tuple[tuple[tuple[int, ...], str], ...] = ()
+    trained: bool = False
 
 
 NO_NOTES = WeightNotes()
@@ -126,4 +130,4 @@ def rebind(layer: Any, *arrays: Mapping[str, Array]) -> None:
         return
     annotate(layer, **NO_NOTES._asdict())  # the `bind` of a container leaves its own values as they are
     layer.bind(*arrays)
-    annotate(layer, stored=old.stored, scaling=old.scaling)
+    annotate(layer, stored=old.stored, scaling=old.scaling, input_shapes=old.input_shapes)

@@ -155,7 +155,7 @@ def _needs_floats(layer: Layer) -> bool:
     """Return whether the first layer is known to compute with its input. Others may take integers as ids."""
     declared = declaration_of(layer)
     children = [(child, declaration_of(child)) for child in layer.children().values()]
-    working = [child for child, its in children if its.role != "reshape" or its.definition is None]
+    working = [child for child, its in children if its.role not in ("flatten", "identity") or its.definition is None]
     if declared.joins:
         return bool(working) and all(map(_needs_floats, working[:1] if declared.joins == "chain" else working))
     return bool(declared.definition or declared.operator) and not children and declared.role != "table"

@@ -24,7 +24,7 @@ from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
-from mpitrain.parallel.sequence import check_divisible
+from mpitrain.parallel.sequence import check_divisible, check_subclasses
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.world import Event, World
@@ -58,7 +58,7 @@ class ModelPartition:
         entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]
         if groups["expert"].size > 1:
             check_frozen_alike(model, frozen)
-        experts = experts_in(model)
+        experts, written = experts_in(model), model
         try:
             if self.ring is not None:  # before it gets a part of the inputs
                 check_divisible(model)
@@ -67,6 +67,8 @@ class ModelPartition:
         except UsageError as error:
             other = nearest(mesh.sides, meshes(mesh.world.size), partial(fits, model, parts=entry.parts))
             raise UsageError(f"{error}; the nearest mesh that fits is {other}", agreed=True) from None
+        if self.ring is not None:
+            check_subclasses(written, inputs, self.ring)
         self.split = cutting
         if cutting is None:
             parts = [model]

@@ -30,21 +30,28 @@ from mpitrain.array import Array, namespace
 from mpitrain.collectives import ring
 from mpitrain.collectives.steps import Step
 from mpitrain.data import share
+from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
+from mpitrain.generators import global_states, seeded
 from mpitrain.memory import empty
-from mpitrain.nn.container import descendants
-from mpitrain.nn.cost import pass_flops
-from mpitrain.nn.declaration import declaration_of
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.container import descendants, subclasses_in
+from mpitrain.nn.cost import pass_flops, try_forward, watching
+from mpitrain.nn.declaration import declaration_of, says_positionwise
+from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Heads, Positions, spans
+from mpitrain.nn.probe import probe_of
 from mpitrain.ops.attention import Variant, band_of, pairs_seen
 from mpitrain.ops.cast import wide_type
+from mpitrain.tape.traced import mapped
 from mpitrain.world import Work, World
 
 KEYS, GRADIENTS = 0, 1
 """The tags of the messages."""
+
+PROBED_LENGTH = 512
+"""The longest sequence on which a subclass is tried."""
 
 UNSEEN = -1e30
 """The logsumexp of a query that has seen no key yet. It is finite, so that two of them can be subtracted."""
@@ -212,6 +219,55 @@ def check_divisible(model: Layer) -> None:
                 f"class positionwise = True; else use a mesh without sequence",
                 agreed=True,
             )
+
+
+def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
+    """Raise `UsageError` if a subclass computes something else on the pieces of a sequence than on all. Collective.
+
+    Its code may well suit pieces, as an `attend` that scales the queries does. So a copy tries it, in both passes.
+    `inputs` are one rank's part of a sample.
+    """
+    found = subclasses_in(model)
+    paths = [path for path, layer in found.items() if not (layer.children() or says_positionwise(layer))]
+    if not paths:
+        return
+    probe, seen = probe_of(model), dict[str, Any]()
+    layers = {path: layer for path, layer in descendants(probe) if path in paths}
+    with seeded(()), np.errstate(all="ignore"), watching(layers, lambda path, x, *_: seen.update({path: x})):
+        x = mapped(lambda one: one.astype(float if one.dtype.kind == "f" else one.dtype), inputs)
+        try_forward(probe, x, INFERENCE._replace(samples=np.arange(1)))
+    for path, x in {repr(found[path]): (path, x) for path, x in seen.items()}.values():
+        if (
+            x.dtype.kind == "f"
+            and x.ndim > 2
+            and first_rank(world, _differs_in_pieces(found[path], x, world)) is not None
+        ):
+            raise UsageError(
+                f"sequence: {path} is a {type(found[path]).__name__}, whose code gives other results on pieces of a "
+                f"sequence, expected code that finds its positions in call.positions or variant.starts; or use a mesh "
+                f"without sequence",
+                agreed=True,
+            )
+
+
+def _differs_in_pieces(layer: Layer, like: np.ndarray, world: World) -> bool:
+    """Return whether a layer's result or gradient on this rank's pieces is not that of the whole. Collective."""
+    length = min(max(2, (like.shape[1] - 1) * world.size), PROBED_LENGTH, getattr(layer, "longest", PROBED_LENGTH))
+    positions = RingAttention(world, length, lambda flops: None, lambda work: work.wait())
+    x = np.random.default_rng(0).standard_normal((1, length, *like.shape[2:]))
+    probe = probe_of(layer, lambda unit: True)
+
+    def passes(x: np.ndarray, positions: Positions | None) -> tuple[Array, Array]:
+        y, context = probe.forward(x.copy(), Call(False, samples=np.arange(1), positions=positions))
+        return y, probe.backward(context, np.cos(y))
+
+    with seeded(()):
+        before = global_states()
+        whole = passes(x, None)
+        if global_states() != before:  # its results differ anyway
+            return False
+    pairs = zip(positions.take(whole), passes(positions.take(x), positions), strict=True)
+    return not all(a is None or np.allclose(a, b, rtol=1e-4, atol=1e-5, equal_nan=True) for a, b in pairs)
 
 
 def drawn(size: int) -> str:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data import Images, epoch_order, share
+from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import (
     IGNORED,
     Batch,
@@ -31,12 +32,17 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
+from mpitrain.generators import BORROWED, global_states, seeded
 from mpitrain.graph import Graph
+from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
+
+HELD_OUT = -1
+"""Stands for the epoch in the seed of held-out samples, which are the same in every evaluation."""
 
 COUNTED_AT_ONCE = 64
 """Held-out graphs that are read together to count their rows."""
@@ -153,7 +159,7 @@ class Batches:
         self._held_out: list[Batch] = []
         self.slab = SlabSamples.of(samples, self.mesh)
         self._source: Any = samples if self.slab is None else self.slab.samples
-        self._held_out = [self._masked(self._source.test_batch(slice(0, 1)))] if samples.test_count else []
+        self._held_out = [self._masked(self._read_held_out(slice(0, 1)))] if samples.test_count else []
         self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
         has_graphs = any(isinstance(batch.inputs, Graph) for batch in self._held_out)
@@ -177,13 +183,16 @@ class Batches:
     def _begins_with_masks(self) -> bool:
         count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
         parts = (slice(start, min(start + at_once, count)) for start in range(0, max(1, count), at_once))
-        batches = (self._masked(self._source.test_batch(part)) for part in parts)
+        batches = (self._masked(self._read_held_out(part)) for part in parts)
         found = any(batch.mask is not None or batch.target_mask is not None for batch in batches)
         return found if self.slab is None else bool(self.mesh["space"].allreduce(np.array([int(found)]), "max")[0])
 
+    def _read_held_out(self, part: slice) -> Any:
+        return self._source.test_batch(part)
+
     def held_out(self, part: slice) -> Batch:
         """Read some held-out samples; of fields that are split, this rank's slab."""
-        return _weighted(self._marked(self.checked(self._source.test_batch(part))), self._held_out_rows)
+        return _weighted(self._marked(self.checked(self._read_held_out(part))), self._held_out_rows)
 
     def example(self) -> Batch:
         """Return the first held-out sample, with the shapes that it has on one rank."""
@@ -245,7 +254,7 @@ class Batches:
         own = share(self.samples.test_count, self.mesh.place(OWN_SAMPLES), self.ranks)
         counts = count_named_rows(self._held_out[0].targets[:0])
         for start in own[::COUNTED_AT_ONCE]:
-            batch = self._masked(self.samples.test_batch(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
+            batch = self._masked(self._read_held_out(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
             counts += count_named_rows(batch.targets)
         self._held_out_rows = np.asarray(self.mesh[OWN_SAMPLES].allreduce(counts))
 
@@ -365,13 +374,42 @@ class Batches:
 
 
 class PartBatches(Batches):
-    """The batches of a reproducible run: each microbatch is one of a fixed number of parts, by this rank's `turns`."""
+    """The batches of a reproducible run: each microbatch is one of a fixed number of parts, by this rank's `turns`.
+
+    A program's samples are read with the global generators seeded. A thread cannot do that while the program runs. So
+    they are read ahead only until they first draw from these.
+    """
 
     def __init__(self, *arguments: Any, turns: Turns, **options: Any):
         self.turns = turns
         options["microbatches"] = len(turns.own)
         super().__init__(*arguments, **options)
         self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
+        self._may_draw = isinstance(self.samples, DatasetSamples) or not is_built_in(self.samples)
+        if self._may_draw and self._ahead is not None:
+            self._ahead.read = self._read_unless_random
+
+    def _read_held_out(self, part: slice) -> Any:
+        with seeded((self.seed, HELD_OUT), part.start):
+            return super()._read_held_out(part)
+
+    def _read_unless_random(self, place: int) -> Batch | None:
+        with BORROWED:
+            before = global_states()
+            batch = self._read(place)
+            return batch if global_states() == before else None
+
+    def _take(self, step: int, number: int) -> Batch:
+        if not self._may_draw:
+            return super()._take(step, number)
+        place = step * self.microbatches + number
+        if self._ahead is not None:
+            if (batch := self._ahead.take(place)) is not None:
+                return batch
+            self.close()
+            self._ahead = None
+        with seeded((self.seed, step // self.steps_an_epoch), self.dealt(step, number).samples.tolist()):
+            return self._read(place)
 
     def order(self, number: int) -> int:
         return self.turns.parts if (part := self.turns.own[number]) is None else part

@@ -11,6 +11,7 @@ from mpitrain.data.samples.batch import Batch, as_batch, count_samples
 from mpitrain.data.samples.protocols import Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
 from mpitrain.errors import UsageError
+from mpitrain.generators import reseed
 from mpitrain.graph import Graph
 
 
@@ -68,6 +69,12 @@ class Items:
     dataset: Any
     numbers: Sequence[int] | np.ndarray
 
+    def read(self, number: int) -> Any:
+        """Return an item. In a reproducible run, its random numbers do not depend on the items before it."""
+        if type(self.dataset) not in (list, tuple):
+            reseed(number)
+        return self.dataset[number]
+
 
 @dataclass(frozen=True, eq=False)
 class DatasetSamples:
@@ -99,8 +106,8 @@ class DatasetSamples:
         if not numbers:  # a rank without samples needs the shapes
             return self._batch(self.train, slice(1)).rows(slice(0))
         if self.collate is not None:
-            return as_batch(self.collate([items.dataset[number] for number in numbers]), self.name)
-        found = [items.dataset[number] for number in numbers]
+            return as_batch(self.collate([items.read(number) for number in numbers]), self.name)
+        found = [items.read(number) for number in numbers]
         if all(isinstance(item, tuple | list) and len(item) == 2 and isinstance(item[0], Graph) for item in found):
             if self.length is not None:
                 raise UsageError(f"{self.name}: length {self.length}: expected none for graphs, which are not padded")

@@ -27,10 +27,19 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
 from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network
+from mpitrain.training.description.forward import describe_edits, sketch_forward
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.inference.frozen_network import check_finite
 from mpitrain.training.inference.prediction import Predictor
-from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newest_in, open_weights, read_schema
+from mpitrain.training.store.checkpoint import (
+    Checkpoint,
+    Weights,
+    below,
+    newest_in,
+    open_weights,
+    read_schema,
+    run_notes,
+)
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
@@ -193,6 +202,10 @@ def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: 
         logger.warning(
             "%s: the weights fit, but the model's layers or their settings differ from the run's%s", run, how
         )
+    elif not name:  # without single values, which a callback may have changed in this model during the training
+        forward = {key: sketch for key, sketch in sketch_forward(model).items() if sketch[0] != "value"}
+        if edits := describe_edits(run_notes(checkpoint.state.find("run")), name, forward):
+            logger.warning("%s: %s", run, edits)
 
 
 def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:

@@ -19,6 +19,7 @@ from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.training.description.changes import Change, changes
+from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, run_notes
 from mpitrain.training.store.damage import reading
@@ -78,6 +79,9 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     notes = _notes_of(world, saved)
     found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: allowed_changes(found, folder.files.path))
+    for name, learner in trainer._learners.items() if world.rank == 0 else ():
+        if edits := describe_edits(notes, name, learner.forward):
+            logger.warning("%s: %s; to train this one from the start, choose another folder", saved.path, edits)
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
 
@@ -96,7 +100,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     left = agreed(world, load)
     if left and world.rank == 0:
         logger.warning("%s: not carried over, since this strategy has none: %s", saved.path, ", ".join(left))
-    if data_differ(world, trainer.samples, trainer.shown, saved.origin.data):
+    if data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options):
         changed.append("the data have changed since")
         folder.new_data = True
     return changed
@@ -110,7 +114,9 @@ def _notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
 def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
     """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
     run, stored, world = trainer.description, saved.origin.description, trainer.world
-    other_data = run.caller == "program" and data_differ(world, trainer.samples, trainer.shown, saved.origin.data)
+    other_data = run.caller == "program" and data_differ(
+        world, trainer.samples, trainer.shown, saved.origin.data, trainer.options
+    )
     if not other_data and notes.get("whole_fields") is False and "text" not in stored:
         found = list(changes(stored, run))
         if first_rank(world, not all(change.allowed for change in found)) is None:

@@ -166,12 +166,14 @@ class TrainingLoop(Run):
     def checkpoint_state(self) -> dict[str, Any]:
         """Return this rank's share of a checkpoint. Collective."""
         state, totals = state_of(self.trainer), self._all_totals()
+        forwards = {name: learner.forward for name, learner in self.trainer._learners.items()}
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
+            due |= {"forward": forwards} if any(forwards.values()) else {}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
             text = json.dumps(plain | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
@@ -228,9 +230,7 @@ class TrainingLoop(Run):
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
         self._description = stored(trainer.description)
-        self._data = (
-            fingerprint(trainer.samples, trainer.shown) if world.rank == 0 else ""
-        )  # which writes the manifests
+        self._data = fingerprint(trainer.samples, trainer.shown, trainer.options) if world.rank == 0 else ""
         self._written = 0.0  # by so many ranks
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))

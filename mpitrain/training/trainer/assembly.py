@@ -26,6 +26,7 @@ from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.modules.graph_rows import check_takes_graphs
+from mpitrain.nn.notes import annotate
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.ops.product_precision import lack_of_integers
@@ -41,8 +42,10 @@ from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.parallel.update import GroupSettings, Update
+from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
 from mpitrain.training.description import rules
+from mpitrain.training.description.forward import Sketches, sketch_forward
 from mpitrain.training.description.network import Component, describe_network, settings_of
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
@@ -60,6 +63,7 @@ from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
+from mpitrain.training.trainer.model_checks import compare_ranks, unused_code
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.purity import is_pure
@@ -102,6 +106,7 @@ class Assembly(NamedTuple):
         samples: The samples, normalised as the starting weights expect it.
         shown: Some numbers by which they are known.
         positions: The number of predictions that a sample has.
+        forward: The sketches of the model's custom code and constants, before any of it has run.
     """
 
     run: Description
@@ -109,6 +114,7 @@ class Assembly(NamedTuple):
     samples: Any
     shown: tuple[float, ...]
     positions: int
+    forward: Sketches
 
 
 class FirstSample(NamedTuple):
@@ -156,8 +162,11 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         prepare(world, run)
     if world.rank == 0:
         describe_start(start)
+        for warning in unused_code(model, mesh):
+            logger.warning("%s", warning)
+    written, forward = model, sketch_forward(model)
     samples = start.samples
-    shown = known_by(world, samples, mesh)
+    shown = known_by(world, samples, mesh, options)
     if (schema := schema_in(samples)) is not None and not run.own_step:
         given = given._replace(model=(model := unrolled(model, schema.forecast)))
     try:
@@ -195,7 +204,11 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy)
     if not run.own_step and _needs_probe(replica.objective, options, mesh):
         passes.probe = CouplingProbe(replica)
-    return Assembly(run, passes, samples, shown, first.positions)
+    if run.caller == "program":
+        compare_ranks(mesh, written, run.learners[0].network, forward, start.weights)
+    if all(isinstance(one, np.ndarray) for one in flattened(first.inputs)[0]):
+        annotate(model, input_shapes=tuple((one.shape, one.dtype.name) for one in flattened(first.inputs)[0]))
+    return Assembly(run, passes, samples, shown, first.positions, forward)
 
 
 def warn_without_integers(world: World, precision: str) -> None:

@@ -121,7 +121,7 @@ class BaseTrainer(ABC):
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
-        shown = known_by(self.world, samples, self.mesh)
+        shown = known_by(self.world, samples, self.mesh, self.options)
         for learner in self._learners.values():
             learner.take(samples, shown)
         self._connect()
@@ -133,6 +133,8 @@ class BaseTrainer(ABC):
     def _count_steps(self, done: int, together: bool = True) -> None:
         """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
         self.done = done
+        for learner in self._learners.values():
+            learner.replica.mark_trained()
         if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):
             return
         self._checks_gradients = False

@@ -54,6 +54,7 @@ class BoundLearner:
         descent: Takes its steps, with the passes and the strategy.
         shown: Some numbers by which the samples are known.
         positions: The number of predictions that a sample has.
+        forward: The sketches of the model's custom code and constants.
     """
 
     def __init__(self, world: World, run: Description, given: Ingredients):
@@ -61,7 +62,7 @@ class BoundLearner:
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
-        self._run, self.passes, samples, shown, self.positions = assemble(self.world, run, given)
+        self._run, self.passes, samples, shown, self.positions, self.forward = assemble(self.world, run, given)
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision
         self.passes.clock.slowdown = float(given.slowdown)

@@ -171,7 +171,7 @@ def _own_start(model: Layer, initial: Initial, reinitialise: str | Sequence[str]
         weights = Without({**weights, **matched.changed}, drawn)
         start = Start(weights, matched.samples, matched.notes, matched.warnings)
     if initial is None:
-        return _with_notes_on_loaded(model, start)
+        return _with_notes_on_loaded(model, start, drawn)
     kept = layout.only(layout.parameters.keys() - drawn)
     kept = replace(kept, buffers=tuple(buffer for buffer in layout.buffers if buffer.name not in drawn))
     try:
@@ -226,15 +226,28 @@ def _loaded(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
     return weights, schema
 
 
-def _with_notes_on_loaded(model: Layer, start: Start) -> Start:
+def _with_notes_on_loaded(model: Layer, start: Start, drawn: Collection[str]) -> Start:
     """Add what a trainer without `initial` does with the weights that its network has."""
     names = [parameter.name for parameter in model.parameters()]
+    if lost := next(_dropped(model, start, drawn), ""):
+        start = start._replace(warnings=[lost, *start.warnings])
     if any(notes_on(layer).stored for _, layer in leaves(model)):
         return start  # as everybody expects of a published model
     if taken := sum(name in start.weights for name in names):
         note = f"the training starts from the loaded weights, for {taken} of {len(names)} parameters"
         return start._replace(notes=[note, *start.notes])
-    if notes_on(model).loaded:
-        warning = "the training starts from random weights: to keep those of load_weights, pass them as initial="
-        return start._replace(warnings=[warning, *start.warnings])
     return start
+
+
+def _dropped(model: Layer, start: Start, drawn: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each part that loses trained or loaded weights, unless they are to be `drawn` anew."""
+    for path, layer in descendants(model):
+        notes, part = notes_on(layer), f" for {path}" * bool(path)
+        names = {joined(path, one.name) for one in layer.parameters()} if notes.trained or notes.loaded else set()
+        if notes.trained and names.difference(drawn):
+            yield (
+                f"this trainer starts anew{part}, not from the weights that an earlier one has trained, unless it "
+                f"continues a run's folder: to keep them, pass initial=dict(earlier.weights()), or that folder"
+            )
+        elif names.difference(drawn) and not any(name in start.weights for name in names):
+            yield f"the training starts from random weights{part}: to keep those of load_weights, pass them as initial="

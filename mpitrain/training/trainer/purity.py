@@ -4,14 +4,14 @@ The answer errs on the side of no: an array, a world or any other object may be 
 """
 
 import dis
-from collections.abc import Iterator
 from functools import partial
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 
 from mpitrain.nn.layer import is_plain
+from mpitrain.training.description.reach import instructions
 
 LIBRARIES = frozenset(("cupy", "math", "mpitrain", "numpy", "scipy"))
 WITH_EFFECTS = frozenset(("init", "input", "open", "print", "random"))
@@ -34,7 +34,7 @@ def is_pure(thing: Any, seen: frozenset[int] = frozenset()) -> bool:
         reached += [cell.cell_contents for cell in thing.__closure__ or ()]
     except ValueError:  # a variable that has no value yet
         return False
-    for step in _instructions(thing.__code__):
+    for step in instructions(thing.__code__):
         is_outer = step.opname == "STORE_DEREF" and step.argval in thing.__code__.co_freevars
         if is_outer or step.opname in ("STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME"):
             return False
@@ -47,11 +47,3 @@ def is_pure(thing: Any, seen: frozenset[int] = frozenset()) -> bool:
 
 def _is_library(module: str | None) -> bool:
     return module is not None and module.partition(".")[0] in LIBRARIES and "random" not in module
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    """Yield the instructions of a function, and of the functions and comprehensions in it."""
-    yield from dis.get_instructions(code)
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _instructions(inner)

@@ -165,6 +165,7 @@ class Replica:
     """
 
     counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
+    _is_trained = False
     skips_unused = False  # see `skip_unused`
     slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
@@ -254,12 +255,21 @@ class Replica:
                 stored = notes_on(layer).stored
                 layer.values = Guarded({}, [], "this model is cut into parts for the ranks of a mesh")
                 annotate(layer, stored=stored)
-            annotate(layer, loaded=False, schema=None)
+            annotate(layer, loaded=False, schema=None, trained=False)
             layers[id(layer)] = layer
         annotate(whole, scaling=scaling)
         self._whole, self._addresses = whole, frozenset(layers)
         self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
         self._learning = [bound for bound in self._bindings if bound.gradients]
+
+    def mark_trained(self) -> None:
+        """Note with the layers that their weights are trained, so that the next trainer does not drop them unawares."""
+        if not self._is_trained and not self.is_rebound:
+            self._is_trained = True
+            for bound in self._bindings:
+                if bound.layer.parameters():
+                    annotate(bound.layer, trained=True)
+            self._bindings = [bound._replace(values=bound.layer.values) for bound in self._bindings]
 
     def use(self, whole: Layer, task: Task, scaling: Scaling) -> None:
         """Take the task and the scaling of some samples, and `own` the layers of the `whole` network."""

@@ -2,6 +2,7 @@
 
 import hashlib
 import math
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -11,12 +12,14 @@ from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
+from mpitrain.generators import seeded
 from mpitrain.graph import Graph, arrays_of, as_graph
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
-from mpitrain.training.batches import name_of
+from mpitrain.training.batches import HELD_OUT, name_of
+from mpitrain.training.description.options import Options
 from mpitrain.world import World
 
 LARGE_FIELD = 1 << 18
@@ -38,7 +41,12 @@ def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
 
 
-def known_by(world: World, samples: Any, mesh: Mesh | None = None) -> tuple[float, ...]:
+def _seeded(options: Options) -> AbstractContextManager[None]:
+    """Return the context in which samples are read: in a reproducible run, with the same augmentation each time."""
+    return seeded((options.seed, HELD_OUT) if options.reproducible else None)
+
+
+def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) -> tuple[float, ...]:
     """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
     train on what others hold out.
 
@@ -49,14 +57,16 @@ def known_by(world: World, samples: Any, mesh: Mesh | None = None) -> tuple[floa
     slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
     if samples.test_count:
         source = samples if slab is None else slab.samples
-        sums = _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+        with _seeded(options):
+            sums = _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
     if slab is not None and sums:
         total = slab.slabs.world.allreduce(np.array(sums)).tolist()
         sums = total if slab.cuts_targets else [total[0], *sums[1:]]
     own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
     first = []
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
-        first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
+        with _seeded(options):
+            first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
     shown = np.array([*own, *first])
     differs = not np.allclose(shown, world.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
     if first_rank(world, differs) is not None:
@@ -69,7 +79,7 @@ def known_by(world: World, samples: Any, mesh: Mesh | None = None) -> tuple[floa
     return tuple(own.tolist())
 
 
-def fingerprint(samples: Any, shown: tuple[float, ...], whole: bool = False) -> str:
+def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole: bool = False) -> str:
     """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over.
 
     Of large fields only the middle row is read. Runs of 0.4.0 and before have read them `whole`.
@@ -80,7 +90,8 @@ def fingerprint(samples: Any, shown: tuple[float, ...], whole: bool = False) -> 
     if not isinstance(samples, Stream):
         spread = np.arange(0, samples.count, -(-samples.count // 256))
         for start in range(0, len(spread), 16):  # inputs may be large
-            inputs, targets, *_ = samples.batch(spread[start : start + 16])
+            with _seeded(options):
+                inputs, targets, *_ = samples.batch(spread[start : start + 16])
             if (graph := as_graph(inputs, name_of(samples))) is None:
                 arrays = [_stated(packed_targets(targets, inputs, name_of(samples)))]
             else:
@@ -89,7 +100,11 @@ def fingerprint(samples: Any, shown: tuple[float, ...], whole: bool = False) -> 
     return digest.hexdigest()[:8]
 
 
-def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str) -> bool:
+def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str, options: Options) -> bool:
     """Return whether rank 0's samples have another `fingerprint` than a stored `checksum`, if any. Collective."""
-    differ = world.rank == 0 and checksum and all(checksum != fingerprint(samples, shown, one) for one in (False, True))
+    differ = (
+        world.rank == 0
+        and checksum
+        and all(checksum != fingerprint(samples, shown, options, one) for one in (False, True))
+    )
     return bool(world.allreduce(np.array([int(bool(differ))]), "max")[0])

@@ -213,6 +213,7 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[st
 
     buffers, frozen, sources = agreed(learner.world, look)  # nothing has changed so far
     _load_frozen(learner, *frozen)
+    replica.mark_trained()
     learner.passes.continue_at(done)
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}

@@ -110,8 +110,8 @@ def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple
         lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)),
     ):
         if (samples := agreed(world, other)) is not None:
-            shown = known_by(world, samples)
-            if not data_differ(world, samples, shown, checksum):
+            shown = known_by(world, samples, None, trainer.options)
+            if not data_differ(world, samples, shown, checksum, trainer.options):
                 return samples, shown
     return today, trainer.shown
 

@@ -1,0 +1,68 @@
+"""The global random generators of Python, NumPy and PyTorch, from which a program's code may draw.
+
+PyTorch's counts once the program has imported it. Threads and virtual ranks share all three, so whoever borrows them
+holds a lock, and must not wait for another rank meanwhile.
+"""
+
+import pickle
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from hashlib import blake2b
+from threading import RLock
+from typing import Any
+
+import numpy as np
+
+BORROWED = RLock()
+
+_KEY: ContextVar[tuple[Any, ...] | None] = ContextVar("key", default=None)
+
+
+def _of_torch() -> Any:
+    return getattr(sys.modules.get("torch"), "default_generator", None)
+
+
+def global_states() -> dict[str, bytes]:
+    """Return the state of each global generator by its name, to see later whether something has drawn from it."""
+    with BORROWED:
+        found = {
+            "random": pickle.dumps(random.getstate()),
+            "np.random": pickle.dumps(np.random.get_state(legacy=False)),
+        }
+        return found if (torch := _of_torch()) is None else found | {"torch": torch.get_state().numpy().tobytes()}
+
+
+@contextmanager
+def seeded(key: tuple[Any, ...] | None, part: Any = None) -> Iterator[None]:
+    """Seed the global generators by a `key` and a `part` of its work, and put them back at the end.
+
+    Without a key this does nothing.
+    """
+    if key is None:
+        yield
+        return
+    with BORROWED:
+        torch, token = _of_torch(), _KEY.set(key)
+        states = random.getstate(), np.random.get_state(legacy=False), torch and torch.get_state()
+        try:
+            reseed(part)
+            yield
+        finally:
+            _KEY.reset(token)
+            random.setstate(states[0])
+            np.random.set_state(states[1])
+            if torch is not None:
+                torch.set_state(states[2])
+
+
+def reseed(part: Any) -> None:
+    """Seed the global generators for another `part` of the work, if this runs within `seeded`."""
+    if (key := _KEY.get()) is not None:
+        digest = blake2b(repr((key, part)).encode(), digest_size=12).digest()
+        random.seed(int.from_bytes(digest[:4]))  # all three are Mersenne Twisters, so each needs another seed
+        np.random.seed(int.from_bytes(digest[4:8]))
+        if (torch := _of_torch()) is not None:
+            torch.manual_seed(int.from_bytes(digest[8:]))

@@ -1,0 +1,109 @@
+"""Warnings that the model which trains is not the one that its author may think. None of them changes a number."""
+
+import json
+import pickle
+import random
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.wording import listed
+from mpitrain.engines.agreement import first_text, text_of
+from mpitrain.generators import global_states
+from mpitrain.log import logger
+from mpitrain.nn.container import descendants, subclasses_in
+from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.modules.outline import Group, Inlined
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
+from mpitrain.training.description.network import Network
+from mpitrain.training.description.reach import Reach, instructions
+from mpitrain.world import World
+
+GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+
+READING = ("batch", "batch_of_epoch", "__getitem__", "__call__", "train", "dataset", "collate", "transforms")
+"""The methods that make a batch, and the attributes that lead to them through `from_dataset` and PyTorch's classes."""
+
+
+def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
+    """Yield a warning for custom code that no pass will run, and for subclasses that the mesh cannot share."""
+    layers = dict(descendants(model))
+    for path, layer in layers.items():
+        kind, where = type(layer).__name__, path or "the model"
+        is_called = path and isinstance(layers.get(path.rpartition(".")[0]), Inlined | Group)
+        if "forward" in vars(layer) and not layer.children():
+            yield f"{where}: a trainer does not use a forward that is set on the object; write a subclass of {kind}"
+        if not (is_called or isinstance(layer, Inlined)) and type(layer).__call__ is not Layer.__call__:
+            yield f"{where}: a trainer calls {kind}.forward here, and not its __call__; put that code into a Module"
+    whole = {type(layer).__name__: declaration_of(layer) for layer in subclasses_in(model).values()}
+    for kind, declared in whole.items():
+        side = "expert" if declared.role == "experts" else "tensor"
+        if mesh.sides[side] > 1:
+            yield f"{side}: {kind} overrides {' and '.join(declared.overridden)}, so these ranks do not divide it"
+
+
+def compare_ranks(mesh: Mesh, model: Layer, network: Network, forward: Sketches, given: Collection[str]) -> None:
+    """Warn if some rank has other layers, code or constants than the first. `given` weights were loaded. Collective."""
+    layers = {f"layer {path}" if path else "the model": ["value", repr(one)] for path, one in network.layers.items()}
+    found = _differing_from_first(mesh.world, {**forward, **sketch_starts(model, given), **layers})
+    late = _differing_from_first(mesh["data"], sketch_forward(model, drawn_late=True) if forward else {})
+    names = found or late
+    line = first_text(mesh.world, f"{listed(names, 5)} (first on rank {mesh.world.rank})" if names else "")
+    if line and mesh.world.rank == 0:
+        logger.warning(
+            "the ranks compute different functions: they differ in %s, expected one model on all; draw "
+            "constants with one seed, as np.random.default_rng(0) does; the training goes on",
+            line,
+        )
+
+
+def _differing_from_first(world: World, own: Sketches) -> list[str]:
+    return list(differing(json.loads(text_of(world, json.dumps(own))), own)) if world.size > 1 else []
+
+
+class RandomnessWatch:
+    """Looks for random numbers that the seed of a reproducible run does not decide, up to the end of its first step."""
+
+    def __init__(self, model: Layer, samples: Any):
+        reached = {f"the model's {name}": thing for name, thing in reach_of(model).found.items()}
+        reached |= Reach({"samples": samples}, READING).found
+        self._unseeded = [
+            f"a generator without a seed in {name}" for name in reached if _makes_generator(reached[name])
+        ]
+        self._generators = {
+            name: one for name, one in reached.items() if type(one) in GENERATORS and "__self__" not in name
+        }
+        self._before = self._states()
+
+    def _states(self) -> dict[str, bytes]:
+        return {name: pickle.dumps(generator) for name, generator in self._generators.items()}
+
+    @contextmanager
+    def passes(self, world: World) -> Iterator[None]:
+        """Watch the passes of the first step, and warn after them. Collective."""
+        world.barrier()  # virtual ranks share the global generators, and their programs may still be drawing
+        before = self._before | global_states()
+        yield
+        after = self._states() | global_states()
+        names = [name for name, state in before.items() if after[name] != state] + self._unseeded
+        if (line := first_text(world, listed(names, 5) if names else "")) and world.rank == 0:
+            logger.warning(
+                "reproducible: a step draws random numbers from %s, so its bits depend on the ranks and on restarts; "
+                "in a data set, draw from np.random, random or torch; in a model, from self.random or call.seed",
+                line,
+            )
+
+
+def _makes_generator(function: Any) -> bool:
+    """Return whether this is a function that calls `default_rng()` or the like without an argument."""
+    steps = instructions(function.__code__) if isinstance(function, FunctionType) else []
+    return any(
+        name.argval in ("default_rng", "RandomState", "Random") and "CALL" in call.opname and not call.arg
+        for name, call in pairwise(step for step in steps if step.opname != "PUSH_NULL")
+    )
