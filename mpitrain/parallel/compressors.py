@@ -234,7 +234,9 @@ class PowerSGD(Compressor):
         self.rights = random.standard_normal(sum(rank * columns for _, (_, columns) in self.matrices), np.float32)
 
     def pack(self, vector: Array) -> Array:
-        return np.concatenate(self._factors(vector, lambda factor: factor)).view(np.uint8)
+        return (
+            np.concatenate(self._factors(vector, lambda factor: factor)).astype(np.float32, copy=False).view(np.uint8)
+        )
 
     def add(self, packed: Array, out: Array, factor: float) -> None:
         numbers = packed.view(np.float32)
@@ -275,8 +277,9 @@ class PowerSGD(Compressor):
         for left in self._cut(flat, 0):
             assign(left, orthonormal(to_host(left)))
         rights = [reproducible_product(matrix.T, left) for matrix, left in zip(pairs, self._cut(flat, 0), strict=True)]
-        self.rights = combined(np.concatenate([right.ravel() for right in rights]) if rights else self.rights)
-        return flat, self.rights
+        joined = combined(np.concatenate([right.ravel() for right in rights]) if rights else self.rights)
+        self.rights = joined.astype(np.float32, copy=False)  # a resume reads them into this type
+        return flat, joined
 
     def _cut(self, factors: Array, side: int) -> Iterator[Array]:
         """The factors of each matrix."""
