@@ -26,9 +26,22 @@
 #include "numbers.cuh"
 #include "warp.cuh"
 
+// Two streamed tiles of the widest heads exceed the 64 KiB of shared memory that a T4 has. So they take turns in one place.
+template <int WIDTH>
+constexpr bool IN_TURNS = WIDTH > 128;
+
+// Load a streamed tile in the place of the other one, by the whole block.
+template <typename Load>
+__device__ void take_turn(Load load_tile) {
+    __syncthreads();
+    load_tile();
+    __syncthreads();
+}
+
 template <int WIDTH, int OWN, typename T>
 __device__ void forward(Forward<T> arrays, Shape shape, float *room) {
-    const Tile<WIDTH> owned{room}, keys{owned.numbers + WARPS * OWN * owned.ROW}, values{keys.numbers + LANES * keys.ROW};
+    const Tile<WIDTH> owned{room}, keys{owned.numbers + WARPS * OWN * owned.ROW};
+    const Tile<WIDTH> values{keys.numbers + (IN_TURNS<WIDTH> ? 0 : LANES * keys.ROW)};
     const int lane = threadIdx.x % LANES, warp = threadIdx.x / LANES, mine = warp * OWN;
     float *turn = values.numbers + LANES * values.ROW + mine * LANES;
     const int first = blockIdx.x * WARPS * OWN, seen = shape.end_of_keys(first, WARPS * OWN);
@@ -41,9 +54,11 @@ __device__ void forward(Forward<T> arrays, Shape shape, float *room) {
     for (int r = 0; r < OWN; ++r)
         largest[r] = -infinity();
     for (int start = shape.first_key(first) / LANES * LANES; start < seen; start += LANES) {
+        const auto load_values = [&] { load(values, LANES, shape.of_keys(arrays.v, arrays.v_stride, key_head), start); };
         __syncthreads();  // the last tile is done with
         load(keys, LANES, shape.of_keys(arrays.k, arrays.k_stride, key_head), start);
-        load(values, LANES, shape.of_keys(arrays.v, arrays.v_stride, key_head), start);
+        if constexpr (!IN_TURNS<WIDTH>)
+            load_values();
         __syncthreads();
         const unsigned int kept =
             shape.dropout.bits(OWN, [&](int r) { return shape.dropout.keeps(head, first + mine + r, start + lane); });
@@ -63,6 +78,8 @@ __device__ void forward(Forward<T> arrays, Shape shape, float *room) {
             for (int c = 0; c < WIDTH / LANES; ++c)
                 sums[r][c] *= shrunk;
         }
+        if constexpr (IN_TURNS<WIDTH>)
+            take_turn(load_values);
         add_products(scores, turn, values, sums);
     }
 #pragma unroll
@@ -94,7 +111,8 @@ __device__ void write_deltas(Rows<const T> y, Rows<const T> dy, float *delta, in
 template <bool KEYS, int WIDTH, int OWN, typename T>
 __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
     const Tile<WIDTH> owned{room}, owned_too{owned.numbers + WARPS * OWN * owned.ROW};
-    const Tile<WIDTH> others{owned_too.numbers + WARPS * OWN * owned.ROW}, others_too{others.numbers + LANES * owned.ROW};
+    const Tile<WIDTH> others{owned_too.numbers + WARPS * OWN * owned.ROW};
+    const Tile<WIDTH> others_too{others.numbers + (IN_TURNS<WIDTH> ? 0 : LANES * owned.ROW)};
     const int lane = threadIdx.x % LANES, mine = threadIdx.x / LANES * OWN;
     float *turn = others_too.numbers + LANES * owned.ROW + mine * LANES;
     const int first = blockIdx.x * WARPS * OWN;
@@ -104,18 +122,19 @@ __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
     const int end = KEYS ? shape.end_of_queries(first, WARPS * OWN) : shape.end_of_keys(first, WARPS * OWN);
     const int key_head = KEYS ? blockIdx.y : blockIdx.y % shape.key_heads;
     int head = blockIdx.y;
-    const auto load_keys = [&](Tile<WIDTH> k, Tile<WIDTH> v, int rows, int start) {
-        load(k, rows, shape.of_keys(arrays.k, arrays.k_stride, key_head), start);
-        load(v, rows, shape.of_keys(arrays.v, arrays.v_stride, key_head), start);
+    const auto load_k_or_q = [&](bool of_keys, Tile<WIDTH> tile, int rows, int start) {
+        if (of_keys)
+            load(tile, rows, shape.of_keys(arrays.k, arrays.k_stride, key_head), start);
+        else
+            load(tile, rows, shape.of_queries(arrays.q, arrays.q_stride, head), start, shape.scale * LOG2E);
     };
-    const auto load_queries = [&](Tile<WIDTH> q, Tile<WIDTH> dy, int rows, int start) {
-        load(q, rows, shape.of_queries(arrays.q, arrays.q_stride, head), start, shape.scale * LOG2E);
-        load(dy, rows, shape.of_results(arrays.dy, head), start);
+    const auto load_v_or_dy = [&](bool of_keys, Tile<WIDTH> tile, int rows, int start) {
+        load(tile, rows, of_keys ? shape.of_keys(arrays.v, arrays.v_stride, key_head) : shape.of_results(arrays.dy, head),
+             start);
     };
-    if constexpr (KEYS) {
-        load_keys(owned, owned_too, WARPS * OWN, first);
-    } else {
-        load_queries(owned, owned_too, WARPS * OWN, first);
+    load_k_or_q(KEYS, owned, WARPS * OWN, first);
+    load_v_or_dy(KEYS, owned_too, WARPS * OWN, first);
+    if constexpr (!KEYS) {
         write_deltas(shape.of_results(arrays.y, head), shape.of_results(arrays.dy, head),
                      shape.per_query(arrays.delta, head), first + mine, OWN);
     }
@@ -125,18 +144,19 @@ __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
         const float *logsumexp = shape.per_query(arrays.logsumexp, head), *delta = shape.per_query(arrays.delta, head);
         for (int start = begin; start < end; start += LANES) {
             __syncthreads();  // the last tile is done with
-            if constexpr (KEYS)
-                load_queries(others, others_too, LANES, start);
-            else
-                load_keys(others, others_too, LANES, start);
+            if constexpr (!IN_TURNS<WIDTH>)
+                load_k_or_q(!KEYS, others, LANES, start);
+            load_v_or_dy(!KEYS, others_too, LANES, start);
             __syncthreads();
             const unsigned int kept = shape.dropout.bits(OWN, [&](int r) {
                 const int own = first + mine + r, other = start + lane;
                 return shape.dropout.keeps(head, KEYS ? other : own, KEYS ? own : other);
             });
             float chances[OWN], moves[OWN];
-            multiply(owned, others, chances);
             multiply(owned_too, others_too, moves);
+            if constexpr (IN_TURNS<WIDTH>)
+                take_turn([&] { load_k_or_q(!KEYS, others, LANES, start); });
+            multiply(owned, others, chances);
 #pragma unroll
             for (int r = 0; r < OWN; ++r) {
                 const int own = first + mine + r, other = start + lane;
@@ -148,6 +168,8 @@ __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
                 chances[r] = chance * factor;
             }
             add_products(moves, turn, others, sums);
+            if constexpr (KEYS && IN_TURNS<WIDTH>)
+                take_turn([&] { load_v_or_dy(!KEYS, others_too, LANES, start); });
             if constexpr (KEYS)
                 add_products(chances, turn, others_too, value_sums);
         }
@@ -161,7 +183,7 @@ __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
 }
 
 // The blocks for which a multiprocessor keeps registers. Half types come here only with heads so wide, or on devices so
-// old, that shared memory holds no more than three.
+// old, that shared memory seldom holds more than three.
 #define BLOCKS(T) (sizeof(T) == 2 ? 3 : 4)
 
 #define ATTENTION(DTYPE, T, WIDTH, OWN)                                                                            \

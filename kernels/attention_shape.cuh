@@ -1,8 +1,8 @@
 // What the kernels of attention are told of its arrays and its shape, and who sees whom.
 //
-// A block works on sample blockIdx.z and head blockIdx.y. Row i of a sample starts at (sample * length + i) * stride, or
-// at (starts[sample] + i) * stride if samples are packed; head h is h * width behind that. Query head h uses key head
-// h mod key_heads.
+// A block works on sample first_sample + blockIdx.z and head blockIdx.y. Row i of a sample starts at (sample * length + i)
+// * stride, or at (starts[sample] + i) * stride if samples are packed; head h is h * width behind that. Query head h uses
+// key head h mod key_heads.
 
 #include "numbers.cuh"
 #include "philox.cuh"
@@ -25,12 +25,12 @@ struct Rows {
 // The dropout of the weights; see WeightDropout in mpitrain/ops/dropout.py. A level of 0 is none.
 struct WeightDropout {
     const long long *counters, *heads;  // the counters are the step, then the number of each sample
-    unsigned int level, key0, key1, first_query, first_key;
+    unsigned int level, key0, key1, first_sample, first_query, first_key;
     float scale;
 
     // Draw 16 bits for each of the keys at the positions 8 * eighth, ..., 8 * eighth + 7.
     __device__ Words draw(int head, int query, unsigned int eighth) const {
-        const unsigned long long sample = counters[1 + blockIdx.z];
+        const unsigned long long sample = counters[1 + first_sample + blockIdx.z];
         return philox({{eighth, (unsigned int)sample, first_query + query, (unsigned int)counters[0]}},
                       key0 + (unsigned int)heads[head], key1 + (unsigned int)(sample >> 32));
     }
@@ -76,10 +76,12 @@ struct Shape {
     float scale, cap;  // a cap of 0 is none
     float per_cap;     // 1 / cap
     WeightDropout dropout;
+    unsigned int first_sample;  // of this launch
 
     // Of this block's sample:
-    int batch = starts ? 0 : blockIdx.z, first_row = starts ? starts[blockIdx.z] : 0;
-    int queries = starts ? starts[blockIdx.z + 1] - first_row : query_rows, keys = starts ? queries : key_rows;
+    unsigned int sample = first_sample + blockIdx.z;
+    int batch = starts ? 0 : sample, first_row = starts ? starts[sample] : 0;
+    int queries = starts ? starts[sample + 1] - first_row : query_rows, keys = starts ? queries : key_rows;
 
     // Return one head of this block's sample, in an array like q, like y (which is contiguous), or like k.
     template <typename T>
@@ -100,7 +102,7 @@ struct Shape {
         return array + ((long long)batch * heads + head) * query_rows + first_row;
     }
 
-    __device__ bool is_real(int key) const { return key < keys && (!mask || mask[blockIdx.z * mask_stride + key]); }
+    __device__ bool is_real(int key) const { return key < keys && (!mask || mask[sample * mask_stride + key]); }
     __device__ bool sees(int query, int key) const {
         return query < queries && low <= key - query && key - query <= high && is_real(key);
     }
@@ -142,10 +144,11 @@ struct Backward {
     const int *starts, const bool *mask, const long long *counters, const long long *head_numbers,                 \
         long long mask_stride, int queries, int keys, int heads, int key_heads, int width, int low, int high,      \
         float scale, float cap, float per_cap, unsigned int level, unsigned int key0, unsigned int key1,           \
-        unsigned int first_query, unsigned int first_key, float kept_scale
+        unsigned int first_query, unsigned int first_key, float kept_scale, unsigned int first_sample
 #define SHAPED                                                                                                     \
     Shape{starts, mask, mask_stride, queries, keys, heads, key_heads, width, low, high, scale, cap, per_cap,       \
-          {counters, head_numbers, level, key0, key1, first_query, first_key, kept_scale}}
+          {counters, head_numbers, level, key0, key1, first_sample, first_query, first_key, kept_scale},                 \
+          first_sample}
 #define FORWARD(T)                                                                                                 \
     const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride, long long k_stride,            \
         long long v_stride, SHAPE

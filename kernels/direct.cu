@@ -64,12 +64,14 @@ __device__ void direct_input_gradient(const T *dy, const T *weight, T *dx, Windo
 }
 
 // parts[blockIdx.y, place and channel of the group, o]: the block's windows are those of its threads y, which shared
-// memory joins, 32 results wide and 8 threads deep.
+// memory joins, 32 results wide and 8 threads deep. The grid's x counts weights and columns of 32 results, since a large
+// window has more weights than y or z can count.
 template <typename T>
 __device__ void direct_weight_gradient(const T *x, const T *dy, wide<T> *parts, Window window, int inputs, int outputs,
                                        unsigned count) {
     __shared__ wide<T> sums[8][32];
-    const int o = blockIdx.x * 32 + threadIdx.x, place = blockIdx.z / inputs, c = blockIdx.z - place * inputs;
+    const int columns = (outputs + 31) / 32, weights = gridDim.x / columns, weight = blockIdx.x / columns;
+    const int o = blockIdx.x % columns * 32 + threadIdx.x, place = weight / inputs, c = weight - place * inputs;
     const int of_group = outputs / (window.channels / inputs), channel = o / of_group * inputs + c;
     const int a = place / window.kernel_across, b = place - a * window.kernel_across;
     wide<T> sum = 0;
@@ -84,7 +86,7 @@ __device__ void direct_weight_gradient(const T *x, const T *dy, wide<T> *parts, 
     if (threadIdx.y == 0 && o < outputs) {
         for (int other = 1; other < 8; ++other)
             sum += sums[other][threadIdx.x];
-        parts[((long long)blockIdx.y * gridDim.z + blockIdx.z) * outputs + o] = sum;
+        parts[((long long)blockIdx.y * weights + weight) * outputs + o] = sum;
     }
 }
 

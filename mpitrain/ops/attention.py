@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
@@ -111,6 +112,7 @@ FILE, TENSOR_FILE = "attention.cu", "attention_tensor.cu"
 OWN = {32: 8, 64: 8, 128: 4, 256: 2}  # rows that a warp owns, by the width of a head, rounded up
 TENSOR_OWN, TENSOR_WIDEST = 16, 128
 WARPS, LANES = 4, 32  # of a block; as many rows as lanes stream past it at a time
+_MOST_BLOCKS = 65_535  # along y and z of a grid
 DTYPES = ("float32", "float16", "bfloat16")
 NO_DROPOUT = WeightDropout(0, (0, 0), 0, NULL, NULL)
 
@@ -144,7 +146,11 @@ def _launch(xp: ModuleType, name: str, owned: Array, bounds: Bounds | None, args
     if bounds is not None:
         samples, rows = len(bounds.starts) - 1, bounds.longest
     file, kernel, each, shared = _kernel(name, owned.dtype, width, _has_tensor_cores(xp, owned.device.id))
-    launch(xp, file, kernel, (-(-rows // each), heads, samples), WARPS * LANES, args, shared)
+    if heads > _MOST_BLOCKS:
+        raise UsageError(f"attention on a GPU: {heads:,} heads, expected at most {_MOST_BLOCKS:,}; make them samples")
+    for first in range(0, samples, _MOST_BLOCKS):
+        grid = -(-rows // each), heads, min(samples - first, _MOST_BLOCKS)
+        launch(xp, file, kernel, grid, WARPS * LANES, (*args, np.uint32(first)), shared)
 
 
 @cache
@@ -166,7 +172,8 @@ def _kernel(name: str, dtype: np.dtype[Any], width: int, has_tensor_cores: bool)
     # Rows of tiles are padded. The forward owns one tile and streams two, the backward has two of each.
     row = 2 * (wide + 8) if tensor else 4 * (wide + 4)
     streamed = 2 * LANES if tensor and name == "forward" and wide <= 64 else LANES
-    tiles = row * ((1 if name == "forward" else 2) * owned + 2 * streamed)
+    places = 1 if wide > 128 else 2  # for streamed tiles: see IN_TURNS
+    tiles = row * ((1 if name == "forward" else 2) * owned + places * streamed)
     floats = LANES * (2 if tensor else owned)  # logsumexp and delta of the streamed rows, or the transposed factors
     file, kind = (TENSOR_FILE, "attention_tensor") if tensor else (FILE, "attention")
     return file, f"{kind}_{name}_{wide}_{type_name(dtype)}", owned, tiles + 4 * floats
@@ -175,7 +182,7 @@ def _kernel(name: str, dtype: np.dtype[Any], width: int, has_tensor_cores: bool)
 def _shape(
     xp: ModuleType, q: Array, k: Array, scale: float, causal: bool, mask: Array | None, variant: Variant
 ) -> tuple[Any, ...]:
-    """Return the arguments that kernels/attention_shape.cuh calls SHAPE."""
+    """Return the arguments that kernels/attention_shape.cuh calls SHAPE, but for the last."""
     window, cap, dropout, starts, bounds = variant
     level, key, _, counters, heads = dropout or NO_DROPOUT
     mask, mask_stride = (NULL, 0) if mask is None else (xp.ascontiguousarray(mask), mask.shape[1])

@@ -431,7 +431,7 @@ def _weight_gradient_on_device(x: Array, dy: Array, window: Window, inputs: int)
     given = xp.ascontiguousarray(x), xp.ascontiguousarray(dy)
     arguments = (*given, partial, *numbers, np.int32(inputs), np.int32(outputs), np.uint32(rows))
     name = f"direct_weight_gradient_{type_name(dy.dtype)}"
-    launch(xp, FILE, name, (columns, split, weights), (32, 8), arguments)
+    launch(xp, FILE, name, (weights * columns, split), (32, 8), arguments)
     return partial.sum(axis=0)
 
 

@@ -30,6 +30,7 @@ TILE = 1 << 16  # elements; logits and gradient in float32 are half of a core's 
 # On a device a row waits in shared memory for the gradient, if two blocks with such rows find room in a multiprocessor
 # of an H100 (228 KiB, of which each block takes 1 KiB for itself).
 MOST_HELD = 112 << 10  # bytes
+_STATIC = 1 << 10  # bytes of shared memory that the kernel takes beside the row: so many in float64, else half
 PIECES = 4  # of 16 bytes for a thread, in rows that are long enough
 
 
@@ -139,7 +140,7 @@ def _on_gpu(
     packed = in_packs(stride, logits, gradient)
     pieces = units_of(classes, logits, packed)
     threads = min(max(-(-pieces // (32 * PIECES)), 1) * 32, 1024)
-    held = classes * logits.itemsize <= min(attribute(logits, "MaxSharedMemoryPerBlockOptin"), MOST_HELD)
+    held = classes * logits.itemsize <= min(attribute(logits, "MaxSharedMemoryPerBlockOptin") - _STATIC, MOST_HELD)
     scales = (NULL, wide.type(scale)) if namespace(scale) is np else (scale, wide.type(0))
     target = (*scales, wide.type(smoothing), np.int64(ignore or 0), np.int32(ignore is not None))
     launch(

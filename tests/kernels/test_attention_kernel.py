@@ -135,6 +135,17 @@ def test_packed_samples_have_the_bits_of_each_alone(dtype, plain):
             np.testing.assert_array_equal(whole[:, rows] if whole.ndim == 4 else whole[..., rows], part)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_more_samples_than_a_grid_holds_have_the_same_bits(monkeypatch, dtype, is_packed):
+    bounds = Bounds(guarded(np.array([0, 2, 5, 9], np.int32)).array, 4) if is_packed else None
+    variant = Variant(dropout=DROPOUT._replace(samples=np.array([7, 1, 4])), bounds=bounds)
+    given = *inputs(dtype, (1, 9, 9, 1, 8) if is_packed else (3, 4, 4, 1, 8)), False, ~np.eye(3, 4, dtype=bool), variant
+    expected = on_device(*given)
+    monkeypatch.setattr(module, "_MOST_BLOCKS", 2)
+    np.testing.assert_equal(on_device(*given), expected)
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("window", [30, 31, 32, 33, 46, 47, 48, 49, 63, 64, 65])
 def test_the_edges_of_tiles_that_need_no_mask(window):

@@ -73,3 +73,13 @@ def test_kernels_are_their_numpy_twins(case, dtype, start):
                 np.testing.assert_array_equal(one, other)
             direct.direct_weight_gradient(images.array, slopes.array, found_gradient.array, window, True)
         np.testing.assert_array_equal(found_gradient.numbers(), 2 * gradient)
+
+
+@pytest.mark.thorough
+@pytest.mark.emulated_only
+def test_a_window_with_more_weights_than_a_grid_is_deep():
+    """With one window and a dy of 1, the gradient is the image."""
+    x = np.random.default_rng(0).standard_normal((1, 256, 256, 2), np.float32)
+    dy, found = guarded(np.ones((1, 1, 1, 2), np.float32)), guarded(np.zeros((256, 256, 1, 2), np.float32))
+    direct.direct_weight_gradient(guarded(x).array, dy.array, found.array, Window.of(256), False)
+    np.testing.assert_array_equal(found.numbers().reshape(x.shape), x)

@@ -28,6 +28,8 @@ def test_compiles_without_spills(architecture, file):
     kernels = compile_(source(file), options(file), architecture)
     assert kernels
     assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == []
+    if "extern __shared__" in source(file):  # the emulated device must not permit more than a GPU has left
+        assert max(memory.shared for memory in kernels.values()) <= RawModule(code=source(file))._static
 
 
 @pytest.mark.gate
