@@ -5,6 +5,7 @@ inside and never mix with them (ndarray.py); CUDA sources are built by g++ and r
 kernels/cuda_on_cpu.h). It is for tests: nothing here is fast, and what CuPy refuses is refused.
 """
 
+from functools import partial
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -44,8 +45,12 @@ def asarray(a: Any, dtype: Any = None, order: Any = None, *, blocking: bool = Fa
             return a
         capture.record_result(host, lambda: a._host, (a._host,))
         return ndarray._of(host)
-    capture.check_host_apart()
-    return ndarray._of(np.array(a, dtype, order=order or "K"))
+    host = np.array(a, dtype, order=order or "K")
+    if host.ndim:
+        capture.check_host_apart()
+    else:  # CuPy gives a single number to a kernel, as an argument
+        capture.record(partial(host.fill, host[()]))
+    return ndarray._of(host)
 
 
 def array(obj: Any, dtype: Any = None, copy: bool = True, order: Any = "K", ndmin: int = 0) -> ndarray:

@@ -12,7 +12,7 @@ def gemm(gemm: Any, a: Any, b: Any, c: Any, scale: float, accumulate: bool) -> N
     rows, columns, inner, count = gemm.sizes
     shapes = (count, rows, inner), (count, inner, columns), (count, rows, columns)
     left, right, out = map(_read, (a, b, c), (gemm.a, gemm.b, gemm.c), gemm.offsets, shapes)
-    wide = np.float64 if out.itemsize == 8 else np.float32
+    wide = out.dtype if out.itemsize >= 8 else np.float32
 
     def work() -> None:
         with np.errstate(all="ignore"):
@@ -29,6 +29,6 @@ def _read(array: Any, operand: Any, offset: int, shape: tuple[int, int, int]) ->
         raise RuntimeError("CUBLAS_STATUS_INVALID_VALUE: a leading dimension is too small")
     host = array._host[..., offset // array._host.strides[-1] :] if offset else array._host
     steps = (operand.leading, 1) if operand.transposed else (1, operand.leading)
-    bits = host.view(f"u{host.itemsize}")  # as_strided loses bfloat16
+    bits = host.view(np.uint16) if host.itemsize == 2 else host  # as_strided loses bfloat16
     strides = [step * host.itemsize for step in (operand.stride, *steps)]
     return np.lib.stride_tricks.as_strided(bits, shape, strides).view(host.dtype)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from mpitrain.emulated import capture
+from mpitrain.emulated import _limits, capture
 
 MULTIPROCESSORS = 2  # few, so that grids are small; a GPU has a hundred
 
@@ -19,8 +19,11 @@ class Device:
         if device != 0:
             raise RuntimeError("cudaErrorInvalidDevice: invalid device ordinal")
         self.id = device
-        self.attributes = {"MultiProcessorCount": MULTIPROCESSORS, "MaxSharedMemoryPerBlockOptin": 227 << 10}
-        self.compute_capability = "90"
+        self.attributes = {
+            "MultiProcessorCount": MULTIPROCESSORS,
+            "MaxSharedMemoryPerBlockOptin": _limits.played().shared,
+        }
+        self.compute_capability = str(_limits.capability)
 
     def __enter__(self) -> "Device":
         return self
@@ -127,6 +130,12 @@ class MemoryPool:
     def malloc(self, size: int) -> None:
         """For `using_allocator`."""
 
+    def set_limit(self, size: int) -> None:
+        """Do nothing: only the device has a limit."""
+
+    def free_all_blocks(self) -> None:
+        """Do nothing: it holds no memory."""
+
 
 @contextmanager
 def using_allocator(allocator: Any = None) -> Iterator[None]:
@@ -141,13 +150,19 @@ def alloc_pinned_memory(size: int) -> bytearray:
 
 def _properties(device: int) -> dict[str, Any]:
     node = platform.node().encode()
-    return {"name": b"emulated on the CPU", "uuid": node[:16].ljust(16, b"\0"), "totalGlobalMem": 1 << 30,
-            "multiProcessorCount": MULTIPROCESSORS, "major": 9, "minor": 0}  # fmt: skip
+    return {
+        "name": b"emulated on the CPU",
+        "uuid": node[:16].ljust(16, b"\0"),
+        "totalGlobalMem": _limits.played().memory,
+        "multiProcessorCount": MULTIPROCESSORS,
+        "major": _limits.capability // 10,
+        "minor": _limits.capability % 10,
+    }
 
 
 runtime = SimpleNamespace(
     getDevice=lambda: 0,
-    memGetInfo=lambda: (1 << 30, 1 << 30),
+    memGetInfo=lambda: (_limits.played().memory - _limits.pool_bytes["most"], _limits.played().memory),
     getDeviceCount=lambda: 1,
     getDeviceProperties=_properties,
     driverGetVersion=lambda: 0,

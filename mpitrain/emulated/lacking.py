@@ -34,8 +34,11 @@ def keywords(name: str) -> tuple[str, ...]:
     return _OF_UFUNCS if isinstance(getattr(np, name, None), np.ufunc) else _KEYWORDS.get(name, ())
 
 
-BY_CUBLAS = frozenset(("dot", "inner", "matmul", "tensordot"))
-"""What CuPy refuses while a graph is recorded."""
+NOT_IN_GRAPHS = {
+    **dict.fromkeys(("dot", "inner", "matmul", "tensordot"), "cuBLAS"),
+    **dict.fromkeys(("cholesky", "det", "eigh", "inv", "qr", "slogdet", "solve", "svd"), "cuSOLVER"),
+}
+"""The functions that CuPy refuses while a graph is recorded, and the library that each would call."""
 
 _SORTING = frozenset(("argpartition", "argsort", "median", "partition", "sort"))
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from mpitrain.emulated import capture
 from mpitrain.emulated.compiler import library
+from mpitrain.emulated.cuda import Device
 from mpitrain.emulated.ndarray import ndarray
 
 THREADS = 1024  # in a block
@@ -23,7 +24,6 @@ GRID = (2**31 - 1, 65535, 65535)  # blocks
 BLOCK = (1024, 1024, 64)
 SHARED = 48 << 10  # bytes a block has unless a kernel asks for more, its static ones included
 STATIC = 1 << 10  # bytes that count as a kernel's static ones, if its source has any: g++ does not tell
-MOST_SHARED = 227 << 10  # bytes; of an H100, the most that any GPU so far gives
 
 _order = threading.local()
 _locks: dict[str, threading.Lock] = {}  # by source: the block that runs keeps its state in the library
@@ -75,13 +75,15 @@ class Function:
 
     def __init__(self, name: str, launcher: Any, signature: list[str], lock: threading.Lock, static: int):
         self.name, self.max_dynamic_shared_size_bytes = name, SHARED - static
+        self.shared_size_bytes = static
         self._launcher, self._signature, self._lock = launcher, signature, lock
 
     def __call__(self, grid: Sequence[int], block: Sequence[int], args: Sequence[Any], *, shared_mem: int = 0) -> None:
         shape = (*_three(self.name, "grid", grid, GRID), *_three(self.name, "block", block, BLOCK))
         if shape[3] * shape[4] * shape[5] > THREADS:
             raise LaunchError(f"{self.name}: a block of {shape[3] * shape[4] * shape[5]} threads; at most {THREADS}")
-        most = min(self.max_dynamic_shared_size_bytes, MOST_SHARED)
+        of_device = Device().attributes["MaxSharedMemoryPerBlockOptin"]
+        most = min(self.max_dynamic_shared_size_bytes, of_device - self.shared_size_bytes)
         if shared_mem > most:
             raise LaunchError(f"{self.name}: {shared_mem} bytes of shared memory; at most {most}")
         if len(args) != len(self._signature):

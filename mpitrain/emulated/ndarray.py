@@ -13,30 +13,36 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from mpitrain.emulated import capture, lacking
+from mpitrain.emulated._limits import played, pool_bytes
 from mpitrain.emulated.cuda import Device
 
 # How much memory emulated arrays hold: the figures of CuPy's memory pool.
 
 _owners: dict[int, weakref.ref[Any]] = {}  # by id, so that two arrays over one memory count once
-_bytes = {"used": 0, "most": 0}
 
 
 def count(array: np.ndarray[Any, Any]) -> None:
-    """Takes note of the memory under an array until it is gone."""
+    """Takes note of the memory under an array until it is gone. MemoryError if the device has no room for it."""
     owner = array
-    while isinstance(owner.base, np.ndarray):
-        owner = owner.base
+    base: Any = array
+    while (base := getattr(base, "base", None)) is not None:  # `as_strided` puts another object between two arrays
+        if isinstance(base, np.ndarray):
+            owner = base
     key, nbytes = id(owner), owner.nbytes
     if key in _owners:
         return
+    if pool_bytes["used"] + nbytes > played().memory:
+        raise MemoryError(
+            f"{nbytes:,} bytes on the emulated device, which has {played().memory - pool_bytes['used']:,} left"
+        )
 
     def gone(_: Any) -> None:
         del _owners[key]
-        _bytes["used"] -= nbytes
+        pool_bytes["used"] -= nbytes
 
     _owners[key] = weakref.ref(owner, gone)
-    _bytes["used"] += nbytes
-    _bytes["most"] = max(_bytes["most"], _bytes["used"])
+    pool_bytes["used"] += nbytes
+    pool_bytes["most"] = max(pool_bytes["most"], pool_bytes["used"])
 
 
 class MemoryPool:
@@ -44,19 +50,19 @@ class MemoryPool:
 
     def used_bytes(self) -> int:
         """Bytes that arrays hold now."""
-        return _bytes["used"]
+        return pool_bytes["used"]
 
     def total_bytes(self) -> int:
         """Bytes taken from the device."""
-        return _bytes["most"]
+        return pool_bytes["most"]
 
     def free_bytes(self) -> int:
         """Return the bytes that it keeps, and no array holds."""
-        return _bytes["most"] - _bytes["used"]
+        return pool_bytes["most"] - pool_bytes["used"]
 
     def free_all_blocks(self) -> None:
         """Gives back what no array holds."""
-        _bytes["most"] = _bytes["used"]
+        pool_bytes["most"] = pool_bytes["used"]
 
 
 _pool = MemoryPool()
@@ -105,9 +111,9 @@ class ndarray(NDArrayOperatorsMixin):
 
     def __init__(self, shape: Any, dtype: Any = float, order: Any = "C"):
         host = np.empty(shape, dtype, order)
+        count(host)
         host.reshape(-1, order="A").view(np.uint8)[...] = 0xFF  # NaN, or -1: who reads it unwritten shall see
         self._host = host
-        count(host)
 
     @classmethod
     def _of(cls, host: np.ndarray[Any, Any]) -> "ndarray":
@@ -320,8 +326,10 @@ def call(function: Callable[..., Any], name: str, args: tuple[Any, ...], options
     out = given[0] if isinstance(given, tuple) and len(given) == 1 else given
     host_args = tuple(map(unwrap, args))
     lacking.check_types(name, host_args)
-    if name in lacking.BY_CUBLAS and capture.is_recording():
-        raise NotImplementedError("calling cuBLAS API during stream capture is currently unsupported")
+    if name in lacking.NOT_IN_GRAPHS and capture.is_recording():
+        raise NotImplementedError(
+            f"calling {lacking.NOT_IN_GRAPHS[name]} API during stream capture is currently unsupported"
+        )
     host_options = {option: unwrap(value) for option, value in options.items()}
     wide = name in SUMS and any(_narrow(arg) for arg in host_args)
 

@@ -22,7 +22,8 @@ GPUS, find = mock_cuda.gpus, mpitrain.device.find
 
 cupy.thread_order = lambda seed: contextlib.nullcontext()  # the interpreter finds races in any order
 cupy.synchronisations = lambda: sum(what == "host waits" for what, _ in groupby(what for what, _ in GPUS.log))
-cupy.module = mpitrain.emulated.module  # which files import for their tests of the emulated device
+# Files import these for their tests of the emulated device.
+cupy.module, cupy._limits = mpitrain.emulated.module, mpitrain.emulated._limits
 mpitrain.emulated = sys.modules["mpitrain.emulated"] = cupy
 mpitrain.device.find = lambda name, local_rank=0: find("cuda" if name == "emulated" else name, local_rank)
 os.environ["MPITRAIN_SHARE_GPU"] = "1"  # those tests ask for GPU 0 on all ranks
