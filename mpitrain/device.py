@@ -14,6 +14,7 @@ from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
 TF32 = 80  # compute capability
+_OLDEST_OF_CUDA_13 = 75  # compute capability
 
 
 class Memory(NamedTuple):
@@ -80,8 +81,8 @@ class Device:
 def find(name: str, local_rank: int = 0) -> Device:
     """The device of a rank that is `local_rank`-th on its node; on a node of many GPUs ranks take turns at them.
 
-    Makes a GPU the current device of this thread. UsageError, one line, for an unknown name, without CuPy, and
-    without a GPU.
+    Makes a GPU the current device of this thread. UsageError, one line, for an unknown name, without CuPy,
+    without a GPU, and for a GPU that is too old for CuPy's CUDA.
     """
     if name == "cpu":
         return Device(name, np)
@@ -92,6 +93,12 @@ def find(name: str, local_rank: int = 0) -> Device:
     cupy = _cupy()
     index = local_rank % _gpus(cupy)
     cupy.cuda.Device(index).use()
+    capability = int(cupy.cuda.Device(index).compute_capability)
+    if capability < _OLDEST_OF_CUDA_13 and cupy.cuda.runtime.runtimeGetVersion() >= 13000:
+        raise UsageError(
+            f"GPU {index} has compute capability {capability / 10}, but CUDA 13 needs 7.5 or later; "
+            f"pip uninstall cupy-cuda13x nvidia-nccl-cu13, then pip install 'mpitrain[cuda12]'"
+        )
     return Device(name, cupy, index)
 
 
@@ -100,7 +107,8 @@ def _cupy() -> Any:
         return import_module("cupy")
     except ImportError as error:
         raise UsageError(
-            f"device cuda needs CuPy, which cannot be imported: {_first_line(error)}; pip install 'mpitrain[cuda]'"
+            f"device cuda needs CuPy, which cannot be imported: {_first_line(error)}; pip install 'mpitrain[cuda]', "
+            f"or 'mpitrain[cuda12]' for CUDA 12 or a V100"
         ) from None
 
 

@@ -23,7 +23,7 @@ class CUDARuntimeError(RuntimeError):
 def cupy(monkeypatch):
     """A CuPy that counts `count` GPUs (an error raises) and knows which it was told to use."""
     stand_in = ModuleType("cupy")
-    stand_in.used = []
+    stand_in.used, stand_in.capability = [], "90"
 
     def count():
         if isinstance(stand_in.count, Exception):
@@ -35,7 +35,11 @@ def cupy(monkeypatch):
         runtime=SimpleNamespace(
             CUDARuntimeError=CUDARuntimeError, getDeviceCount=count, getDeviceProperties=properties.get
         ),
-        Device=lambda index: SimpleNamespace(use=lambda: stand_in.used.append(index), pci_bus_id=f"0000:{index}1:00.0"),
+        Device=lambda index: SimpleNamespace(
+            use=lambda: stand_in.used.append(index),
+            pci_bus_id=f"0000:{index}1:00.0",
+            compute_capability=stand_in.capability,
+        ),
     )
     monkeypatch.setitem(sys.modules, "cupy", stand_in)
     return stand_in
@@ -72,11 +76,21 @@ def test_ranks_take_turns_at_the_gpus_of_a_node(cupy, local_rank, index):
     assert find("cuda", local_rank).identity() == ("0000:01:00.0 01ff", "0000:11:00.0 02ff")[index]
 
 
+def test_a_v100_needs_cuda_12(cupy):
+    def found(capability, version):
+        cupy.count, cupy.capability, cupy.cuda.runtime.runtimeGetVersion = 1, capability, lambda: version
+        return find("cuda")
+
+    assert found("70", 12090) == found("75", 13000) == found("120", 13000) == Device("cuda", cupy)
+    with pytest.raises(UsageError, match=r"capability 7.0, but CUDA 13 needs 7.5 or later; .* 'mpitrain\[cuda12\]'"):
+        found("70", 13000)
+
+
 def test_no_cupy(monkeypatch):
     monkeypatch.setitem(sys.modules, "cupy", None)
     assert refused(find, "cuda") == (
         "device cuda needs CuPy, which cannot be imported: import of cupy halted; None in sys.modules; "
-        "pip install 'mpitrain[cuda]'"
+        "pip install 'mpitrain[cuda]', or 'mpitrain[cuda12]' for CUDA 12 or a V100"
     )
 
 

@@ -217,6 +217,9 @@ def gpu(report: Report) -> Judgement:
         name in faults.get("cupy", "") for name in ("cudaErrorInsufficientDriver", "cudaErrorNoDevice")
     ):
         return NOTE, "CuPy is installed, but this machine has no GPU", "to check the GPUs, run this on a node with one"
+    if refusal := faults.get("cupy", "").partition("UsageError: ")[2]:
+        text, _, mend = refusal.partition("; ")
+        return FAIL, text, mend
     if "cupy" in faults:
         return (
             FAIL,
@@ -224,7 +227,8 @@ def gpu(report: Report) -> Judgement:
             "CuPy and the driver must have the same CUDA version",
         )
     if card:
-        return NOTE, f"{card}, but CuPy is not installed: CPU only", 'pip install "mpitrain[cuda]"'
+        extra = "cuda12" if "V100" in card else "cuda"
+        return NOTE, f"{card}, but CuPy is not installed: CPU only", f'pip install "mpitrain[{extra}]"'
     return OK, 'CuPy is not installed: CPU only (with an NVIDIA GPU: pip install "mpitrain[cuda]")'
 
 
@@ -239,7 +243,7 @@ def between(report: Report) -> Judgement | None:
     if cupy["nccl"] is not None:
         return OK, f"nccl: NCCL {_version(cupy['nccl'])}; {mpi}"
     missing = f"CuPy finds no NCCL ({short(cupy['nccl_fault'])})"
-    mend = 'pip install "mpitrain[cuda]", or "mpitrain[cuda12]" for CUDA 12'
+    mend = 'pip install "mpitrain[cuda]", or "mpitrain[cuda12]" for CUDA 12 or a V100'
     return NOTE, f"{'staged, through the host' if obstacle else 'cuda_aware'}: {missing}; {mpi}", mend
 
 

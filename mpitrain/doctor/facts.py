@@ -32,8 +32,10 @@ ASK_CUPY = """
 import json
 import cupy
 from cupy.cuda import runtime
+from mpitrain.device import find
 count = runtime.getDeviceCount()
 names = {runtime.getDeviceProperties(number)["name"].decode() for number in range(count)}
+find("cuda")
 assert float(cupy.ones(3).sum()) == 3
 facts = {"count": count, "names": sorted(names), "version": cupy.__version__, "nccl": None, "nccl_fault": ""}
 try:

@@ -80,7 +80,8 @@ def test_without_a_gpu_it_says_so_and_leaves_the_page(tmp_path):
     code, out, error = run(FOLDER, PYTHONPATH=str(tmp_path))
     assert (code, out, PAGE.read_bytes()) == (2, "", before)
     assert error == (
-        "gpu-check: device cuda needs CuPy, which cannot be imported: no CuPy here; pip install 'mpitrain[cuda]'\n"
+        "gpu-check: device cuda needs CuPy, which cannot be imported: no CuPy here; pip install 'mpitrain[cuda]', "
+        "or 'mpitrain[cuda12]' for CUDA 12 or a V100\n"
     )
 
 
