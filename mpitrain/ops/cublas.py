@@ -27,7 +27,7 @@ from mpitrain.memory import empty
 from mpitrain.native import load_cublas
 from mpitrain.ops.launch import PACK, type_name
 
-TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14}
+TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14, "complex64": 4, "complex128": 5}
 """cudaDataType."""
 
 IN_FLOAT32, IN_FLOAT64, IN_TF32 = 68, 70, 77
@@ -64,7 +64,7 @@ class Gemm:
         if type_name(c.dtype) not in TYPES:
             raise TypeError(f"matmul of {c.dtype} on a GPU: expected {', '.join(TYPES)}")
         self.a, self.b, self.c, self.sizes, self.offsets = a, b, c, sizes, offsets
-        self.compute = IN_FLOAT64 if a.dtype.itemsize == 8 else IN_FLOAT32
+        self.compute = IN_FLOAT64 if a.dtype in (np.float64, np.complex128) else IN_FLOAT32
         # As ctypes passes them fastest: without `argtypes`, Python's integers are C's int.
         self.front = tuple(map(int, (a.transposed, b.transposed, *sizes[:3])))
         self.layouts = [(TYPES[type_name(x.dtype)], x.leading, c_longlong(x.stride)) for x in (a, b, c)]
@@ -240,8 +240,8 @@ def library() -> ctypes.CDLL:
 
 @lru_cache(maxsize=64)
 def _factor(number: float, compute: int) -> Any:
-    """Return a pointer to alpha or beta."""
-    return ctypes.byref((ctypes.c_double if compute == IN_FLOAT64 else ctypes.c_float)(number))
+    """Return a pointer to alpha or beta. An imaginary part of 0 follows it, for complex products."""
+    return ctypes.byref(((ctypes.c_double if compute == IN_FLOAT64 else ctypes.c_float) * 2)(number, 0))
 
 
 class Handle:
@@ -252,7 +252,7 @@ class Handle:
         self._call("cublasCreate_v2", ctypes.byref(self._handle))
         self._call("cublasSetMathMode", self._handle, SUMS_STAY_WIDE)
         self._stream: int | None = None
-        self._workspaces: dict[int, Array] = {}
+        self._workspaces: dict[int, Any] = {}
 
     def gemm(self, gemm: Gemm, a: Array, b: Array, c: Array, scale: float, accumulate: bool) -> None:
         """Set c = scale a b, or add that to c."""
@@ -270,9 +270,11 @@ class Handle:
         stream = self._xp.cuda.get_current_stream().ptr
         if stream != self._stream:
             if stream not in self._workspaces:
-                self._workspaces[stream] = self._xp.empty(WORKSPACE, np.uint8)
+                # From no pool: that of graphs may end before this handle, and any would keep a larger block for it.
+                self._xp.get_default_memory_pool().free_all_blocks()
+                self._workspaces[stream] = self._xp.cuda.Memory(WORKSPACE)
             self._call("cublasSetStream_v2", self._handle, stream)  # which forgets the workspace
-            self._call("cublasSetWorkspace_v2", self._handle, self._workspaces[stream].data.ptr, WORKSPACE)
+            self._call("cublasSetWorkspace_v2", self._handle, self._workspaces[stream].ptr, WORKSPACE)
             self._stream = stream
 
     def _call(self, name: str, *arguments: Any) -> None:

@@ -9,8 +9,9 @@ microbatch that adds to the gradients has its own graph.
     CUDA C++ Programming Guide, "CUDA Graphs"
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -74,8 +75,8 @@ class GraphedPasses(Passes):
             call = Call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
             work = partial(self._pass, call, scale, accumulate)
             results = self.graphs.run(work, given, (None if is_masked else scale, weight, accumulate))
-            if number + 1 < batches.microbatches:  # the next one may overwrite them
-                results = mapped(lambda one: one if namespace(one) is np else one.copy(), results)
+            # The next graph may overwrite them, and each would keep a whole block of the graphs' pool from being freed.
+            results = mapped(lambda one: one if namespace(one) is np else one.copy(), results)
             sums.append(results[0])
             summands += results[1]
             self.replica.check_labels(batch, self._classes)
@@ -162,19 +163,10 @@ class Graphs:
         self._device = device
         self._stream = device.xp.cuda.Stream(non_blocking=True)
         self._recorded: dict[Any, Recorded | None] = {}  # the one that was used longest ago comes first
-        self._forget()
-
-    def _forget(self) -> None:
-        """Drop all graphs and their memory. Each is recorded again when it is needed."""
-        self._recorded = dict.fromkeys(self._recorded)
-        # A pool that runs out of memory frees its unused blocks, on which recorded graphs still work. So keep them.
-        cuda, blocks = self._device.xp.cuda, list[Any]()
-
-        def allocate(nbytes: int) -> Any:
-            blocks.append(cuda.Memory(nbytes))
-            return cuda.MemoryPointer(blocks[-1], 0)
-
-        self._pool = cuda.MemoryPool(allocate)
+        self._plans: dict[Any, dict[Any, Any]] = {}  # of cuFFT, for each of those
+        self._pool = device.xp.cuda.MemoryPool(partial(_allocate, device.xp.cuda))
+        self._pool.set_limit(size=0)  # none: at a limit, too, it would free blocks
+        weakref.finalize(self, _forget, device, self._recorded, self._pool).atexit = False
 
     def run(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
         """Return `work(given)`, with these nested arrays of the host on the device. Any of them may be None.
@@ -192,22 +184,27 @@ class Graphs:
             recorded.graph.launch()
             note_checks(recorded.checks)
             return recorded.results
+        if kind in self._recorded:  # the pass that ran as it is has left blocks, of which no input may take a part
+            self._device.xp.get_default_memory_pool().free_all_blocks()
         placed = [None if one is None else self._device.array(np.ascontiguousarray(one)) for one in arrays]
         if kind in self._recorded:
-            graph, results = self._record(partial(work, nested(placed)))
+            with _keeping_plans(self._device, self._plans[kind]):
+                graph, results = self._record(partial(work, nested(placed)))
             self._recorded[kind] = Recorded(graph, placed, results, unread_checks())
             return results
         if len(self._recorded) >= KEPT:
-            del self._recorded[next(iter(self._recorded))]
+            oldest = next(iter(self._recorded))
+            del self._recorded[oldest], self._plans[oldest]
         self._recorded[kind], xp = None, self._device.xp
+        self._plans[kind] = {}
         free = xp.cuda.runtime.memGetInfo()[0] + xp.get_default_memory_pool().free_bytes()
         if free < self._pool.total_bytes():  # the work that runs as it is may need as much again
-            self._forget()
-        return work(nested(placed))
+            _forget(self._device, self._recorded, self._pool)
+        with _keeping_plans(self._device, self._plans[kind]):
+            return work(nested(placed))
 
     def _record(self, work: Callable[[], Any]) -> tuple[Any, Any]:
         """Record some work, and launch it. Return the graph, and the work's result."""
-        self._device.xp.get_default_memory_pool().free_all_blocks()  # the pass that ran as it is has left them
         with self._device.xp.cuda.using_allocator(self._pool.malloc), self._stream:
             self._stream.begin_capture()  # in CuPy's default mode, in which the pool may grow
             try:
@@ -220,9 +217,59 @@ class Graphs:
                 raise UsageError(
                     f"graphs: the pass cannot be recorded ({' '.join(str(error).split())}): expected layers and a loss "
                     f"that neither read numbers from the device nor take arrays from the host, as a Dropout does whose "
-                    f"rows are not the samples; omit graphs"
+                    f"rows are not the samples, nor call a solver of np.linalg, such as solve, inv, det or cholesky; "
+                    f"omit graphs"
                 ) from error
             graph = self._stream.end_capture()
         if self._device.name != "emulated":  # which does the work while it records
             graph.launch()
         return graph, results
+
+
+def _allocate(cuda: Any, nbytes: int) -> Any:
+    """Return a new block for the graphs' pool.
+
+    Raises:
+        MemoryError: The GPU is full. After CUDA's own error the pool would free its unused blocks, on which recorded
+            graphs still work.
+    """
+    try:
+        return cuda.MemoryPointer(cuda.Memory(nbytes), 0)
+    except cuda.runtime.CUDARuntimeError as error:
+        if "cudaErrorMemoryAllocation" not in str(error):
+            raise
+        raise MemoryError(f"graphs: the GPU has no room for {nbytes:,} more bytes") from None
+
+
+def _forget(device: Device, recorded: dict[Any, Recorded | None], pool: Any) -> None:
+    """Drop all `recorded` graphs, and free their memory. Each is recorded again when it is needed.
+
+    To drop the pool would not do: CuPy 14.0 then frees even the blocks that are in use, and later versions none.
+    """
+    recorded.update(dict.fromkeys(recorded))
+    with device.xp.cuda.Device(device.index):
+        pool.free_all_blocks()
+
+
+@contextmanager
+def _keeping_plans(device: Device, plans: dict[Any, Any]) -> Iterator[None]:
+    """Let Fourier transforms use these `plans` of cuFFT, and add the plans that they make.
+
+    A graph works on the memory of its plans, but CuPy's cache destroys all but the latest 16. And cuFFT may crash if it
+    makes a plan while a graph is recorded.
+    """
+    if device.name == "emulated":
+        yield
+        return
+    cache = device.xp.fft.config.get_plan_cache()
+    count, nbytes = cache.get_size(), cache.get_memsize()
+    cache.set_size(-1)
+    cache.set_memsize(-1)
+    try:
+        for key, plan in plans.items():
+            cache[key] = plan
+        yield
+        plans.update((key, node.plan) for key, node in cache)
+    finally:
+        cache.set_size(count)
+        cache.set_memsize(nbytes)
