@@ -1,13 +1,15 @@
 """Steps with CUDA graphs have the bits of those without, on the emulated device."""
 
+import re
 import sys
 from functools import partial
 
 import numpy as np
 import pytest
 from published import OneBatch, batch_for, write_model
+from tape_cases import CASES, arrays_of, evaluated
 
-from mpitrain import Trainer, nn
+from mpitrain import Trainer, grad, nn
 from mpitrain.data import IGNORED, Batch
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
@@ -15,6 +17,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NEXT_TOKEN, NUMBERS, pretrained
 from mpitrain.nn import logits
+from mpitrain.tape.traced import constant
 from mpitrain.training.trainer import cuda_graph
 
 pytestmark = pytest.mark.kernels
@@ -209,3 +212,39 @@ def test_graphs_are_dropped_if_a_new_kind_of_batch_needs_their_memory(monkeypatc
     given = perceptron, CLASSES, Batch(POINTS, LABELS)
     np.testing.assert_array_equal(trained(*given, graphs=True)[1], trained(*given)[1])
     assert len(recordings) == 3  # the usual batch's graph again, after the first epoch's last one
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("solver", [np.linalg.inv, np.linalg.det, np.linalg.cholesky, lambda a: np.linalg.solve(a, a)])
+def test_solvers_are_refused_by_name(solver):
+    run = partial(cuda_graph.Graphs(find("emulated")).run, lambda a: solver(constant(a)), np.eye(3), ())
+    run()
+    with pytest.raises(
+        UsageError, match=r"cuSOLVER.* a solver of np.linalg, such as solve, inv, det or cholesky; omit"
+    ):
+        run()
+
+
+NOT_STATIC = re.compile(
+    r"\b[IKMP]\b|arange|[\[ ]\[[-\d\]]|\[[^\]]*[<>]|delete.*>|argpartition| not in |solve|inv\(|det\(|cholesky"
+)
+"""Arrays and lists of the host, numbers that are read from the device, and solvers."""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("case", [case for case in CASES if not NOT_STATIC.search(case.text)], ids=str)
+def test_the_rules_of_the_tape_can_be_recorded(case):
+    names, graphs = arrays_of((2, 3, 4)), cuda_graph.Graphs(find("emulated"))
+
+    def number(arrays):
+        y = evaluated(case.text, names | dict(zip(case.letters, arrays, strict=True)))
+        return np.sin(np.real(y) / 4).sum()
+
+    def work(arrays):
+        return grad(number)([x.reshape(names[letter].shape) for letter, x in zip(case.letters, arrays, strict=True)])
+
+    for factor in (0.8, 0.9, 1):
+        arrays = [np.asarray(names[letter] * factor) for letter in case.letters]
+        found = graphs.run(work, arrays, ())
+    for ours, expected in zip(found, grad(number)(arrays), strict=True):
+        np.testing.assert_allclose(ours.get(), expected, rtol=1e-9, atol=1e-9)

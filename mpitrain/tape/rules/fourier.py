@@ -64,12 +64,15 @@ def _rule(y: Array, x: Array, name: str, n: int, axis: int, factor: float) -> Pu
 
 def _compute_mirrored(x: Array, n: int, axis: int, single: float, paired: float) -> Array:
     """Return the conjugate of a real transform of `n` points, with one factor for pairs and one for the others."""
-    xp, frequencies = namespace(x), np.arange(x.shape[axis])
-    factors = np.where((frequencies == 0) | (2 * frequencies == n), single, paired)
-    signs = np.tile([1, -1], x.shape[-1])
-    factors = factors.repeat(2) if axis == x.ndim - 1 else factors.reshape(-1, *(1,) * (x.ndim - 1 - axis))
+    xp = namespace(x)  # a CUDA graph takes no arrays from the host
     parts, y = _parts(xp.ascontiguousarray(x)), empty(x.shape, x.dtype, xp)
-    xp.multiply(parts, xp.asarray((factors * signs).astype(parts.dtype)), out=_parts(y))
+    shape = [x.shape[at] if at in (axis, x.ndim - 1) else 1 for at in range(axis, x.ndim)]
+    factors = xp.full((*shape, 2), paired, parts.dtype)  # for real and imaginary parts
+    factors[0] = single
+    if n % 2 == 0:
+        factors[n // 2] = single
+    factors[..., 1] *= -1
+    xp.multiply(parts, factors.reshape(*shape[:-1], parts.shape[-1]), out=_parts(y))
     return y
 
 

@@ -270,6 +270,11 @@ def _take_last_rule(y: Array, each: Array, last: Array, turns: Array) -> Pull:
 _take_last = primitive(lambda each, last, turns: each[last], (_take_last_rule,))
 
 
+def namespace_for(x: Any) -> Any:
+    """Return the module in which a rule makes positions and masks for `x`: a CUDA graph takes none from the host."""
+    return namespace(plain(x)) if first_distributed(x) is None else np
+
+
 @implements(np.take)
 def take(a: Any, indices: Any, axis: int | None = None) -> Array:
     """Return the elements with these numbers along an axis."""
@@ -302,7 +307,12 @@ def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
 @implements(np.delete)
 def _delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
     positions = np.arange(arr.size if axis is None else arr.shape[axis])
-    return take(arr, np.delete(positions, np.asarray(obj) if isinstance(obj, Operand) else obj), axis)
+    kept = np.delete(positions, np.asarray(obj) if isinstance(obj, Operand) else obj)
+    if (xp := namespace_for(arr)) is not np and isinstance(obj, int | np.integer | slice):
+        keys = xp.arange(len(positions))
+        keys[obj] = len(positions)
+        kept = xp.sort(keys)[: len(kept)]
+    return take(arr, kept, axis)
 
 
 @implements(np.sort)

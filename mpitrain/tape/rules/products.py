@@ -16,6 +16,7 @@ from mpitrain.tape.counting import count
 from mpitrain.tape.primitive import bound, copied, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import multiply, negative, passes
+from mpitrain.tape.rules.indexing import namespace_for
 from mpitrain.tape.rules.reductions import sum_
 from mpitrain.tape.rules.shapes import as_operand, diagonal, matrix_transpose, ravel, reshape, stack, transpose
 from mpitrain.tape.traced import Traced, first_distributed, recorded
@@ -32,7 +33,7 @@ def _compute_matmul(a: Array, b: Array) -> Array:
         a, b = a.astype(kind, copy=False), b.astype(kind, copy=False)
     stacks = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]) if a.ndim + b.ndim > 4 else ()
     count((8 if a.dtype.kind == "c" else 2) * math.prod(stacks) * a.shape[-2] * a.shape[-1] * b.shape[-1])
-    if a.dtype.kind in "biuc":
+    if a.dtype.kind in "biu" or (a.dtype.kind == "c" and xp is np):
         return xp.matmul(a, b)
     y = empty((*stacks, a.shape[-2], b.shape[-1]), a.dtype, xp)
     if len(stacks) < 2:
@@ -263,4 +264,4 @@ def _linalg_solve(a: Any, b: Any) -> Array:
 
 @implements(np.linalg.inv)
 def _inv(a: Any) -> Array:
-    return _solve(a, np.broadcast_to(np.eye(a.shape[-1]), a.shape))
+    return _solve(a, np.broadcast_to(namespace_for(a).eye(a.shape[-1]), a.shape))

@@ -16,7 +16,7 @@ from mpitrain.tape.primitive import bound, copied, holds_operands, implements, p
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rows import RowOrders, report
 from mpitrain.tape.rules.elementwise import copy, passes, where
-from mpitrain.tape.rules.indexing import along, getitem, take
+from mpitrain.tape.rules.indexing import along, getitem, namespace_for, take
 from mpitrain.tape.tape import Pull
 from mpitrain.tape.traced import Operand, Traced, as_view, call_function, check_subclass, is_array, is_inexact, recorded
 
@@ -179,6 +179,8 @@ def _rot90(m: Any, k: int = 1, axes: Any = (0, 1)) -> Array:
 @implements(sliding_window_view)
 def _windows(x: Any, window_shape: Any, axis: Any = None) -> Array:
     positions = sliding_window_view(np.arange(x.size).reshape(x.shape), window_shape, axis)
+    if (xp := namespace_for(x)) is not np:  # CuPy's own `sliding_window_view` takes an array from the host
+        positions = xp.lib.stride_tricks.as_strided(xp.arange(x.size), positions.shape, positions.strides)
     return as_view(take(x, positions), x)
 
 
@@ -219,6 +221,9 @@ def stack(arrays: Any, axis: int = 0) -> Array:
     parts = [as_operand(x) for x in arrays]
     if len({x.shape for x in parts}) != 1:
         raise ValueError(f"np.stack: expected arrays of one shape, found {', '.join(str(x.shape) for x in parts)}")
+    if not parts[0].ndim:  # a CUDA graph takes a number from the host, but no array of one number
+        xp = next((namespace_for(x) for x in parts if isinstance(x, Operand)), np)
+        parts = [xp.asarray(x) if type(x) is np.ndarray else x for x in parts]
     shape = np.expand_dims(_hollow(parts[0]), axis).shape
     return concatenate([_reshape(x, shape=shape) for x in parts], axis)
 
@@ -321,10 +326,11 @@ def pad(array: Any, pad_width: Any, mode: str = "constant", constant_values: Any
     widths = np.broadcast_to(pad_width, (array.ndim, 2)).tolist()
     if min((width for pair in widths for width in pair), default=0) < 0:
         raise ValueError(f"np.pad: widths {pad_width}, expected none below 0")
+    xp = namespace_for(array)
     if mode in ("edge", "reflect", "symmetric", "wrap"):
         y = array
         for axis, pair in enumerate(widths):
-            y = take(y, np.pad(np.arange(y.shape[axis]), pair, mode), axis) if any(pair) else y  # type: ignore[call-overload]
+            y = take(y, xp.pad(xp.arange(y.shape[axis]), pair, mode), axis) if any(pair) else y
         return copy(y) if y is array else y
     if mode != "constant" or np.ndim(constant_values):
         raise no_rule(f"np.pad with mode={mode!r}" + " and several constant_values" * (mode == "constant"))
@@ -332,7 +338,7 @@ def pad(array: Any, pad_width: Any, mode: str = "constant", constant_values: Any
     shape = tuple(side + sum(pair) for pair, side in zip(widths, array.shape, strict=True))
     if not isinstance(constant_values, Operand):
         return _pad(array, inside=inside, shape=shape, fill=constant_values)
-    is_inside = _compute_pad(np.ones(array.shape, bool), inside, shape, False)
+    is_inside = _compute_pad(xp.ones(array.shape, bool), inside, shape, False)
     return where(is_inside, _pad(array, inside=inside, shape=shape, fill=0), constant_values)
 
 
@@ -393,8 +399,12 @@ def _derivative(f: Any, axis: int, spacing: Any, edge_order: int) -> Array:
 @implements(np.meshgrid)
 def _meshgrid(*xi: Any, indexing: str = "xy") -> tuple[Array, ...]:
     lines = [ravel(as_operand(x)) for x in xi]
-    positions = np.meshgrid(*(np.arange(line.size) for line in lines), indexing=indexing)  # type: ignore[call-overload]
-    return tuple(getitem(line, at) for line, at in zip(lines, positions, strict=True))
+    grids = []
+    for number, line in enumerate(lines):
+        xp = namespace_for(line)
+        positions = xp.meshgrid(*(xp.arange(one.size) for one in lines), indexing=indexing, copy=False)
+        grids.append(getitem(line, positions[number].copy()))
+    return tuple(grids)
 
 
 # Parts of matrices
@@ -405,7 +415,7 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     """Return a diagonal of two axes, as the last axis."""
     a = moveaxis(a, (axis1, axis2), (-2, -1))
     first_row, first_column = max(0, -offset), max(0, offset)
-    steps = np.arange(max(0, min(a.shape[-2] - first_row, a.shape[-1] - first_column)))
+    steps = namespace_for(a).arange(max(0, min(a.shape[-2] - first_row, a.shape[-1] - first_column)))
     return as_view(getitem(a, (..., first_row + steps, first_column + steps)), a)
 
 
@@ -415,7 +425,7 @@ def _diag(v: Any, k: int = 0) -> Array:
         return diagonal(v, k)
     if v.ndim != 1:
         raise ValueError(f"np.diag: expected a vector or a matrix, found shape {v.shape}")
-    y, steps = np.zeros_like(v, shape=(len(v) + abs(k),) * 2), np.arange(len(v))
+    y, steps = np.zeros_like(v, shape=(len(v) + abs(k),) * 2), namespace_for(v).arange(len(v))
     y[steps + max(0, -k), steps + max(0, k)] = v
     return y
 
@@ -424,8 +434,8 @@ def _zero(m: Any) -> Any:
     return False if m.dtype == bool else 0
 
 
-def _lower(m: Any, k: int) -> np.ndarray:
-    return np.tril(np.ones(m.shape[-2:], bool), k)
+def _lower(m: Any, k: int) -> Array:
+    return namespace_for(m).tri(*m.shape[-2:], k=k, dtype=bool)
 
 
 implements(np.tril)(lambda m, k=0: where(_lower(m, k), m, _zero(m)))
