@@ -1,5 +1,6 @@
 """Programs on the real CuPy over the mock of CUDA: python -m mock_cuda programs.py FUNCTION [ARGUMENTS]"""
 
+import gc
 import json
 import shlex
 import sys
@@ -15,6 +16,7 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.training.command.build import build
+from mpitrain.training.trainer.cuda_graph import Graphs
 
 _, FUNCTION, *ARGUMENTS = sys.argv
 GPUS = mock_cuda.gpus
@@ -81,6 +83,7 @@ def refusals():
         "add a host array": lambda xp: ones(xp, 2) + np.ones(2, np.float32),
         "silent copy": lambda xp: np.asarray(ones(xp, 2)),
         "record a sum": lambda xp: recording(xp, ones(xp, 2).sum),
+        "record a number of the host": lambda xp: recording(xp, lambda: xp.asarray(np.array(2.0))),
         "record a product": lambda xp: recording(xp, lambda x=ones(xp, 2, 2, 2): x @ x),  # noqa: B008
         "record a copy to the host": lambda xp: recording(xp, ones(xp, 2).get),
     }
@@ -100,7 +103,7 @@ def many_classes():
     from mpitrain.ops.cross_entropy import cross_entropy
 
     random, labels, same = np.random.default_rng(0), np.array([0, 11_999]), []
-    for classes in (12_000, 12_288, 12_289, 28_672, 50_257):
+    for classes in (12_000, 12_288, 12_289, 16_128, 16_384, 28_672, 50_257):
         logits = random.standard_normal((2, classes), np.float32)
         found = float(cross_entropy(cupy.asarray(logits), cupy.asarray(labels), 1.0).loss_sum)
         same.append(bool(np.isclose(found, cross_entropy(logits, labels, 1.0).loss_sum, rtol=1e-5)))
@@ -114,6 +117,71 @@ def recording():
     GPUS.log.clear()
     trainer.step()
     say(sorted({stream for what, stream in GPUS.log if what == "graph"}))
+
+
+def widest_heads():
+    """Whether attention with heads of 256 numbers has NumPy's result and gradients."""
+    from mpitrain.ops.attention import attention, attention_backward
+
+    def results(xp):
+        q, k, v, dy = xp.asarray(np.random.default_rng(0).standard_normal((4, 1, 35, 1, 256), np.float32))
+        y, logsumexp = attention(q, k, v, 0.1)
+        attention_backward(q, k, v, y, logsumexp, dy, gradients := tuple(map(xp.empty_like, (q, k, v))), 0.1)
+        return list(map(cupy.asnumpy, (y, *gradients)))
+
+    say(np.allclose(results(cupy), results(np), atol=1e-4))
+
+
+def graphs_make_room():
+    """The launches of graphs for two kinds of work, on a GPU that has room for only one of them."""
+    from mpitrain.ops.matmul import matmul
+
+    def work(x):
+        y, _activations = cupy.empty_like(x), cupy.empty(1 << 30, np.uint8)
+        return matmul(x, x, y)
+
+    GPUS.memory.total, graphs = 3 << 29, Graphs(DEVICE)
+    for side in (2, 2, 3, 3, 3):
+        graphs.run(work, np.ones((side, side), np.float32), ())
+    say(sum(what == "graph" for what, _ in GPUS.log))
+
+
+def graphs_end_with_their_trainer():
+    """The bytes of the GPU that are taken beside the default pool, after a trainer is gone."""
+    trainer = trainer_of("--graphs")
+    for _ in range(3):
+        trainer.step()
+    del trainer
+    gc.collect()
+    say(GPUS.memory.used - cupy.get_default_memory_pool().total_bytes())
+
+
+def graphs_survive_a_full_gpu():
+    """The error of a recording for which there is no room, and the result of an earlier graph after that."""
+    graphs = Graphs(DEVICE)
+
+    def run(count):
+        return graphs.run(lambda x: (x + 1, cupy.empty(count << 20, np.uint8))[0], np.ones(count), ()).tolist()
+
+    run(1), run(1), run(9)
+    GPUS.memory.total = 5 << 20
+    try:
+        run(9)
+    except MemoryError as error:
+        say([str(error), run(1)])
+
+
+def graphs_keep_their_plans():
+    """Whether a graph with more transforms than CuPy keeps plans is right, and how many plans CuPy keeps then."""
+    graphs, cache, same = Graphs(DEVICE), cupy.fft.config.get_plan_cache(), []
+
+    def work(x):
+        return sum(np.fft.rfft(x, points)[:2] for points in range(2, 22))
+
+    for x in np.random.default_rng(0).standard_normal((3, 22)):
+        same.append(np.allclose(graphs.run(work, x, ()).get(), work(x)))
+        cache.clear()
+    say([same, cache.get_size()])
 
 
 def thread_moves():

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ pytestmark = pytest.mark.cuda
 gate = pytest.mark.gate
 
 COUNTING = {"MOCK_CUDA": "computes=0"}  # where numbers do not matter, nothing needs to be compiled
+T4 = {"MOCK_CUDA": "capability=75"}
 
 
 @pytest.fixture
@@ -39,13 +41,24 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
     assert {name: emulated for name, (_, emulated) in found.items()} == {
         name: real for name, (real, _) in found.items()
     }
-    assert [name for name, (real, _) in found.items() if real] == ["stacks", "sort", "record a sum"]
+    assert [name for name, (real, _) in found.items() if real] == [
+        "stacks",
+        "sort",
+        "record a sum",
+        "record a number of the host",
+    ]
 
 
 @pytest.mark.parametrize(
     ("ranks", "program", "mock", "expected"),
     [
-        (0, "many_classes", {}, [True] * 5),
+        (0, "many_classes", {}, [True] * 7),
+        (0, "many_classes", T4, [True] * 7),
+        (0, "widest_heads", T4, True),
+        (0, "graphs_make_room", COUNTING, 3),
+        (0, "graphs_end_with_their_trainer", COUNTING, 64 << 20),  # cuBLAS's workspaces for two streams
+        (0, "graphs_survive_a_full_gpu", {}, ["graphs: the GPU has no room for 9,437,184 more bytes", [2]]),
+        (0, "graphs_keep_their_plans", {}, [[True] * 3, 16]),
         pytest.param(0, "recording", COUNTING, [0], marks=gate),
         (0, "arithmetic", COUNTING, "Mock with cuBLAS 13.1.0"),  # the mock's runtime is 13.0
         pytest.param(0, "alignment", COUNTING, [0, True], marks=gate),
@@ -93,6 +106,19 @@ def test_doctor_asks_the_real_cupy(python, nccl, found):
     _, out, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA=f"nccl={nccl:d}")
     facts = json.loads(out or errors)
     assert (facts["names"], (facts["nccl"], facts["nccl_fault"])) == (["Mock"], found)
+
+
+def test_doctor_names_the_extra_for_a_v100(python):
+    from mpitrain.doctor.checks import gpu
+    from mpitrain.doctor.facts import ASK_CUPY
+
+    _, _, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA="capability=70")
+    facts = {"gpu": "Tesla V100", "cupy": None, "faults": {"cupy": errors.splitlines()[-1]}}
+    assert gpu(SimpleNamespace(here=facts)) == (
+        "FAIL",
+        "GPU 0 has compute capability 7.0, but CUDA 13 needs 7.5 or later",
+        "pip uninstall cupy-cuda13x nvidia-nccl-cu13, then pip install 'mpitrain[cuda12]'",
+    )
 
 
 @gate

@@ -15,6 +15,7 @@ MOCK_CUDA sets it up, as in `MOCK_CUDA="capability=80 nccl=0"`: see `install`. W
 
 import inspect
 import os
+import runpy
 import sys
 import traceback
 from pathlib import Path
@@ -28,6 +29,9 @@ from mock_cuda.nccl import Nccl
 from mock_cuda.runtime import Runtime
 
 DEFAULTS = {"computes": 1, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
+
+# Without importing mpitrain, which is left to the program, and may be another version.
+BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/emulated/_limits.py"))["BY_CAPABILITY"]
 
 INVALID = 1
 """The status of a call that is refused."""
@@ -47,13 +51,13 @@ def install(**options):
         computes: If 0, nothing is compiled or computed. That is for counting the work of steps that are too large.
         nccl: If 0, there is no NCCL.
         aware: If 1, the host can use the addresses of the GPU, and so can MPI. Else that crashes.
-        capability: The compute capability. Default: 90.
+        capability: The compute capability, which sets the sizes of shared memory and of memory. Default: 90.
         gpus: The number of GPUs. Default: 8.
     """
     global gpus
     pairs = (word.split("=") for word in os.environ.get("MOCK_CUDA", "").split())
     options = DEFAULTS | {name: int(value) for name, value in pairs} | options
-    gpus = GPUs(options["computes"], options["aware"])
+    gpus = GPUs(options["computes"], options["aware"], BY_CAPABILITY[options["capability"]])
     runtime = Runtime(gpus, options["capability"], options["gpus"])
     libraries = {
         "libcuda.so.1": (Driver(gpus, cache()), "cu", []),
@@ -126,6 +130,7 @@ def _watch_pool(cupy):
         def malloc_postprocess(self, size, mem_size, mem_ptr, **others):
             if mem_ptr:
                 stream = cupy.cuda.get_current_stream().ptr
+                gpus.need(stream, "a block of a pool", lambda: gpus.memory.is_allocated(mem_ptr))
                 gpus.streams.add(stream, lambda: gpus.memory.hand_out(mem_ptr, size, mem_size))
 
     Watch().__enter__()

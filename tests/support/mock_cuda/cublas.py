@@ -43,7 +43,7 @@ class Product(NamedTuple):
 
 class Cublas:
     def __init__(self, gpus):
-        self._gpus, self._streams, self._with_workspace = gpus, {}, set()
+        self._gpus, self._streams, self._workspaces = gpus, {}, {}
 
     def cublasCreate_v2(self, out):
         self._streams[self._gpus.new_handle(out)] = 0
@@ -56,11 +56,11 @@ class Cublas:
 
     def cublasSetStream_v2(self, handle, stream):
         self._streams[handle] = stream
-        self._with_workspace.discard(handle)
+        self._workspaces.pop(handle, None)
 
     def cublasSetWorkspace_v2(self, handle, address, nbytes):
         self._gpus.memory.check_range(address, nbytes)
-        self._with_workspace.add(handle)
+        self._workspaces[handle] = address
 
     def cublasSetMathMode(self, handle, mode):
         self._gpus.check_current(handle)
@@ -106,8 +106,10 @@ class Cublas:
                 raise Refused(f"{product}: a leading dimension or an address")
             last = (product.sizes[3] - 1) * stride + (columns - 1) * lead + rows
             self._gpus.memory.check_range(address, last * size)
-        if self._streams[handle] in self._gpus.streams.captures and handle not in self._with_workspace:
+        if self._streams[handle] in self._gpus.streams.captures and handle not in self._workspaces:
             raise Refused("cuBLAS in a graph, without a workspace of the caller's")
+        if handle in self._workspaces and not self._gpus.memory.is_allocated(self._workspaces[handle]):
+            raise Refused("the workspace of cuBLAS is freed")
 
     def _multiply(self, product, alpha, beta):
         def stack(at):

@@ -9,7 +9,6 @@ from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.interpreter import ptx
 from mock_cuda.interpreter.compiler import Compiler
 from mock_cuda.interpreter.kernel import Kernel
-from mock_cuda.runtime import MOST_SHARED
 
 SHARED = 48 << 10  # bytes, unless a kernel asks for more
 LARGEST = (2**31 - 1, 65535, 65535, 1024, 1024, 64)  # grid and block
@@ -49,7 +48,7 @@ class Driver:
 
     def cuFuncSetAttribute(self, handle, attribute, nbytes):
         function = self._functions[handle]
-        if as_int(attribute) != MOST_DYNAMIC_BYTES or function.static + as_int(nbytes) > MOST_SHARED:
+        if as_int(attribute) != MOST_DYNAMIC_BYTES or function.static + as_int(nbytes) > self._gpus.most_shared:
             raise Refused(f"{function.name}: {as_int(nbytes)} bytes of shared memory")
         function.most_dynamic = as_int(nbytes)
 

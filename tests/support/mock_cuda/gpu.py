@@ -36,12 +36,14 @@ def reserve(nbytes, protection=mmap.PROT_READ | mmap.PROT_WRITE):
 class Memory:
     """The memory of the GPUs: `size` addresses from `start` on, which crash the host unless it `is_open`.
 
-    Their contents are at `bytes`. At `usable` is a byte for each address, which is 1 if it belongs to an array.
+    Their contents are at `bytes`. At `usable` is a byte for each address, which is 1 if it belongs to an array. At most
+    `total` bytes can be allocated at a time; tests may lower that.
     """
 
-    size = 1 << 36
+    size = 1 << 38
 
-    def __init__(self, is_open):
+    def __init__(self, is_open, total):
+        self.total, self.allocated = total, {}  # bytes by address
         self.bytes, self.usable = reserve(self.size), reserve(self.size)
         self.start = self.bytes if is_open else reserve(self.size, 0)
         self._edges = [self.start]  # of allocations, which are never used again
@@ -49,7 +51,15 @@ class Memory:
 
     def allocate(self, nbytes):
         self._edges.append(self._edges[-1] + -(-nbytes // 512) * 512)
+        self.allocated[self._edges[-2]] = nbytes
         return self._edges[-2]
+
+    @property
+    def used(self):
+        return sum(self.allocated.values())
+
+    def is_allocated(self, address):
+        return self._edges[bisect_right(self._edges, address) - 1] in self.allocated
 
     def allocate_pinned(self, nbytes):
         address = reserve(nbytes or 1)
@@ -87,11 +97,13 @@ class GPUs:
         log: (what, stream) of each launch, product, copy, fill and wait, in the order of the calls.
         products: The arguments of cuBLAS's products.
         counters: What the interpreter has counted, by the kernel's name and the counter's.
+        needs: For each stream that is captured, what its graph needs; see `need`.
         nccl_error: What NCCL reports in the background. Tests set it.
     """
 
-    def __init__(self, computes, aware):
-        self.computes, self.memory, self.streams = computes, Memory(aware), Streams()
+    def __init__(self, computes, aware, limits):
+        self.computes, self.memory, self.streams = computes, Memory(aware, limits.memory), Streams()
+        self.most_shared, self.needs = limits.shared, {}
         self.used, self.log, self.products, self.counters, self.nccl_error = set(), [], [], Counter(), 0
         self.thread = threading.local()
         self._handles, self._owners, self._texts = itertools.count(4096), {}, []
@@ -119,6 +131,11 @@ class GPUs:
         self.log.append((what, stream))
         if self.computes:
             self.streams.add(stream, work)
+
+    def need(self, stream, what, exists):
+        """Note that work on a stream needs something. A graph with that work is refused unless it still `exists()`."""
+        if stream in self.needs:
+            self.needs[stream].append((what, exists))
 
     def text(self, text):
         """Return the address of a C string."""

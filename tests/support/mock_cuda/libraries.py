@@ -1,13 +1,47 @@
 """NumPy in the place of the libraries that CuPy calls with runtimes of their own: Thrust, cuFFT and cuSOLVER."""
 
+import sys
+import weakref
+from types import SimpleNamespace
+
 import numpy as np
+
+from mock_cuda.gpu import Refused
 
 
 def replace_libraries(cupy, gpus):
     _replace_sorting(cupy, gpus)
     _replace_solvers(cupy)
-    for name in ("fft", "ifft", "rfft", "irfft"):
-        setattr(cupy.fft, name, _on_host(cupy, getattr(np.fft, name)))
+    _replace_plans(cupy, gpus)
+
+
+def _replace_plans(cupy, mock):
+    """Replace cuFFT's plans for one axis, so that CuPy's own transforms and its cache of plans run."""
+    results = {"C2C": "F", "R2C": "F", "C2R": "f", "Z2Z": "D", "D2Z": "D", "Z2D": "d"}
+    view, forward = mock.memory.view, -1
+
+    class Plan1d:
+        gpus = work_area = None
+
+        def __init__(self, points, kind, batch, devices):
+            if mock.streams.captures:
+                raise Refused("cuFFT may crash if it makes a plan while a stream is captured")
+            self._points, self._dtype, self._is_halved = points, results[kind], kind in ("R2C", "D2Z")
+
+        def get_output_array(self, x):
+            return cupy.empty((*x.shape[:-1], self._points // 2 + 1 if self._is_halved else self._points), self._dtype)
+
+        def fft(self, x, y, direction):
+            x, y = (view(one.data.ptr, one.shape, one.dtype) for one in (x, y))
+            stream, points = cupy.cuda.get_current_stream().ptr, self._points
+            transform = getattr(np.fft, "i" * (direction != forward) + "r" * (x.dtype != y.dtype) + "fft")
+            undivided = "backward" if direction == forward else "forward"
+            mock.need(stream, "a plan of cuFFT", weakref.ref(self))
+            mock.give("fft", stream, lambda: np.copyto(y, transform(x, points, norm=undivided)))
+
+    constants = {f"CUFFT_{kind}": kind for kind in results} | {"CUFFT_FORWARD": forward, "CUFFT_INVERSE": -forward}
+    cufft = SimpleNamespace(Plan1d=Plan1d, get_current_plan=lambda: None, **constants)
+    cupy.cuda.cufft = sys.modules["cupy.cuda.cufft"] = cufft
 
 
 def _replace_sorting(cupy, gpus):
@@ -45,6 +79,8 @@ def _replace_solvers(cupy):
 
 def _on_host(cupy, function):
     def call(*arguments, **options):
+        if cupy.cuda.get_current_stream().is_capturing():
+            raise NotImplementedError("calling cuSOLVER API during stream capture is currently unsupported")
         found = function(*(x.get() if isinstance(x, cupy.ndarray) else x for x in arguments), **options)
         return tuple(map(cupy.asarray, found)) if isinstance(found, tuple) else cupy.asarray(found)
 

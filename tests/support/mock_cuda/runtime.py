@@ -10,8 +10,7 @@ import numpy as np
 from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.streams import DEFAULT
 
-NOT_READY, LAUNCH_FAILED = 600, 719
-MOST_SHARED = 227 << 10
+NO_MEMORY, NOT_READY, LAUNCH_FAILED = 2, 600, 719
 
 
 class Runtime:
@@ -23,7 +22,7 @@ class Runtime:
         # By cudaDeviceAttr. With few multiprocessors, the loops of small kernels go round more than once.
         multiprocessors = 2 if gpus.computes else 132
         self._attributes = {1: 1024, 10: 32, 16: multiprocessors, 75: capability // 10, 76: capability % 10}
-        self._attributes[97] = MOST_SHARED
+        self._attributes[97] = gpus.most_shared
         self._marks, self._times, self._graphs = {}, {}, {}
         self.in_each_thread = None
 
@@ -47,7 +46,7 @@ class Runtime:
 
     def cudaGetDeviceProperties(self, out, device):
         uuid, warp, capability = bytes([1 + as_int(device)] * 16), 32, (self._attributes[75], self._attributes[76])
-        properties = struct.pack("256s16s16xQ12xi48xii304x", b"Mock", uuid, self._memory.size, warp, *capability)
+        properties = struct.pack("256s16s16xQ12xi48xii304x", b"Mock", uuid, self._memory.total, warp, *capability)
         ctypes.memmove(out, properties, len(properties))
 
     def cudaDeviceGetPCIBusId(self, out, length, device):
@@ -62,14 +61,19 @@ class Runtime:
 
     def cudaMalloc(self, out, nbytes):
         self._gpus.check_current()
+        if self._memory.used + nbytes > self._memory.total:
+            return NO_MEMORY
         put(out, self._memory.allocate(nbytes))
+
+    def cudaFree(self, address):
+        self._memory.allocated.pop(address, None)
 
     def cudaHostAlloc(self, out, nbytes, flags):
         put(out, self._memory.allocate_pinned(nbytes))
 
     def cudaMemGetInfo(self, free, total):
-        put(free, self._memory.size)
-        put(total, self._memory.size)
+        put(free, self._memory.total - self._memory.used)
+        put(total, self._memory.total)
 
     def cudaPointerGetAttributes(self, out, address):
         kind = 2 if self._memory.is_on_device(address) else int(self._memory.is_pinned(address))
@@ -158,10 +162,10 @@ class Runtime:
         put(out, stream in self._streams.captures, c_int)
 
     def cudaStreamBeginCapture(self, stream, mode):
-        self._streams.captures[stream] = []
+        self._streams.captures[stream], self._gpus.needs[stream] = [], []
 
     def cudaStreamEndCapture(self, stream, out):
-        self._graphs[self._gpus.new_handle(out)] = self._streams.captures.pop(stream)
+        self._graphs[self._gpus.new_handle(out)] = self._streams.captures.pop(stream), self._gpus.needs.pop(stream)
 
     def cudaGraphInstantiate(self, out, graph):
         self._graphs[self._gpus.new_handle(out)] = self._graphs[graph]
@@ -169,12 +173,14 @@ class Runtime:
     cudaGraphInstantiateWithFlags = cudaGraphInstantiate
 
     def cudaGraphLaunch(self, graph, stream):
+        recorded, needs = self._graphs[graph]
+        if gone := {what for what, exists in needs if not exists()}:
+            raise Refused(f"a graph works on what is freed: {gone}")
         self._gpus.give("graph", stream, lambda: None)
-        for work in self._graphs[graph]:
+        for work in recorded:
             self._streams.add(stream, work)
 
-    def cudaFree(self):
-        """Do nothing: memory is never used again, and handles are only numbers."""
+    def cudaFreeHost(self):
+        """Do nothing: pinned memory is never used again, and handles are only numbers."""
 
-    cudaFreeHost = cudaStreamDestroy = cudaEventDestroy = cudaGraphDestroy = cudaGraphExecDestroy = cudaFree
-    cudaGetLastError = cudaFree
+    cudaStreamDestroy = cudaEventDestroy = cudaGraphDestroy = cudaGraphExecDestroy = cudaGetLastError = cudaFreeHost
