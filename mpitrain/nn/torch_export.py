@@ -52,7 +52,8 @@ def in_torch(
     owners, orders = owners_of(model), _orders(model, channels, inputs)
 
     def entries_of(layer: Any, path: str) -> dict[str, np.ndarray]:
-        declared, children, entries = declaration_of(layer), layer.children(), {}
+        declared, children = declaration_of(layer), layer.children()
+        entries: dict[str, np.ndarray] = {}
         for name, child in children.items():
             entries |= {joined(name, key): array for key, array in entries_of(child, joined(path, name)).items()}
         for name, *_ in (*layer.parameters(), *layer.buffers()):

@@ -122,14 +122,12 @@ def experts_in(model: Layer) -> set[str]:
     return {name for path, layer in mixtures(model).items() for row in _names(path, layer) for name in row}
 
 
-def check_frozen_alike(model: Layer, frozen: Collection[str]) -> None:
-    """Raise `UsageError` if the experts of a layer are not frozen alike: some ranks would skip its backward."""
+def unevenly_frozen(model: Layer, frozen: Collection[str]) -> str:
+    """Return the path of a mixture whose experts are frozen differently, or "". Some ranks would skip its backward."""
     for path, layer in mixtures(model).items():
         if len({tuple(name in frozen for name in row) for row in _names(path, layer)}) > 1:
-            raise UsageError(
-                f"freeze: only some experts of {path} are frozen, expected all or none on a mesh with expert ranks",
-                agreed=True,
-            )
+            return path or "the model"
+    return ""
 
 
 def _names(path: str, layer: MixtureOfExperts) -> list[list[str]]:

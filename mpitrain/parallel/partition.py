@@ -18,13 +18,13 @@ from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.copies import Sharing
-from mpitrain.parallel.expert import check_frozen_alike, expert, experts_in
+from mpitrain.parallel.expert import expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
-from mpitrain.parallel.sequence import check_divisible, check_subclasses
+from mpitrain.parallel.sequence import check_divisible
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.world import Event, World
@@ -56,9 +56,7 @@ class ModelPartition:
         self.lockstep: Lockstep | None = None  # for modules; a trainer sets it, which knows the strategy
         self.tied: dict[str, World] = {}  # parameters that other stages have, too
         entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]
-        if groups["expert"].size > 1:
-            check_frozen_alike(model, frozen)
-        experts, written = experts_in(model), model
+        experts = experts_in(model)
         try:
             if self.ring is not None:  # before it gets a part of the inputs
                 check_divisible(model)
@@ -67,8 +65,6 @@ class ModelPartition:
         except UsageError as error:
             other = nearest(mesh.sides, meshes(mesh.world.size), partial(fits, model, parts=entry.parts))
             raise UsageError(f"{error}; the nearest mesh that fits is {other}", agreed=True) from None
-        if self.ring is not None:
-            check_subclasses(written, inputs, self.ring)
         self.split = cutting
         if cutting is None:
             parts = [model]

@@ -44,7 +44,7 @@ from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.probe import probe_of
 from mpitrain.ops.attention import Variant, band_of, pairs_seen
 from mpitrain.ops.cast import wide_type
-from mpitrain.tape.traced import mapped
+from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import Work, World
 
 KEYS, GRADIENTS = 0, 1
@@ -225,22 +225,23 @@ def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
     """Raise `UsageError` if a subclass computes something else on the pieces of a sequence than on all. Collective.
 
     Its code may well suit pieces, as an `attend` that scales the queries does. So a copy tries it, in both passes.
-    `inputs` are one rank's part of a sample.
+    `inputs` are those of one sample.
     """
-    found = subclasses_in(model)
+    found = subclasses_in(model) if world.size > 1 else {}
     paths = [path for path, layer in found.items() if not (layer.children() or says_positionwise(layer))]
     if not paths:
         return
+    length = min(flattened(inputs)[0][0].shape[1], PROBED_LENGTH)
     probe, seen = probe_of(model), dict[str, Any]()
     layers = {path: layer for path, layer in descendants(probe) if path in paths}
     with seeded(()), np.errstate(all="ignore"), watching(layers, lambda path, x, *_: seen.update({path: x})):
-        x = mapped(lambda one: one.astype(float if one.dtype.kind == "f" else one.dtype), inputs)
+        x = mapped(lambda one: one[:, :2].astype(float if one.dtype.kind == "f" else one.dtype), inputs)
         try_forward(probe, x, INFERENCE._replace(samples=np.arange(1)))
     for path, x in {repr(found[path]): (path, x) for path, x in seen.items()}.values():
         if (
             x.dtype.kind == "f"
             and x.ndim > 2
-            and first_rank(world, _differs_in_pieces(found[path], x, world)) is not None
+            and first_rank(world, _differs_in_pieces(found[path], (1, length, *x.shape[2:]), world)) is not None
         ):
             raise UsageError(
                 f"sequence: {path} is a {type(found[path]).__name__}, whose code gives other results on pieces of a "
@@ -250,11 +251,10 @@ def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
             )
 
 
-def _differs_in_pieces(layer: Layer, like: np.ndarray, world: World) -> bool:
+def _differs_in_pieces(layer: Layer, shape: tuple[int, ...], world: World) -> bool:
     """Return whether a layer's result or gradient on this rank's pieces is not that of the whole. Collective."""
-    length = min(max(2, (like.shape[1] - 1) * world.size), PROBED_LENGTH, getattr(layer, "longest", PROBED_LENGTH))
-    positions = RingAttention(world, length, lambda flops: None, lambda work: work.wait())
-    x = np.random.default_rng(0).standard_normal((1, length, *like.shape[2:]))
+    positions = RingAttention(world, shape[1], lambda flops: None, lambda work: work.wait())
+    x = np.random.default_rng(0).standard_normal(shape)
     probe = probe_of(layer, lambda unit: True)
 
     def passes(x: np.ndarray, positions: Positions | None) -> tuple[Array, Array]:

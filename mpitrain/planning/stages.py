@@ -17,7 +17,7 @@ from mpitrain.nn.modules.module import Weight
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.modules.recompute import recomputed_blocks
 from mpitrain.nn.notes import notes_on
-from mpitrain.parallel.expert import check_frozen_alike, experts_in
+from mpitrain.parallel.expert import experts_in, unevenly_frozen
 from mpitrain.parallel.frozen import Types, are_constant, division_of, frozen_types
 from mpitrain.parallel.frozen_shards import Division, frozen_blocks
 from mpitrain.parallel.partition import cut
@@ -158,8 +158,8 @@ class Cuts:
             side: SimpleNamespace(rank=size - 1, size=size) for side, size in (("expert", expert), ("tensor", tensor))
         }
         try:
-            if expert > 1:
-                check_frozen_alike(self.job.network, self.job.frozen)
+            if expert > 1 and (path := unevenly_frozen(self.job.network, self.job.frozen)):
+                raise UsageError(f"expert: only some experts of {path} are frozen, expected all or none")
             network, _ = cut(self.job.network, {}, groups, 1)
         except UsageError:
             return None

@@ -244,7 +244,7 @@ def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> S
     def refuse(gradients: list[Array], sink: Any) -> Any:
         raise UsageError(
             f"{line}: {name} has no second derivative: expected NumPy's functions, or the layers that "
-            f"docs/autodiff.md lists, in a function whose gradient is differentiated again; to treat that gradient as "
+            f"docs/layers.md lists, in a function whose gradient is differentiated again; to treat that gradient as "
             f"a constant, use nn.stop_gradient"
         )
 

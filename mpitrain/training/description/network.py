@@ -5,7 +5,7 @@ its stored runs still know it.
 """
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import SyncBatchNorm
 from mpitrain.nn.modules.module import Module
-from mpitrain.parallel.expert import mixtures
+from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
 
 
@@ -35,6 +35,7 @@ class Network(NamedTuple):
         sums_statistics: Whether a batch norm sums its statistics over the ranks.
         dynamic: The class of a module that does not declare `static = True`; empty if there is none.
         ranks: The size of the largest world that a module holds for its own collectives; 0 if none holds one.
+        unevenly_frozen: The path of a mixture of which only some experts are frozen; empty if there is none.
     """
 
     layers: Mapping[str, Component]
@@ -42,9 +43,10 @@ class Network(NamedTuple):
     sums_statistics: bool = False
     dynamic: str = ""
     ranks: int = 0
+    unevenly_frozen: str = ""
 
 
-def describe_network(model: Layer) -> Network:
+def describe_network(model: Layer, frozen: Collection[str] = ()) -> Network:
     """Return the description of a network, which need not be bound to weights."""
     layers = dict(descendants(model))
     modules = [type(layer) for layer in layers.values() if isinstance(layer, Module)]
@@ -55,6 +57,7 @@ def describe_network(model: Layer) -> Network:
         sums_statistics=any(isinstance(layer, SyncBatchNorm) for layer in layers.values()),
         dynamic=next((kind.__name__ for kind in modules if getattr(kind, "static", False) is not True), ""),
         ranks=max((value.size for value in held if isinstance(value, World)), default=0),
+        unevenly_frozen=unevenly_frozen(model, frozen),
     )
 
 

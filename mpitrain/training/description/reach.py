@@ -82,7 +82,7 @@ class Reach:
         elif isinstance(thing, MethodType):
             yield from {f"{name}.__func__": thing.__func__, f"{name}.__self__": thing.__self__}.items()
         elif isinstance(thing, dict):
-            used = [key for key in sorted(self._keys | self._read) if dict.__contains__(thing, key)]
+            used: list[Any] = [key for key in sorted(self._keys | self._read) if dict.__contains__(thing, key)]
             keys = used or [key for key in islice(dict.keys(thing), MOST_ITEMS) if isinstance(key, str | int)]
             yield from ((f"{name}[{key!r}]", dict.get(thing, key)) for key in keys)
         elif type(thing) in (list, tuple):

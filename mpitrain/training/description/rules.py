@@ -209,6 +209,12 @@ EXPERTS = Trait(
     lambda run: run.options.experts or any(learner.network.experts for learner in run.learners),
     _of_the_network("experts", "the model's experts"),
 )
+SOME_EXPERTS_FROZEN = Trait(
+    "only some experts of a layer frozen",
+    None,
+    lambda run: any(learner.network.unevenly_frozen for learner in run.learners),
+    lambda run: f"only some experts of {max(one.network.unevenly_frozen for one in run.learners)} frozen",
+)
 SUMMED_STATISTICS = Trait(
     "`--batch-norm sync` on several ranks",
     "batch_norm",
@@ -476,6 +482,7 @@ RULES = (
     excludes(
         TENSOR, WHOLE_MATRICES, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"
     ),
+    needs(EXPERT_SIDE, SOME_EXPERTS_FROZEN, "a mesh without expert with {it}; or freeze all of them, or none"),
     excludes(OWN_COLLECTIVES, OWN_PACE, "a synchronous one with {it}, since all ranks must make its calls together"),
     excludes(OWN_COLLECTIVES, REPRODUCIBLE, "none with {it}, whose results depend on the ranks"),
     excludes(OWN_COLLECTIVES, GRAPHS, "none with {it}: a graph cannot exchange between its layers"),

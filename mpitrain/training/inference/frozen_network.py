@@ -21,6 +21,7 @@ from mpitrain.parallel.frozen import CONSTANT_FROM, FrozenWeights, frozen_types
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
+from mpitrain.parallel.sequence import check_subclasses
 from mpitrain.sizes import format_size
 from mpitrain.training.trainer.capacity import USABLE, memory_for_each_rank
 from mpitrain.training.trainer.prediction import Inference
@@ -115,6 +116,7 @@ def _frozen_replica(
     names = {one.name for one in model.parameters()}
     first = placed(find("cpu"), own_part(example, mesh, first=True), FLOAT32)
     partition = ModelPartition(model, mesh, "1f1b", first, device.xp.empty, names)
+    check_subclasses(model, example, mesh["sequence"])
     partition.layout = partition.layout.starting(weights)  # which has only the buffers
     partition.frozen = partition.frozen.starting({name: unconverted(weights[name]) for name in names})
     if not device.on_host:

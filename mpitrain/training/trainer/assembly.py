@@ -40,6 +40,7 @@ from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
+from mpitrain.parallel.sequence import check_subclasses
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.parallel.update import GroupSettings, Update
 from mpitrain.tape.traced import flattened
@@ -63,7 +64,7 @@ from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
-from mpitrain.training.trainer.model_checks import compare_ranks, unused_code
+from mpitrain.training.trainer.model_checks import unused_code
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.purity import is_pure
@@ -107,6 +108,7 @@ class Assembly(NamedTuple):
         shown: Some numbers by which they are known.
         positions: The number of predictions that a sample has.
         forward: The sketches of the model's custom code and constants, before any of it has run.
+        loaded: The parameters and buffers that start from given weights.
     """
 
     run: Description
@@ -115,6 +117,7 @@ class Assembly(NamedTuple):
     shown: tuple[float, ...]
     positions: int
     forward: Sketches
+    loaded: frozenset[str]
 
 
 class FirstSample(NamedTuple):
@@ -164,7 +167,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         describe_start(start)
         for warning in unused_code(model, mesh):
             logger.warning("%s", warning)
-    written, forward = model, sketch_forward(model)
+    forward = sketch_forward(model)
     samples = start.samples
     shown = known_by(world, samples, mesh, options)
     if (schema := schema_in(samples)) is not None and not run.own_step:
@@ -204,11 +207,9 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy)
     if not run.own_step and _needs_probe(replica.objective, options, mesh):
         passes.probe = CouplingProbe(replica)
-    if run.caller == "program":
-        compare_ranks(mesh, written, run.learners[0].network, forward, start.weights)
     if all(isinstance(one, np.ndarray) for one in flattened(first.inputs)[0]):
         annotate(model, input_shapes=tuple((one.shape, one.dtype.name) for one in flattened(first.inputs)[0]))
-    return Assembly(run, passes, samples, shown, first.positions, forward)
+    return Assembly(run, passes, samples, shown, first.positions, forward, frozenset(start.weights))
 
 
 def warn_without_integers(world: World, precision: str) -> None:
@@ -257,7 +258,7 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
     optimiser, loss = unwrapped(given.optimiser)[0], given.task._loss
     frozen = frozen_parameters(given.model, run.options.freeze or ()) if given.frozen is None else given.frozen
     learner = LearnerDescription(
-        describe_network(given.model),
+        describe_network(given.model, frozen),
         Component(getattr(optimiser, "__name__", type(optimiser).__name__)),
         frozen=tuple(sorted(frozen)),
         groups=tuple(checked_group(group) for group in given.groups),
@@ -323,6 +324,7 @@ def _partition(
     inputs = placed(find("cpu"), own_part(sample, mesh, first=True), np.dtype(np.float32))
     schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
     partition = ModelPartition(given.model, mesh, schedule, inputs, device.xp.empty, frozen)
+    check_subclasses(given.model, sample, mesh["sequence"])
     if initial:
         partition.layout = partition.layout.starting(initial)
         partition.frozen = partition.frozen.starting(

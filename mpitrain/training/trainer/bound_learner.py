@@ -25,6 +25,7 @@ from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_i
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.initial import Start
+from mpitrain.training.trainer.model_checks import compare_ranks
 from mpitrain.world import World
 
 Blocks = Iterator[tuple[str, np.ndarray]]
@@ -62,7 +63,7 @@ class BoundLearner:
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
-        self._run, self.passes, samples, shown, self.positions, self.forward = assemble(self.world, run, given)
+        self._run, self.passes, samples, shown, self.positions, self.forward, loaded = assemble(self.world, run, given)
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision
         self.passes.clock.slowdown = float(given.slowdown)
@@ -73,8 +74,10 @@ class BoundLearner:
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
-        self.hold_copies_together(every=False)
         self.take(samples, shown)
+        self.hold_copies_together(every=False)
+        if run.caller == "program":
+            compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, loaded)
 
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""

@@ -25,7 +25,6 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
-from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
@@ -88,8 +87,8 @@ class GraphedPasses(Passes):
 
     def _count_pass(self, batch: Batch, number: int) -> None:
         """Take note that a microbatch is done."""
-        replica, length = self.replica, 0 if batch.mask is None else batch.mask.shape[1]
-        work = len(batch.targets) * (length / self._counted_length if length and self._counted_length else 1)
+        replica = self.replica
+        work = replica.work(len(batch.targets), batch.mask)
         self.computed((replica.flops(0, back=False) + sum(replica.unit_flops.values())) * work)
         self.gradients.all_finished(number)
 
@@ -97,7 +96,7 @@ class GraphedPasses(Passes):
         """Do all that happens on the device between a batch and its gradients. Return its sums, and its terms."""
         replica, batch = self.replica, given.batch
 
-        def loss(output: Any) -> Scored:
+        def loss(output: Any, batch: Batch, call: Call) -> Scored:
             if replica.objective.takes_labels:
                 scored = replica.loss(output, batch, scale if given.scale is None else given.scale)
                 self._classes = output.shape[-1]
@@ -107,8 +106,8 @@ class GraphedPasses(Passes):
             return _masked_loss(replica, output, batch, given.scale)
 
         replica.terms.begin()
-        inputs, call = partial(replica.place, batch.inputs), call._replace(mask=batch.mask)
-        microbatch = Microbatch(len(batch.targets), inputs, call, loss, lambda part, back: None, None, accumulate)
+        microbatch = replica.microbatch(lambda: batch, call._replace(mask=batch.mask), loss, masked=False)
+        microbatch = microbatch._replace(accumulate=accumulate)
         assert call.samples is not None
         with counting_from(given.counters, call.samples, call.step):
             return self.partition.stage.run([microbatch], lambda *sums: None), replica.terms.summands

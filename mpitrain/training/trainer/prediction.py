@@ -85,6 +85,9 @@ class Inference:
         """Raise `UsageError` if a stage of a pipeline could not send its result. Collective."""
         self._replica.partition.stage.raise_fault(self.mesh.world)
 
+    def close(self) -> None:
+        """Free what was made only for these passes. By default nothing was."""
+
 
 class Member(NamedTuple):
     """A network, a function that will `read` some of its samples, and one that will `finish` their outputs."""
