@@ -220,3 +220,52 @@ def test_the_manual_gets_the_answers_of_a_run_for_each_position(here, targets, s
         assert found == expected.argmax(-1).astype(str).tolist() and len(np.unique(found)) > 1
     else:
         np.testing.assert_allclose(found, expected, rtol=1e-5)
+
+
+def convolution(inputs=2, outputs=3):
+    return Conv2d(inputs, outputs, 3, padding=1)
+
+
+class Towers(mpitrain.nn.Module):
+    """Sets its layers in another order than it calls them, and joins flattened features with others."""
+
+    def __init__(self):
+        self.head, self.flat = Linear(20 * 3 + 2 + 20 * 2, 2), Flatten()
+        self.conv = convolution()
+
+    def __call__(self, x):
+        return self.head(np.concatenate([np.tanh(self.flat(self.conv(x))), x[:, 0, 0], self.flat(x)], 1))
+
+
+class TorchTowers(nn.Module):
+    def __init__(self, ours):
+        super().__init__()
+        self.head, self.conv = twin(ours.head), twin(ours.conv)
+
+    def forward(self, x):
+        return self.head(torch.cat([self.conv(x).flatten(1).tanh(), x[:, :, 0, 0], x.flatten(1)], 1))
+
+
+FLATTENING = {
+    "skip": lambda: Sequential(Skip(convolution()), Flatten(), ReLU(), Linear(100, 2)),
+    "two heads": lambda: Sequential(convolution(), Flatten(), Residual(Linear(60, 2), Linear(60, 2, transposed=True))),
+    "towers": Towers,
+}
+
+
+@pytest.mark.parametrize("name", FLATTENING)
+def test_flattened_features_reach_each_linear_layer_in_the_order_of_pytorch(name):
+    ours, x = FLATTENING[name](), np.random.default_rng(0).standard_normal((3, 5, 4, 2))
+    layout = Layout.of(ours)
+    layout.bind(ours, values := np.random.default_rng(1).standard_normal(layout.count), np.empty(layout.count))
+    for inputs in [x] if name == "towers" else [x, None]:
+        theirs = (TorchTowers if name == "towers" else twin)(ours).double()
+        state = in_torch(ours, layout.named(values), 2, inputs=inputs)
+        theirs.load_state_dict({key: torch.tensor(array) for key, array in state})
+        np.testing.assert_allclose(theirs(torch.tensor(x).movedim(-1, 1)).detach(), ours.predict(x), rtol=1e-9)
+
+
+def test_flattened_features_that_are_added_to_others_are_refused():
+    ours = Sequential(Flatten(), Residual(Linear(8, 8)), head=Linear(8, 2))
+    with pytest.raises(mpitrain.UsageError, match="head: expected a Linear layer after Flatten"):
+        dict(in_torch(ours, {}, 2, inputs=np.zeros((1, 2, 2, 2))))

@@ -61,3 +61,22 @@ def test_ten_steps():
         optimiser.step()
         expected.append(loss.item())
     np.testing.assert_allclose(losses, expected, rtol=1e-10)
+
+
+def test_a_reproducible_run_seeds_the_generator_of_pytorch_for_each_item_and_puts_it_back():
+    class Noise(torch.utils.data.Dataset):
+        def __len__(self):
+            return 12
+
+        def __getitem__(self, number):
+            return torch.randn(3), number % 2
+
+    def trained(world):
+        given = mpitrain.nn.Linear(3, 2), mpitrain.models.CLASSES, mpitrain.data.from_dataset(Noise(), 0.25)
+        trainer = mpitrain.Trainer(world, *given, lr=0.1, global_batch=9, reproducible=True)
+        return trainer.step().loss, trainer.evaluate().loss
+
+    alone = mpitrain.virtual.run(trained, 1).results
+    before = torch.manual_seed(7).get_state()
+    assert list(mpitrain.virtual.run(trained, 3).results) == 3 * list(alone)
+    assert torch.equal(torch.get_rng_state(), before)

@@ -20,7 +20,7 @@ import tempfile
 import traceback
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
-from itertools import combinations, product
+from itertools import combinations, product, takewhile
 from types import SimpleNamespace
 
 import numpy as np
@@ -64,6 +64,7 @@ OPTIONS = {
 """The values of each option. A failure shrinks towards the first."""
 
 PLAIN = {name: values[0] for name, values in OPTIONS.items()}
+COSTLY = ("microbatches", "recompute", "shard", "precision", "resume", "reproducible")
 STEPS = 4
 
 TOLERANCES = {"fp64": 1e-6, "fp32": 2e-3, "fp16": 0.05, "bf16": 0.1}
@@ -78,8 +79,14 @@ def ranks_of(run):
 def frozen_names(model, ties, freeze):
     built = example(model, ties)
     names = [one for one in built.parameters() if one.name not in frozen_parameters(built, ())]
+    half, last = (one.name.partition(".expert")[0] for one in (names[len(names) // 2], names[-1]))  # no single experts
     vectors = [one for one in names if len(one.shape) == 1]
-    chosen = {None: [], "first half": names[: len(names) // 2], "last": names[-1:], "vectors": vectors}[freeze]
+    chosen = {
+        None: [],
+        "first half": takewhile(lambda one: not one.name.startswith(half), names),
+        "last": [one for one in names if one.name.startswith(last)],
+        "vectors": vectors,
+    }[freeze]
     return [one.name for one in chosen]
 
 
@@ -153,12 +160,16 @@ def drawn(seed):
     draw, pairs = random.Random(seed), all_pairs(first=1)
     pair = dict(pairs[seed * 7919 % len(pairs)])
     run = completed(pair) or PLAIN
-    most = max(ranks_of(run), draw.choices((4, 6, 8, 12), (14, 4, 1, 1))[0])  # many ranks take long
+    most = max(ranks_of(run), draw.choices((3, 4, 6, 8, 12), (8, 24, 5, 2, 1))[0])  # many ranks take long
     mesh = ["model", *draw.sample(SIDES, len(SIDES))]  # first, since strategies that need plain replicas are many
     rest = [name for name in draw.sample(list(OPTIONS), len(OPTIONS)) if name not in mesh]
     for name in (name for name in mesh + rest if name not in pair):
-        stays_plain = name in ("strategy", "compress", "shard", "precision", "reproducible", *SIDES[1:])
-        other = run | {name: PLAIN[name] if stays_plain and draw.random() < 0.3 else draw.choice(OPTIONS[name])}
+        stays_plain = name in COSTLY or name in ("strategy", "compress", *SIDES[1:])
+        other = run | {
+            name: PLAIN[name]
+            if stays_plain and draw.random() < (0.55 if name in COSTLY else 0.3)
+            else draw.choice(OPTIONS[name])
+        }
         run = other if other != run and ranks_of(other) <= most and is_allowed(other) else run
     return run
 
@@ -200,7 +211,8 @@ def train(run, folder, steps=STEPS):
 
 
 def assert_close(found, expected, tolerance, what):
-    distance = np.linalg.norm(np.subtract(found, expected)) / np.linalg.norm(expected)
+    errors = np.abs(np.subtract(found, expected)) / np.abs(expected).mean()
+    distance = np.median(errors) if tolerance > 0.01 else errors.mean()  # in half types some tokens get other experts
     assert distance <= tolerance, f"{what}: differs by {distance:.2g}"
 
 

@@ -64,6 +64,7 @@ LAYERS = {
     "MaxPool3d": (lambda: nn.MaxPool3d((3, 2, 2), 1, (1, 0, 1)), VOLUMES),
     "Branches": (lambda: nn.Branches("concatenate", a=nn.Linear(4, 3), b=nn.LayerNorm(4)), SERIES),
     "Skip": (lambda: nn.Skip(nn.Sequential(nn.Conv1d(4, 3, 3, stride=3, padding=2), nn.Upsample(3))), SERIES),
+    "Skip, plain": (lambda: nn.Skip(nn.Linear(4, 3)), SERIES),
     "Upsample": (nn.Upsample, IMAGES),
     "Upsample, linear": (lambda: nn.Upsample(3, "linear"), VOLUMES),
     "RMSNorm": (lambda: nn.RMSNorm(4, bias=True), SERIES),
@@ -71,6 +72,7 @@ LAYERS = {
     "ReLU": (nn.ReLU, ROWS),
     "Residual": (lambda: nn.Residual(nn.Linear(4, 4)), SERIES),
     "Sequential": (lambda: nn.Sequential(a=nn.Linear(4, 4), b=nn.BatchNorm(4)), SERIES),
+    "Sequential, plain": (lambda: nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)), SERIES),
     "Sequential, tied": (
         lambda: nn.Sequential({"c.weight": "a.weight"}, a=nn.Linear(4, 4), b=nn.Tanh(), c=nn.Linear(4, 4)),
         ROWS,

@@ -180,6 +180,7 @@ EXAMPLES = [
     example("MEMORY NOT_PLANNED", "--memory 1G"),
     example("INTERLEAVED ODD_MICROBATCHES", "--mesh pipeline=2 --pipeline interleaved --microbatches 3", STAGES,
             pipeline="interleaved", microbatches=3),
+    example("EXPERT_SIDE SOME_EXPERTS_FROZEN", "", layer=MIXTURE, freeze="*.expert1.*", mesh="expert=2", ranks=2),
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
     example("TENSOR WHOLE_MATRICES", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),

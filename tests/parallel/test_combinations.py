@@ -1,0 +1,33 @@
+"""Seeded combinations of options: see tests/support/combinations.py. `make soak` runs more."""
+
+import pytest
+from combinations import PLAIN, all_pairs, completed, drawn, fault_of, pairs_in, report_on, shrunk
+
+from mpitrain.parallel.copies import Copies
+from mpitrain.training.trainer.bound_learner import BoundLearner
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", range(30))
+def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
+    assert not report_on(seed)
+
+
+def test_2000_seeds_have_each_allowed_pair_of_options():
+    covered = set().union(*(pairs_in(drawn(seed)) for seed in range(2000)))
+    assert [pair for pair in all_pairs() if pair not in covered and completed(pair)] == []
+
+
+def test_copies_that_drift_are_found_and_shrunk_to_their_cause(monkeypatch):
+    monkeypatch.setattr(Copies, "unify", lambda self, vector: None)
+    cause = {"model": "llama", "pipeline": 2, "compress": "qsgd", "ties": True}
+    assert shrunk(PLAIN | cause | {"masks": True, "clip": 0.5, "batch": 7}).keys() - {"model"} == cause.keys() - {
+        "model"
+    }
+
+
+def test_statistics_that_are_not_averaged_are_found(monkeypatch):
+    monkeypatch.setattr(BoundLearner, "average_statistics", lambda self: None)
+    assert "the stored model" in fault_of(PLAIN | {"model": "buffers", "sequence": 2})

@@ -1,0 +1,335 @@
+"""What a run notices of a program's model and data, and what it must not take for a fault."""
+
+import logging
+import random
+import re
+import sys
+from collections import namedtuple
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from combination_models import Centre, Drawn, NegatedLayers, Sharp, Speaker, pair, speaking
+
+import mpitrain
+from mpitrain import UsageError, nn, virtual
+from mpitrain.callbacks import Callback
+from mpitrain.data import from_dataset
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import WrongBits
+from mpitrain.models import CLASSES, NEXT_TOKEN
+from mpitrain.optim import SGD
+from mpitrain.parallel import DataParallel, OwnModels, ShardedOptimiser
+from mpitrain.testing import assert_equals_serial
+from mpitrain.training.description.forward import differing, sketch_forward
+
+POINTS = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
+ITEMS = list(zip(POINTS, (POINTS[:, 0] > 0) * 1, strict=True))
+TEXTS = Drawn("text", masked=False)
+
+fit = partial(mpitrain.fit, progress="none")
+
+
+@pytest.fixture
+def warned():
+    lines, handler = [], logging.Handler(logging.WARNING)
+    handler.emit = lambda record: lines.append(record.getMessage())
+    logging.getLogger("mpitrain").addHandler(handler)
+    yield lines
+    logging.getLogger("mpitrain").removeHandler(handler)
+
+
+def trainer(model, world=None, samples=None, **options):
+    samples = samples or from_dataset(ITEMS[:12], ITEMS[12:])
+    return mpitrain.Trainer(world or SoloWorld(), model, CLASSES, samples, lr=0.1, global_batch=6, **options)
+
+
+def on_texts(world, model, strategy="sync", **options):
+    return mpitrain.Trainer(world, model, NEXT_TOKEN, TEXTS, SGD, strategy, lr=0.1, global_batch=12, **options)
+
+
+PROGRAM = """
+args, config, seen = SimpleNamespace(scale=2.0, epochs=3), {"shift": 1, "folder": "a"}, []
+
+def squashed(x, power=1):
+    return np.tanh(x) ** power
+
+class Net(nn.Module):
+    def __init__(self):
+        self.waves = np.random.default_rng(0).normal(size=(4, 3)).astype(np.float32)
+        self.head, self.gain, self.turn = nn.Linear(3, 2), nn.Weight(np.ones(3)), np.sin
+        self._name, self._calls, self._cache = "first", 0, {}
+
+    def features(self, x):
+        return self.turn(x @ self.waves)
+
+    def __call__(self, x):
+        self._calls += 1
+        self._cache["rows"] = len(x)
+        seen.append(len(x))
+        hidden = squashed(self.features(x)) * args.scale + config["shift"]
+        return self.head(hidden * self.gain if self.training else hidden * self.gain)
+
+    def unused(self):
+        return 7
+"""
+
+
+def written(old="", new=""):
+    assert old in PROGRAM
+    names = {"np": np, "nn": nn, "SimpleNamespace": SimpleNamespace, "__name__": "program"}
+    exec(PROGRAM.replace(old, new), names)
+    return names["Net"]()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ("np.tanh", "np.cos", "squashed"),
+        ("power=1", "power=2", "squashed.__defaults__[0]"),
+        ("x @", "2 * x @", "Net.features"),
+        ("gain if", "gain / 2 if", "Net.__call__"),
+        ("default_rng(0)", "default_rng(1)", "waves"),
+        ("(np.float32)", "(np.float32)[::-1]", "waves"),
+        ("np.sin", "np.cos", "turn"),
+        ("scale=2.0", "scale=2.01", "args.scale"),
+        ('"shift": 1', '"shift": 2', "config['shift']"),
+        ("hidden", "renamed", None),
+        ("(self, x):", '(self, x):  # a comment\n        "A docstring."\n', None),
+        ("head(hidden", "head(\n            hidden", None),
+        ("epochs=3", "epochs=9", None),
+        ('"folder": "a"', '"folder": "b"', None),
+        ("return 7", "return 8", None),
+        ("np.float32", "np.float64", None),
+        ("np.float32", "np.float16", None),
+        ('"first", 0, {}', '"second", 5, {"rows": 2}', None),
+        ("np.ones(3)", "np.zeros(3)", None),
+    ],
+)
+def test_an_edit_is_named_if_the_forward_can_reach_it(old, new, named):
+    assert list(differing(sketch_forward(written()), sketch_forward(written(old, new)))) == [named] * bool(named)
+
+
+def test_the_code_of_another_python_is_not_compared():
+    stored = sketch_forward(written())
+    stored = {name: ["code other", "0"] if one[0].startswith("code") else one for name, one in stored.items()}
+    assert list(differing(stored, sketch_forward(written("scale=2.0", "scale=3.0")))) == ["args.scale"]
+
+
+def test_a_resume_and_a_load_warn_of_an_edit_and_go_on(tmp_path, warned):
+    fit(trainer(model := written()), tmp_path)
+    virtual.run(lambda world: fit(trainer(written(), world, epochs=2), tmp_path), 2)
+    mpitrain.load(tmp_path, model)
+    assert not warned
+    mpitrain.load(tmp_path, written("np.tanh", "np.cos"))
+    assert fit(trainer(written("np.tanh", "np.cos"), epochs=3), tmp_path)["resumed_at"] == 4
+    assert ["the model's forward has changed in squashed:" in line for line in warned] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ("default_rng(0)", "default_rng(1)", "waves"),
+        ("np.ones(3)", "np.zeros(3)", "gain"),
+        ("Linear(3, 2)", "Linear(3, 2, activation='relu')", "layer head"),
+        ('"first"', '"last"', None),
+    ],
+)
+def test_a_rank_with_another_function_is_named_before_the_first_step(old, new, named, warned):
+    virtual.run(lambda world: trainer(written(old, new if world.rank == 2 else old), world), 3)
+    assert [f"they differ in {named} (first on rank 2)" in line for line in warned] == [True] * bool(named)
+
+
+def test_a_second_trainer_draws_new_weights_and_says_so(warned):
+    model = nn.Sequential(body=nn.Linear(4, 4), head=nn.Linear(4, 2))
+    drawn = trainer(model).values
+    (first := trainer(model)).step()
+    trainer(model, initial=dict(first.weights())).step()
+    assert not warned
+    np.testing.assert_array_equal((second := trainer(model)).values, drawn)
+    second.step()
+    trainer(nn.Sequential(encoder=model.layers["body"], head=nn.Linear(4, 2)))
+    assert len(warned) == 2 and "initial=" in warned[0] and "anew for encoder" in warned[1]
+
+
+class Noisy:
+    def __init__(self, noise):
+        self.noise, self.drawn = noise, set()
+
+    def __len__(self):
+        return len(ITEMS)
+
+    def __getitem__(self, number):
+        self.drawn.add((number, noise := self.noise()))
+        return POINTS[number] + noise, ITEMS[number][1]
+
+
+@pytest.mark.thorough(except_for=["False"])
+@pytest.mark.parametrize("prefetch", [False, True])
+def test_augmented_items_are_the_same_on_any_ranks_and_after_a_resume(tmp_path, warned, prefetch):
+    def run(folder, ranks, **options):
+        def program(world):
+            samples = from_dataset(Noisy(lambda: np.random.normal() + random.random()), 0.25, prefetch=prefetch)
+            made = trainer(
+                nn.Linear(4, 2), world, samples, epochs=2, reproducible=True, reproducible_parts=4, **options
+            )
+            summary = fit(made, tmp_path / folder)
+            return summary["parameters_sha256"], summary["test_loss"]
+
+        return virtual.run(program, ranks).results[0]
+
+    run("b", 3, steps=1)
+    assert run("a", 1) == run("b", 2) and not warned
+
+
+def test_an_item_depends_on_seed_epoch_and_number_and_the_generators_are_put_back():
+    def drawn(**options):
+        made = trainer(
+            nn.Linear(4, 2),
+            None,
+            from_dataset(data := Noisy(np.random.normal), ITEMS),
+            epochs=2,
+            reproducible=True,
+            **options,
+        )
+        data.drawn.clear()
+        for _ in range(6):
+            made.step()
+        return data.drawn
+
+    np.random.seed(5)
+    found = drawn(reproducible_parts=2)
+    assert np.random.random() == np.random.RandomState(5).random()
+    assert len({noise for _, noise in found}) == 2 * len(ITEMS)
+    assert found == drawn(reproducible_parts=4) and not found & drawn(seed=1)
+
+
+class Shaking(nn.Module):
+    def __call__(self, x):
+        return x + np.random.normal(size=x.shape)
+
+
+OWN = np.random.default_rng(0)
+
+
+@pytest.mark.parametrize(
+    ("noise", "layer", "named"),
+    [
+        (lambda: OWN.normal(), nn.Identity, "OWN"),
+        (lambda: np.random.default_rng().normal(), nn.Identity, "a generator without a seed"),
+        (lambda: 0, Shaking, "np.random"),
+    ],
+)
+def test_other_randomness_in_a_reproducible_run_gets_a_warning(noise, layer, named, warned):
+    trainer(nn.Sequential(layer(), nn.Linear(4, 2)), None, from_dataset(Noisy(noise), ITEMS), reproducible=True).step()
+    assert len(warned) == 1 and f"draws random numbers from {named}" in warned[0]
+
+
+def test_code_that_no_pass_runs_gets_a_warning(warned):
+    doubled = type("Doubled", (nn.Linear,), {"__call__": lambda self, x: 2 * nn.Linear.__call__(self, x)})(4, 2)
+    patched = nn.Tanh()
+    patched.forward = nn.ReLU().forward
+    trainer(nn.Sequential(patched, doubled))
+    assert len(warned) == 2 and "set on the object" in warned[0] and "Doubled.forward here" in warned[1]
+
+
+class Fading(nn.Attention):
+    """Takes the place of a query in its piece for its position."""
+
+    def attend(self, heads, mask, causal, variant):
+        fading = 0.5 ** np.arange(heads[0].shape[1])[:, None, None]
+        return super().attend((heads[0] * fading, *heads[1:]), mask, causal, variant)
+
+
+@pytest.mark.thorough
+def test_a_subclass_of_attention_runs_its_own_code_or_is_refused(warned):
+    assert_equals_serial(speaking(True, Fading(12, 3)), TEXTS, NEXT_TOKEN, mesh="tensor=3", steps=2)
+    assert warned == ["tensor: Fading overrides attend, so these ranks do not divide it"]
+    assert_equals_serial(speaking(True, Sharp(12, 3)), TEXTS, NEXT_TOKEN, mesh="sequence=3", steps=2)
+    with pytest.raises(UsageError, match="1 is a Fading, whose code gives other results on pieces"):
+        virtual.run(lambda world: on_texts(world, speaking(True, Fading(12, 3)), mesh="sequence=2"), 2)
+
+
+def test_a_pipeline_refuses_code_around_the_layers_with_a_line_that_works():
+    with pytest.raises(UsageError, match="NegatedLayers overrides forward and backward"):
+        virtual.run(lambda world: trainer(NegatedLayers(nn.Linear(4, 4), nn.Linear(4, 2)), world, mesh="pipeline=2"), 2)
+    with pytest.raises(UsageError, match="the module Speaker") as refused:
+        virtual.run(lambda world: on_texts(world, Speaker(ties=True), mesh="pipeline=2"), 2)
+    model = Speaker(ties=True)
+    nn.init_weights(chain := eval(re.search(r"nn\.Sequential\(.*\)", str(refused.value))[0]))
+    assert chain.ties == {"3.weight": "0.weight"}
+    np.testing.assert_array_equal(chain.predict(TEXTS.all.inputs), model(TEXTS.all.inputs))
+
+
+class FirstHalves(OwnModels):
+    def learn(self, lr):
+        self.world.allreduce(self.masters[: len(self.masters) // 2], "mean")
+        return super().learn(lr)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "strategy", [FirstHalves, *(partial(one, algorithm="ring") for one in (DataParallel, ShardedOptimiser))]
+)
+@pytest.mark.parametrize("mesh", ["pipeline=2", "tensor=2"])
+def test_copies_keep_the_same_bits_wherever_they_lie_in_their_vectors(strategy, mesh):
+    def program(world):
+        made = on_texts(world, speaking(True, *pair()), strategy, mesh=mesh, epochs=2)
+        for _ in range(4):
+            made.step()
+        return {one.name: made.strategy.values[one.span].tobytes() for one in made.layout.slots if not one.cut}
+
+    first, second = virtual.run(program, 6).results[:2]
+    assert {first[name] == second[name] for name in first.keys() & second} == {True}
+
+
+def test_a_copy_that_has_changed_is_not_saved(tmp_path):
+    class Flipping(Callback):
+        def after_step(self, run, done):
+            run.trainer.layout.named(run.trainer.strategy.masters)["0.weight"][3, 3] += run.world.rank
+
+    with pytest.raises(WrongBits, match=r"step 2: the copy of 0\.weight on rank 1 differs from the first"):
+        virtual.run(
+            lambda world: fit(on_texts(world, speaking(True), mesh="pipeline=2"), tmp_path, callbacks=[Flipping()]), 2
+        )
+    assert not list(tmp_path.glob("checkpoints/*"))
+
+
+@pytest.mark.thorough(except_for=["3"])
+@pytest.mark.parametrize("ranks", [2, 3, 5])
+def test_custom_statistics_become_their_mean_and_constants_keep_their_bits(ranks):
+    def program(world):
+        (made := trainer(nn.Sequential(centre := Centre(4), nn.Linear(4, 2)), world)).step()
+        return centre.running["mean"].copy(), dict(made.weights())
+
+    own, weights = zip(*virtual.run(program, ranks).results, strict=True)
+    np.testing.assert_allclose(weights[-1]["0.mean"], np.mean(own, axis=0), rtol=1e-5)
+    np.testing.assert_array_equal(weights[-1]["0.shift"], np.linspace(0, 0.7, 4, dtype=np.float32))
+
+
+def test_a_trainer_predicts_from_whole_numbers_and_keeps_the_class_of_the_outputs():
+    counts, both = np.arange(28).reshape(7, 4), namedtuple("Both", "logits doubled")
+
+    class Two(nn.Module):
+        def __call__(self, x):
+            return both(x, 2 * x)
+
+    def program(world):
+        model = nn.Sequential(nn.Residual(nn.Linear(4, 4)), Two())
+        return trainer(model, world).predict(counts), model.predict(counts.astype(float))
+
+    for found, expected in virtual.run(program, 3).results:
+        np.testing.assert_allclose(found.doubled, expected.doubled, rtol=1e-6)
+
+
+def test_a_run_of_the_current_format_resumes_without_code_for_earlier_releases(tmp_path):
+    fit(trainer(nn.Linear(4, 2)), tmp_path)
+    second, called = trainer(nn.Linear(4, 2), epochs=2), set()
+    sys.setprofile(lambda frame, event, argument: called.add(frame.f_globals.get("__name__", "")))
+    try:
+        fit(second, tmp_path)
+    finally:
+        sys.setprofile(None)
+    assert "mpitrain.training.trainer.state" in called
+    assert not [name for name in called if name.startswith(("mpitrain.compat", "mpitrain.training.upgrade"))]
