@@ -13,7 +13,7 @@ import hashlib
 import inspect
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -116,6 +116,12 @@ class Layout:
         """The number of elements in a vector of this layout, padding included."""
         return self._end(self.slots[-1]) if self.slots else 0
 
+    def _with(self, **changes: Any) -> "Layout":
+        """Return a copy with other fields. The constructor would look for the arguments of earlier releases."""
+        other = object.__new__(type(self))
+        vars(other).update({one.name: getattr(self, one.name) for one in fields(self)}, **changes)
+        return other
+
     def _end(self, slot: Slot) -> int:
         """Return where the next parameter begins."""
         return -(-slot.span.stop // self.alignment) * self.alignment
@@ -126,13 +132,13 @@ class Layout:
         for slot in self.slots:
             slots.append(slot._replace(offset=offset))
             offset += -(-math.prod(slot.shape) // alignment) * alignment
-        return replace(self, slots=tuple(slots), alignment=alignment)
+        return self._with(slots=tuple(slots), alignment=alignment)
 
     def only(self, names: Collection[str]) -> "Layout":
         """Return the layout of the parameters with these `names`, back to back in their present order."""
         slots = tuple(slot for slot in self.slots if slot.name in names)
         parameters = {slot.name: self.parameters[slot.name] for slot in slots}
-        return replace(self, slots=slots, parameters=parameters).aligned(self.alignment)
+        return self._with(slots=slots, parameters=parameters).aligned(self.alignment)
 
     @cached_property
     def size(self) -> int:
@@ -265,7 +271,7 @@ class Layout:
             if name in arrays
         }
         buffers = tuple(buffer._replace(start=arrays.get(buffer.name, buffer.start)) for buffer in self.buffers)
-        return replace(self, parameters=self.parameters | parameters, buffers=buffers)
+        return self._with(parameters=self.parameters | parameters, buffers=buffers)
 
     def bind(self, model: Layer, values: Array, gradients: Array, running: Array | None = None) -> None:
         """Make the model work on these vectors, without a copy.

@@ -262,8 +262,6 @@ def _read_buffers(learner: BoundLearner, buffers: Sequence[SavedArray]) -> np.nd
 def _saved_frozen(learner: BoundLearner, saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
     """Return the types of the saved frozen parameters, and those. Raise `UsageError` if one does not fit."""
     frozen, sources = learner.replica.frozen, {}
-    if not frozen.types:
-        return frozen.types, {}
     whole = frozen.whole.only(frozen.types)
     for name, _, shape, *_ in (slot for slot in whole.slots if math.prod(slot.shape)):
         found = saved.find(f"{FROZEN}/{name}")
