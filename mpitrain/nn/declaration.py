@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from mpitrain.compat.overrides import only_passes_on
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.notes import is_built_in
 
@@ -46,10 +47,14 @@ CutAlong = Literal["", "elements", "halves", "features", "columns", "rows", "hea
 
 
 class Scope(NamedTuple):
-    """What a definition gets beside its input: the `call`, and a function to `run` a layer on traced arrays."""
+    """What a definition gets beside its input: the `call`, and a function to `run` a layer on traced arrays.
+
+    Unless it `takes_indices`, the input cannot be indexed by an array of the host: it is split, or on a device.
+    """
 
     call: Call
     run: Callable[[Layer, Any], Any]
+    takes_indices: bool = True
 
 
 class TorchName(NamedTuple):
@@ -148,9 +153,9 @@ def declaration_of(layer: Layer) -> Declaration:
         declared = declared._replace(packs=False)
     if names:
         declared = declared._replace(cut="", overridden=names)
-    if passes:
+    if passes and overridden_passes(layer):
         declared = declared._replace(is_differentiable=False)
-    if passes - OF_BACKWARD:
+    if passes - OF_BACKWARD and ("forward" in passes or set(overridden_passes(layer)) - OF_BACKWARD):
         declared = declared._replace(definition=None, operator="", sums_statistics=False)
     if "forward" in passes:
         declared = declared._replace(mixes="unknown", joins="")
@@ -164,9 +169,17 @@ def _overrides(kind: type) -> tuple[tuple[str, ...], frozenset[str]] | None:
     declaring = next((base for base in bases if "_declare" in vars(base)), None)
     if declaring is None:
         return None
-    own = (name for base in bases if base not in declaring.__mro__ for name in vars(base))
-    names = tuple(dict.fromkeys(n for n in own if hasattr(declaring, n) and n[:2] != "__" and n not in HARMLESS))
-    return names, frozenset(name for name in names if callable(getattr(declaring, name))) - OF_STORAGE
+    own = {name: value for base in bases if base not in declaring.__mro__ for name, value in vars(base).items()}
+    # A property with a setter may stand for an attribute that the constructor sets.
+    known = (name for name, value in own.items() if hasattr(declaring, name) or getattr(value, "fset", None))
+    names = tuple(name for name in known if not name.startswith("__") and name not in HARMLESS)
+    return names, frozenset(name for name in names if callable(getattr(declaring, name, None))) - OF_STORAGE
+
+
+def overridden_passes(layer: Layer) -> list[str]:
+    """Return the methods by which a subclass may compute something else than the layer that it derives from."""
+    names, passes = _overrides(type(layer)) or ((), ())  # type: ignore[arg-type]
+    return [name for name in names if name in passes and not only_passes_on(type(layer), name)]  # type: ignore[arg-type]
 
 
 def says_positionwise(layer: Layer) -> bool:

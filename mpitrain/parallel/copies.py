@@ -18,6 +18,9 @@ from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Shard
 from mpitrain.world import World
 
+IN_ONE_ORDER = ("binomial_tree", "direct", "recursive_doubling")
+"""Algorithms that add the ranks in the same order for all elements."""
+
 Sharing = tuple[World, Collection[str]]
 """Some ranks, and the parameters of which each of them has a copy."""
 
@@ -86,10 +89,11 @@ def _messages(layout: Layout, names: Collection[str], part: Shard) -> Iterator[t
         yield length, stretches
 
 
-def misaligned(sharings: Sequence[Sharing], layout: Layout) -> list[Sharing]:
-    """Return those whose ranks lay their vectors out differently, so that sums may have another order. Collective."""
+def misaligned(sharings: Sequence[Sharing], layout: Layout, algorithm: str) -> list[Sharing]:
+    """Return those whose ranks have other layouts, so that an `algorithm` may sum in other orders. Collective."""
 
     def checksum(names: Collection[str]) -> int:
-        return zlib.crc32(repr([(slot.span, slot.name in names) for slot in layout.slots]).encode())
+        places = [] if algorithm in IN_ONE_ORDER else [(slot.span, slot.name in names) for slot in layout.slots]
+        return zlib.crc32(repr((algorithm, places)).encode())
 
     return [(world, names) for world, names in sharings if differs(world, checksum(names))]

@@ -20,7 +20,7 @@ from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential, joined
 from mpitrain.nn.cost import try_forward
-from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.declaration import declaration_of, overridden_passes
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.logits import DeferredLogits, sketched
 from mpitrain.nn.loss import Scored
@@ -86,7 +86,7 @@ def _check_chain(model: Layer) -> None:
             f"if it calls them in turn, write {_as_sequential(model)}, with a small Module for any code between them",
             agreed=True,
         )
-    if overridden := declaration_of(model).overridden:
+    if overridden := overridden_passes(model):
         raise UsageError(
             f"pipeline: {kind} overrides {' and '.join(overridden)}, which no stage would run, expected a plain "
             f"Sequential; move that code into a layer or a Module among its layers",
@@ -125,7 +125,7 @@ class PipelineSplit:
                 rows.append([])
             rows[-1].append(name)
             inside = declared.cut == "columns" or (inside and declared.cut != "rows")
-        if declaration_of(model).cut != "layers" or len(rows) < stages * parts:
+        if not isinstance(model, Sequential) or len(rows) < stages * parts:
             raise UsageError(
                 f"pipeline: {stages * parts} parts need a Sequential of as many layers or more, found "
                 f"{type(model).__name__} of {len(rows)}",

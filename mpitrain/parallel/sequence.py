@@ -32,11 +32,11 @@ from mpitrain.collectives.steps import Step
 from mpitrain.data import share
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
-from mpitrain.generators import global_states, seeded
+from mpitrain.generators import seeded
 from mpitrain.memory import empty
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.cost import pass_flops, try_forward, watching
-from mpitrain.nn.declaration import declaration_of, says_positionwise
+from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.packing import is_divisible
@@ -228,7 +228,7 @@ def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
     `inputs` are those of one sample.
     """
     found = subclasses_in(model) if world.size > 1 else {}
-    paths = [path for path, layer in found.items() if not (layer.children() or says_positionwise(layer))]
+    paths = [path for path, layer in found.items() if overridden_passes(layer) and not says_positionwise(layer)]
     if not paths:
         return
     length = min(flattened(inputs)[0][0].shape[1], PROBED_LENGTH)
@@ -237,9 +237,10 @@ def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
     with seeded(()), np.errstate(all="ignore"), watching(layers, lambda path, x, *_: seen.update({path: x})):
         x = mapped(lambda one: one[:, :2].astype(float if one.dtype.kind == "f" else one.dtype), inputs)
         try_forward(probe, x, INFERENCE._replace(samples=np.arange(1)))
-    for path, x in {repr(found[path]): (path, x) for path, x in seen.items()}.values():
+    for path, x in seen.items():
         if (
-            x.dtype.kind == "f"
+            isinstance(x, np.ndarray)
+            and x.dtype.kind == "f"
             and x.ndim > 2
             and first_rank(world, _differs_in_pieces(found[path], (1, length, *x.shape[2:]), world)) is not None
         ):
@@ -258,14 +259,13 @@ def _differs_in_pieces(layer: Layer, shape: tuple[int, ...], world: World) -> bo
     probe = probe_of(layer, lambda unit: True)
 
     def passes(x: np.ndarray, positions: Positions | None) -> tuple[Array, Array]:
-        y, context = probe.forward(x.copy(), Call(False, samples=np.arange(1), positions=positions))
+        y, context = probe.forward(x.copy(), Call(True, samples=np.arange(1), recomputing=True, positions=positions))
         return y, probe.backward(context, np.cos(y))
 
     with seeded(()):
-        before = global_states()
-        whole = passes(x, None)
-        if global_states() != before:  # its results differ anyway
-            return False
+        whole, again = passes(x, None), passes(x, None)
+    if first_rank(world, not all(map(np.array_equal, whole, again))) is not None:  # it draws numbers of its own
+        return False
     pairs = zip(positions.take(whole), passes(positions.take(x), positions), strict=True)
     return not all(a is None or np.allclose(a, b, rtol=1e-4, atol=1e-5, equal_nan=True) for a, b in pairs)
 

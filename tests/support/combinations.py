@@ -205,7 +205,11 @@ def train(run, folder, steps=STEPS):
                 bits = trainer.strategy.masters[slot.span].tobytes()
                 assert first_copies.setdefault((trainer.mesh.at["data"], slot.name, slot.cut), bits) == bits, slot.name
             batch = trainer.samples.test_batch(slice(None))
-            return SimpleNamespace(outputs=trainer.predict(batch.inputs, batch.mask), summary=summary)
+            return SimpleNamespace(
+                outputs=trainer.predict(batch.inputs, batch.mask),
+                summary=summary,
+                skipped=int(world.allreduce(np.array([trainer.update.skipped]))[0]),
+            )
 
     return virtual.run(program, ranks_of(run)).results[0]
 
@@ -250,7 +254,7 @@ def _check(run, folder):
         return
     if run["resume"] == "same mesh":
         np.testing.assert_array_equal(found.outputs, train(run, f"{folder}/whole").outputs, "a resume changes bits")
-    if not run["compress"]:
+    if not (run["compress"] or found.skipped):  # float16 skips a step that overflows
         plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "shard", "algorithm", "precision")}
         expected = train(run | plain | ({} if has_one_model(run) else {"data": run["data"]}), f"{folder}/plain")
         assert_close(found.summary["train_loss"], expected.summary["train_loss"], tolerance, "the training loss")

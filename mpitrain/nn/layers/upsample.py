@@ -59,7 +59,7 @@ class Upsample(Windowed):
         return Declaration(self._define, is_differentiable=True, mixes="window")
 
     def _define(self, x: Any, scope: Scope) -> Any:
-        if x.ndim < 3 or SIDES[self.mode] not in (None, x.ndim - 2):
+        if x.ndim < 3 or SIDES[self.mode] not in (None, x.ndim - 2) or not scope.takes_indices:
             return None
         for axis in range(1, x.ndim - 1):
             pixels = np.arange(x.shape[axis] * self.factor)

@@ -12,6 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
+
+from mpitrain.array import namespace
 from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, named
 from mpitrain.nn.modules.layer_step import call_explicit
@@ -65,7 +68,8 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         return _call_block(recording, member, partial(_call_chain, layer), x)
     if len(OPEN.get()) > 1 and member.definition is not None:
         is_nested = any(tape is not recording.tape for tape in tapes_in([resolved(one) for one in flattened(x)[0]]))
-        if is_nested and (y := member.definition(x, Scope(recording.call, Layer.__call__))) is not None:
+        takes_indices = recording.conditions.adapt is None and namespace(recording.like) is np
+        if is_nested and (y := member.definition(x, Scope(recording.call, Layer.__call__, takes_indices))) is not None:
             return y
     if (adapt := recording.conditions.adapt) is not None:
         member = member._replace(layer=adapt(layer))

@@ -13,6 +13,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
+from mpitrain.nn.declaration import overridden_passes
 from mpitrain.nn.layer import Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import ALONE, Exchanges
 from mpitrain.nn.modules.graph_rows import NO_KIND
@@ -92,7 +93,8 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
         if (listener := LISTENER.get()) is not None:  # the gradient of its input is a part of this forward
             listener(layer.flops(*shapes_for_flops(x, y)))
         pull = LayerStep(member, context, nested, exchanges).pull_input
-        outputs = record_first_order(named(layer), inputs, outputs, pull, inner)
+        name = named(layer) + "".join(f" with its own {method}" for method in overridden_passes(layer)[:1])
+        outputs = record_first_order(name, inputs, outputs, pull, inner)
     return nested([_as_result(y) for y in outputs])
 
 

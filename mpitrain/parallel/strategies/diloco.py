@@ -79,6 +79,7 @@ class DiLoCo(OwnModels):
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
+        self._has_mixed = self._due(self.number) is not None
         with self.exchanging():
             if (fragment := self._due(self.number)) is not None:  # it set out a step ago
                 self._arrive(fragment)

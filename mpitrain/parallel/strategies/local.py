@@ -45,7 +45,8 @@ class LocalSGD(OwnModels):
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
-        if (self.number + 1) % self.every == 0:
+        self._has_mixed = (self.number + 1) % self.every == 0
+        if self._has_mixed:
             with self.exchanging():
                 if self.feedback is None:
                     self.plans[0].run()

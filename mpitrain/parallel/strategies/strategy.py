@@ -106,6 +106,7 @@ class Strategy:
     """The compressor and its error feedback, if the strategy compresses what it sends."""
     overlapped = 0.0
     """The seconds for which it has exchanged during the passes of this step so far."""
+    _has_mixed = True  # the last step may have taken something from other replicas
     _averaged = False  # the masters and their moving average have changed places
 
     def __init__(self, world: World, layout: Layout):

@@ -121,7 +121,7 @@ class Trainer(BaseTrainer):
         counted, reported = self._begin_batch(step, asked)
         with self._products:
             descended = self._main.descent.step(step, counted, reported, self._ask_rate)  # passes, exchange and update
-        self._main.unify_copies()
+        self._main.unify_copies(after_step=True)
         return self._record(descended, reported)
 
     def _ask_rate(self, step: int) -> float:

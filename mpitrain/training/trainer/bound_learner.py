@@ -82,21 +82,24 @@ class BoundLearner:
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
         strategy, sharings = self.strategy, self.partition.sharings
-        is_custom = not (is_built_in(type(strategy)) and is_built_in(type(self.update.plain)))
-        if not (every or is_custom or strategy.feedback or hasattr(strategy, "compressor")):
-            has_orders = strategy.world.size > 2 and not self.options.reproducible  # two numbers have one sum
-            sharings = misaligned(sharings, self.partition.layout) if has_orders else []
+        self._unifies_always = every or not (is_built_in(type(strategy)) and is_built_in(type(self.update.plain)))
+        sums_norms = self.update._needs.norms and (strategy.part is not None or self.partition.group.size > 2)
+        if not (self._unifies_always or strategy.feedback or hasattr(strategy, "compressor")):
+            has_orders = (strategy.world.size > 2 or sums_norms) and not self.options.reproducible  # a + b is b + a
+            algorithm = "" if sums_norms or not strategy.alike else strategy.algorithms
+            sharings = misaligned(sharings, self.partition.layout, algorithm) if has_orders else []
         copies = self.copies(sharings) if sharings else None
+        self._unifies_always |= sums_norms
         self.update.copies = copies if strategy.alike else None
-        self._drifting = copies if every or is_custom or not strategy.alike else None
+        self._drifting = copies if self._unifies_always or not strategy.alike else None
 
     def copies(self, sharings: Sequence[Sharing]) -> Copies:
         """Return the copies that some `sharings` have in the strategy's vectors."""
         return Copies(sharings, self.partition.layout, self.strategy.world, self.strategy.part)
 
-    def unify_copies(self) -> None:
+    def unify_copies(self, after_step: bool = False) -> None:
         """Give the copies of each parameter the values of the first, unless equal gradients keep them equal."""
-        if self._drifting is not None:
+        if self._drifting is not None and (self._unifies_always or self.strategy._has_mixed or not after_step):
             self._drifting.unify(self.strategy.masters)
             self.strategy.publish()
 

@@ -16,7 +16,7 @@ from mpitrain.engines.agreement import first_text, text_of
 from mpitrain.generators import global_states
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants, subclasses_in
-from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.outline import Group, Inlined
 from mpitrain.parallel.mesh import Mesh
@@ -41,8 +41,16 @@ def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
             yield f"{where}: a trainer does not use a forward that is set on the object; write a subclass of {kind}"
         if not (is_called or isinstance(layer, Inlined)) and type(layer).__call__ is not Layer.__call__:
             yield f"{where}: a trainer calls {kind}.forward here, and not its __call__; put that code into a Module"
-    whole = {type(layer).__name__: declaration_of(layer) for layer in subclasses_in(model).values()}
-    for kind, declared in whole.items():
+    if mesh.sides["pipeline"] > 1 and declaration_of(model).overridden and not overridden_passes(model):
+        yield f"pipeline: no stage uses {type(model).__name__}.{declaration_of(model).overridden[0]}"
+    for kind, layer in {type(layer).__name__: layer for layer in subclasses_in(model).values()}.items():
+        declared, methods = declaration_of(layer), " and ".join(overridden_passes(layer))
+        for side in ("sequence", "space"):
+            if mesh.sides[side] > 1 and methods and not says_positionwise(layer):
+                yield (
+                    f"{side}: {kind} overrides {methods}, which gets only a part of each sample; check it with "
+                    f"mpitrain.testing.assert_equals_serial, and then give its class positionwise = True"
+                )
         side = "expert" if declared.role == "experts" else "tensor"
         if mesh.sides[side] > 1:
             yield f"{side}: {kind} overrides {' and '.join(declared.overridden)}, so these ranks do not divide it"

@@ -23,6 +23,7 @@ from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.parallel.strategies.robust import TrimmedMean
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.tape.traced import mapped
 from mpitrain.training.batches import Batches, StreamBatches, Totals
@@ -185,6 +186,8 @@ class Passes:
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
         if math.isnan(loss):
             self.partition.stage.raise_fault(summing)
+        if isinstance(strategy, TrimmedMean):
+            loss, score = strategy._totals(self.together.allreduce(np.array([*map(float, self.own_sums)])))
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
 

@@ -9,6 +9,7 @@ The blocks are the same on any number of ranks, and so are the bits of their out
 import math
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ import numpy as np
 
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.engines.agreement import agreed, texts, vector_from
+from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph, arrays_of
 from mpitrain.nn.layer import INFERENCE, Call, Layer
@@ -33,6 +34,7 @@ from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.tape.traced import flattened
 from mpitrain.tensor_files import release_pages
+from mpitrain.training.bar import Bar
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.turns import Consume, Results, in_order
 from mpitrain.world import World
@@ -97,6 +99,18 @@ class Member(NamedTuple):
     finish: Callable[[Any, slice], Any]
 
 
+class _InPass(Exception):
+    """Carries a `UsageError` past `agreed`: the other ranks are still in the pass, and would never come to agree."""
+
+
+@contextmanager
+def _errors_of_passes() -> Iterator[None]:
+    try:
+        yield
+    except _InPass as carrier:
+        raise carrier.__cause__ or carrier from None
+
+
 def predict_all(members: Sequence[Member], count: int, at_once: int, consume: Consume, progress: str) -> None:
     """Compute `count` samples by networks on one mesh, `at_once` in a block. Collective.
 
@@ -104,7 +118,8 @@ def predict_all(members: Sequence[Member], count: int, at_once: int, consume: Co
     """
     blocks = max(1, math.ceil(count / at_once))
     world = members[0].network.mesh.world
-    in_order(world, _turns(members, count, at_once, blocks), blocks, consume, "predicting", progress)
+    with _errors_of_passes():
+        in_order(world, _turns(members, count, at_once, blocks), blocks, consume, "predicting", progress)
 
 
 def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> Iterator[Results]:
@@ -127,8 +142,14 @@ def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> 
             found = [one.network.outputs(batch, samples, counts) for one, batch in zip(members, given, strict=True)]
             if found[0] is not None and block < blocks:
                 results[block] = found
-        raise_bad_index()
         return results
+
+    def finish(results: Results) -> Results:
+        raise_bad_index()
+        return {
+            block: [one.finish(y, _as_slice(samples_of(block))) for one, y in zip(members, found, strict=True)]
+            for block, found in results.items()
+        }
 
     first, each = 0, 1 if stages == 1 else 4 * stages  # a pipeline fills and drains in each turn
     while first < blocks:
@@ -136,7 +157,10 @@ def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> 
         own, held = range(first + place * each, first + (place + 1) * each), list[tuple[int, list[Batch]]]()
         if is_coupled:  # all read before any computes: a rank that fails to must not leave the others waiting
             agreed(mesh.world, partial(held.extend, read(own)))
-            results = agreed(mesh.world, partial(compute, held, each))
+            try:
+                results = compute(held, each)
+            except UsageError as error:
+                raise _InPass from error
         else:
             results = agreed(mesh.world, partial(compute, read(range(blocks)[_as_slice(own)]), each))
         for member in members:
@@ -144,10 +168,7 @@ def _turns(members: Sequence[Member], count: int, at_once: int, blocks: int) -> 
         cost = max((mesh.world.now() - begun) / TURN_SECONDS, _bytes_in([held, results]) / TURN_BYTES)
         first += places * each
         each *= 2 if mesh.world.allreduce(np.array([cost]), "max")[0] < 1 else 1
-        yield {  # after the turn's last collective, since it may fail on one rank
-            block: [one.finish(y, _as_slice(samples_of(block))) for one, y in zip(members, found, strict=True)]
-            for block, found in results.items()
-        }
+        yield agreed(mesh.world, partial(finish, results))
 
 
 def _as_slice(span: range) -> slice:
@@ -162,9 +183,19 @@ def _bytes_in(tree: Any) -> int:
 
 def predict_on_all(member: Member, count: int, at_once: int, progress: str) -> Any:
     """Do what `predict_all` does for one model, and return the joined outputs on every rank. Collective."""
-    found: list[Any] = []
-    predict_all([member], count, at_once, lambda blocks: found.append(concatenated([y for (y,) in blocks])), progress)
-    return pickle.loads(vector_from(member.network.mesh.world, np.frombuffer(pickle.dumps(found), np.uint8)).data)[0]
+    world, blocks = member.network.mesh.world, max(1, math.ceil(count / at_once))
+    found: dict[int, Any] = {}
+    with _errors_of_passes(), closing(Bar("predicting", blocks, progress if world.rank == 0 else "none")) as bar:
+        for results in _turns([member], count, at_once, blocks):
+            found |= results
+            bar.show(int(world.allreduce(np.array([len(found)]))[0]))
+    own = np.frombuffer(pickle.dumps(found) if found else b"", np.uint8)
+    sizes = rows(world, np.array([own.size]))[:, 0]
+    every = np.empty(sizes.sum(), np.uint8)
+    every[sizes[: world.rank].sum() :][: own.size] = own
+    for message in np.split(world.allgather(every, sizes.tolist()), sizes[sizes > 0].cumsum()[:-1]):
+        found |= pickle.loads(message.data)
+    return concatenated([found.pop(block)[0] for block in range(blocks)])
 
 
 class RawInputs(NamedTuple):

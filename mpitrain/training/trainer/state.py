@@ -16,12 +16,14 @@ each node if it is large (`portion_of`). They broadcast what they have read.
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.engines.agreement import TREE, agreed, differs, first_rank, text_of
+from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
@@ -88,15 +90,7 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     partition, strategy = learner.partition, learner.strategy
     first, replica = learner.world.rank == 0, learner.mesh.place(REPLICAS)
-    if statistics_differ and learner.options.balance:  # a reader would not know the weights of the mean
-        learner.average_statistics()
-    buffers = to_host(partition.gathered_buffers(learner.replica.buffers))
-    statistics_differ = statistics_differ and differs(learner.world, zlib.crc32(buffers.tobytes()))
-    every = learner.world.gather(buffers, algorithm=TREE) if statistics_differ else buffers
-    state: dict[str, Any] = {}
-    if first and every is not None:
-        for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
-            state[f"{STATISTICS}/{name}"] = every.reshape(-1, len(buffers))[:, place.ravel()].reshape(-1, *place.shape)
+    state = _statistics(learner, statistics_differ)
     own = strategy.own_state()
     frozen = learner.replica.frozen
     state |= _first_held(learner, FROZEN, frozen.first_pieces())
@@ -111,6 +105,28 @@ def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[st
         others = {name: array for name, array in own.items() if array.shape != strategy.masters.shape}
         named |= {f"{name}/{_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
     return state | {f"{replica}:{name}": array for name, array in named.items()}
+
+
+def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
+    """Return the buffers on rank 0: a row for each rank of those that differ, and one of the others. Collective."""
+    partition, world = learner.partition, learner.world
+    if may_differ and learner.options.balance:  # a reader would not know the weights of the mean
+        learner.average_statistics()
+    own = partition.whole.named_buffers(np.array(to_host(partition.gathered_buffers(learner.replica.buffers))))
+    rows = {name: array[np.newaxis] for name, array in own.items()}
+    if may_differ and own:
+        checksums = np.array([zlib.crc32(array.tobytes()) for array in own.values()])
+        differing = list(compress(own, world.allreduce(np.stack([checksums, -checksums]), "max").sum(axis=0)))
+        every = (
+            world.gather(np.concatenate([own[name].ravel() for name in differing]), algorithm=TREE)
+            if differing
+            else None
+        )
+        for name in differing:
+            if every is not None:
+                part, every = np.split(every.reshape(world.size, -1), [own[name].size], axis=1)
+                rows[name] = part.reshape(-1, *own[name].shape).copy()
+    return {f"{STATISTICS}/{name}": array for name, array in rows.items() if world.rank == 0}
 
 
 def _place(learner: BoundLearner) -> str:
@@ -244,19 +260,23 @@ def _saved_buffers(learner: BoundLearner, saved: SavedState) -> list[SavedArray]
 def _read_buffers(learner: BoundLearner, buffers: Sequence[SavedArray]) -> np.ndarray:
     """Return this rank's saved buffers, or the mean of all if the ranks were not as many. Collective."""
     world, own = learner.world, np.empty(learner.partition.whole.buffer_count, np.float32)
-    if not buffers:
-        return own
-    count = world.size if all(one.shape[0] == world.size for one in buffers) else 1
+    counts = [world.size if one.shape[0] == world.size else 1 for one in buffers]
 
-    def read() -> np.ndarray:
-        every = (one if len(one) == count else mean_of_rows(one) for one in map(np.array, buffers))
-        return np.concatenate([one.reshape(count, -1) for one in every], axis=1).ravel()
+    def read(count: int) -> np.ndarray | None:
+        if world.rank > 0:
+            return None
+        saved = (np.array(one) for one, rows in zip(buffers, counts, strict=True) if rows == count)
+        every = (one if len(one) == count else mean_of_rows(one) for one in saved)
+        return np.concatenate([one.reshape(count, -1) for one in every], axis=1, dtype=np.float32).ravel()
 
-    rows = agreed(world, lambda: read() if world.rank == 0 else None)
-    own = own.astype(buffers[0].dtype)
-    if count > 1:
-        return world.scatter(rows, own, algorithm=TREE)
-    return world.bcast(own if rows is None else rows, algorithm=TREE)
+    for count in sorted(set(counts)):
+        places = np.repeat(np.equal(counts, count), [math.prod(one.shape[1:]) for one in buffers])
+        rows, part = agreed(world, partial(read, count)), own[places]
+        if count > 1:
+            own[places] = world.scatter(rows, part, algorithm=TREE)
+        else:
+            own[places] = world.bcast(part if rows is None else rows, algorithm=TREE)
+    return own
 
 
 def _saved_frozen(learner: BoundLearner, saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:

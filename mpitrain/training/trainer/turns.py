@@ -16,6 +16,9 @@ from mpitrain.errors import UsageError
 from mpitrain.training.bar import Bar
 from mpitrain.world import World
 
+TAG = 7919
+"""Of the messages with results: the program may have some under way with the default tag."""
+
 Results = Mapping[int, Any]
 Consume = Callable[[Iterator[Any]], object]
 
@@ -72,8 +75,8 @@ def _at_first_rank(world: World, own: Results) -> Iterator[Results]:
     sizes = world.gather(np.array([message.size]), algorithm=TREE)
     if sizes is None:
         if message.size:
-            world.send(message, 0)
+            world.send(message, 0, TAG)
         return
     yield own
     for rank in np.flatnonzero(sizes).tolist():
-        yield pickle.loads(world.recv(np.empty(int(sizes.flat[rank]), np.uint8), rank))
+        yield pickle.loads(world.recv(np.empty(int(sizes.flat[rank]), np.uint8), rank, TAG))
