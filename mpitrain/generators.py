@@ -36,26 +36,30 @@ def global_states() -> dict[str, bytes]:
 
 
 @contextmanager
-def seeded(key: tuple[Any, ...] | None, part: Any = None) -> Iterator[None]:
-    """Seed the global generators by a `key` and a `part` of its work, and put them back at the end.
-
-    Without a key this does nothing.
-    """
-    if key is None:
-        yield
-        return
+def put_back() -> Iterator[None]:
+    """Give the global generators their present states again at the end."""
     with BORROWED:
-        torch, token = _of_torch(), _KEY.set(key)
+        torch = _of_torch()
         states = random.getstate(), np.random.get_state(legacy=False), torch and torch.get_state()
+        try:
+            yield
+        finally:
+            random.setstate(states[0])
+            np.random.set_state(states[1])
+            if torch is not None:
+                torch.set_state(states[2])
+
+
+@contextmanager
+def seeded(key: tuple[Any, ...], part: Any = None) -> Iterator[None]:
+    """Seed the global generators by a `key` and a `part` of its work, and put them back at the end."""
+    with put_back():
+        token = _KEY.set(key)
         try:
             reseed(part)
             yield
         finally:
             _KEY.reset(token)
-            random.setstate(states[0])
-            np.random.set_state(states[1])
-            if torch is not None:
-                torch.set_state(states[2])
 
 
 def reseed(part: Any) -> None:

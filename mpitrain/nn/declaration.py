@@ -176,10 +176,16 @@ def _overrides(kind: type) -> tuple[tuple[str, ...], frozenset[str]] | None:
     return names, frozenset(name for name in names if callable(getattr(declaring, name, None))) - OF_STORAGE
 
 
-def overridden_passes(layer: Layer) -> list[str]:
-    """Return the methods by which a subclass may compute something else than the layer that it derives from."""
-    names, passes = _overrides(type(layer)) or ((), ())  # type: ignore[arg-type]
-    return [name for name in names if name in passes and not only_passes_on(type(layer), name)]  # type: ignore[arg-type]
+def overridden_passes(layer: Any) -> list[str]:
+    """Return the methods and parts by which a layer may compute something else than the built-in one."""
+    kind: type = type(layer)
+    if (overrides := _overrides(kind)) is None:
+        return []
+    names, passes = overrides
+    return [
+        *(name for name in names if name in passes and not only_passes_on(kind, name)),
+        *layer._declare().overridden,
+    ]
 
 
 def says_positionwise(layer: Layer) -> bool:

@@ -31,6 +31,7 @@ from mpitrain.nn.container import Container, Wrapper, descendants, joined, with_
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.shape import has_wide_window
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.positions import Heads, Positions, spans
@@ -205,6 +206,8 @@ class Packed(Wrapper):
 
 def is_divisible(layer: Layer) -> bool:
     """Return whether the layer's own forward mixes no positions, other than by attention."""
+    if has_wide_window(layer):
+        return False
     return layer.positionwise or declaration_of(layer).mixes in ("nothing", "channels", "sequence")
 
 

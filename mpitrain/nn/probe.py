@@ -20,7 +20,7 @@ def probe_of(model: Layer, is_random: Callable[[str], bool] = lambda unit: False
     left_out: dict[int, Any] = {id(arrays): UNBOUND for arrays in bound if hasattr(arrays, "keys")}
     try:
         probe = deepcopy(model, left_out)
-    except TypeError:  # it holds something like an open file
+    except Exception:  # it holds something like an open file or a lock, and each fails in its own way
         probe = copied(model)
     layout, generator = Layout.of(probe), np.random.default_rng(0)
     values = np.zeros(layout.count)

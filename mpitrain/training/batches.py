@@ -32,7 +32,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
-from mpitrain.generators import BORROWED, global_states, seeded
+from mpitrain.generators import BORROWED, global_states, put_back, seeded
 from mpitrain.graph import Graph
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
@@ -385,6 +385,7 @@ class PartBatches(Batches):
         options["microbatches"] = len(turns.own)
         super().__init__(*arguments, **options)
         self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
+        self._has_read = False
         self._may_draw = isinstance(self.samples, DatasetSamples) or not is_built_in(self.samples)
         if self._may_draw and self._ahead is not None:
             self._ahead.read = self._read_unless_random
@@ -404,7 +405,13 @@ class PartBatches(Batches):
             return super()._take(step, number)
         place = step * self.microbatches + number
         if self._ahead is not None:
-            if (batch := self._ahead.take(place)) is not None:
+            if self._has_read:
+                batch = self._ahead.take(place)
+            else:
+                with put_back():
+                    batch = self._read_unless_random(place)
+                self._has_read = True
+            if batch is not None:
                 return batch
             self.close()
             self._ahead = None

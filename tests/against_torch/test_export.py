@@ -231,19 +231,21 @@ class Towers(mpitrain.nn.Module):
 
     def __init__(self):
         self.head, self.flat = Linear(20 * 3 + 2 + 20 * 2, 2), Flatten()
-        self.conv = convolution()
+        self.conv, self.table = convolution(), Embedding(1, 3)
 
     def __call__(self, x):
-        return self.head(np.concatenate([np.tanh(self.flat(self.conv(x))), x[:, 0, 0], self.flat(x)], 1))
+        image = self.conv(x) + self.table(np.zeros((len(x), 1, 1), int))
+        return self.head(np.concatenate([np.sign(self.flat(image)), x[:, 0, 0], self.flat(x)], 1))
 
 
 class TorchTowers(nn.Module):
     def __init__(self, ours):
         super().__init__()
-        self.head, self.conv = twin(ours.head), twin(ours.conv)
+        self.head, self.conv, self.table = twin(ours.head), twin(ours.conv), twin(ours.table)
 
     def forward(self, x):
-        return self.head(torch.cat([self.conv(x).flatten(1).tanh(), x[:, :, 0, 0], x.flatten(1)], 1))
+        image = self.conv(x) + self.table.weight[..., None, None]
+        return self.head(torch.cat([image.flatten(1).sign(), x[:, :, 0, 0], x.flatten(1)], 1))
 
 
 FLATTENING = {

@@ -23,6 +23,7 @@ from mpitrain.optim import SGD
 from mpitrain.parallel import DataParallel, OwnModels, ShardedOptimiser
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.description.forward import differing, sketch_forward
+from mpitrain.training.store.checkpoint import newest_in
 
 POINTS = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 ITEMS = list(zip(POINTS, (POINTS[:, 0] > 0) * 1, strict=True))
@@ -95,6 +96,7 @@ def written(old="", new=""):
         ("np.sin", "np.cos", "turn"),
         ("scale=2.0", "scale=2.01", "args.scale"),
         ('"shift": 1', '"shift": 2', "config['shift']"),
+        ("np.sin", "None", "turn"),
         ("hidden", "renamed", None),
         ("(self, x):", '(self, x):  # a comment\n        "A docstring."\n', None),
         ("head(hidden", "head(\n            hidden", None),
@@ -179,7 +181,9 @@ def test_augmented_items_are_the_same_on_any_ranks_and_after_a_resume(tmp_path, 
 
         return virtual.run(program, ranks).results[0]
 
+    np.random.seed(5)
     run("b", 3, steps=1)
+    assert np.random.random() == np.random.RandomState(5).random()
     assert run("a", 1) == run("b", 2) and not warned
 
 
@@ -333,3 +337,52 @@ def test_a_run_of_the_current_format_resumes_without_code_for_earlier_releases(t
         sys.setprofile(None)
     assert "mpitrain.training.trainer.state" in called
     assert not [name for name in called if name.startswith(("mpitrain.compat", "mpitrain.training.upgrade"))]
+
+
+def test_an_evaluation_does_not_change_the_buffers_with_which_a_custom_layer_trains(tmp_path):
+    def program(world, evaluates):
+        made = trainer(nn.Sequential(centre := Centre(4), nn.Linear(4, 2)), world, epochs=2, steps=2)
+        if evaluates:
+            fit(made, tmp_path, eval_every=1)
+        while made.done < 3:
+            made.step()
+        return centre.running["mean"].copy()
+
+    plain, evaluated, resumed = (virtual.run(partial(program, evaluates=one), 3).results for one in (False, True, True))
+    np.testing.assert_array_equal([evaluated, resumed], [plain, plain])
+    state = newest_in(tmp_path).state
+    assert [state.find(f"statistics/0.{name}").shape for name in ("mean", "shift")] == [(3, 4), (1, 4)]
+
+
+class Checked(nn.Sequential):
+    def forward(self, x, call):
+        assert x.ndim == 2
+        return super().forward(x, call)
+
+
+def test_an_export_warns_of_an_image_that_a_module_reshapes(warned):
+    rows = type("Rows", (nn.Module,), {"__call__": lambda self, x: x.reshape(len(x), -1)})()
+    model = nn.Sequential(nn.Conv1d(2, 3, 1), rows, head=nn.Linear(12, 2))
+    arrays = {name: np.zeros(shape) for name, shape in nn.Layout.of(model).shapes.items()}
+    dict(nn.in_torch(model, arrays, inputs=np.zeros((1, 4, 2))))
+    assert len(warned) == 1 and "head gets a reshaped image" in warned[0]
+
+
+def test_a_pipeline_takes_a_forward_that_only_checks(warned):
+    assert_equals_serial(Checked(nn.Linear(4, 4), nn.Linear(4, 2)), from_dataset(ITEMS), mesh="pipeline=2", steps=1)
+    assert warned == ["pipeline: the stages are plain Sequentials, without Checked.forward"]
+
+
+def test_a_prediction_leaves_other_messages_alone_and_reports_the_error_of_one_stage():
+    def program(world):
+        made = on_texts(world, speaking(False), mesh="pipeline=2")
+        work = world.start_send(np.ones(3), 0) if world.rank else None
+        assert len(made.predict(TEXTS.all.inputs[:3])) == 3
+        if world.rank:
+            work.wait()
+        else:
+            assert world.recv(np.zeros(3), 1).all()
+        made.predict(TEXTS.all.inputs[:3] + 100)
+
+    with pytest.raises(ValueError, match="embedding"):
+        virtual.run(program, 2)

@@ -60,6 +60,11 @@ class Windowed(Layer):
         return (self.window,)
 
 
+def has_wide_window(layer: Layer) -> bool:
+    """Return whether a layer's window joins or moves positions along axis 1, even if it says `positionwise`."""
+    return isinstance(layer, Windowed) and layer._first_axis()[:3] != (1, 1, 0)
+
+
 def _along(window: Window, axis: int) -> AxisWindow:
     return AxisWindow(window.reach[axis], window.stride[axis], window.padding[axis], window.mode[axis])
 

@@ -21,7 +21,7 @@ from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.declaration import declaration_of, says_positionwise
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.layers.convolution_rules import without_bias
-from mpitrain.nn.layers.shape import Windowed
+from mpitrain.nn.layers.shape import Windowed, has_wide_window
 from mpitrain.nn.modules.outline import Inlined, with_conditions
 from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.nn.positions import Positions
@@ -145,6 +145,11 @@ class OnSlabs(Wrapper):
 
     def _forward(self, x: Split, call: Call) -> tuple[Any, Any]:
         layer, declared = self.layer, self.declared
+        if has_wide_window(layer):
+            raise refusal(
+                f"space: {named(layer)} may mix positions, and its custom forward gets no halos, expected the plain "
+                f"layer; call that in a Module, {WITHOUT_SPACE}"
+            )
         is_known = declared.mixes in ("nothing", "channels", "statistics")
         if not (is_known or says_positionwise(layer)) or declared.role in ("attention", "experts"):
             remedy = "if it mixes none, give its class positionwise = True; else write it as a Module"

@@ -176,6 +176,8 @@ def _with_weights(
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
     if config is None:
         _warn_of_other_layers(model, name, checkpoint, run)
+    if not name:
+        annotate(model, input_shapes=run_notes(checkpoint.state.find("run")).get("inputs", ()))
     return SavedNetwork(model, weights, checkpoint, form, config)
 
 

@@ -9,6 +9,7 @@ import dis
 import sys
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping
+from enum import Enum
 from hashlib import blake2b
 from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import namespace, to_host
+from mpitrain.collectives.algorithm import KINDS
 from mpitrain.data.wording import listed
 from mpitrain.nn.container import descendants
 from mpitrain.nn.declaration import OF_BACKWARD, OF_STORAGE, declaration_of
@@ -37,6 +39,8 @@ CODE = f"code {sys.implementation.cache_tag} {sys.flags.optimize}"
 BOUND = ("values", "gradients", "running", "path")
 """The attributes that a trainer sets."""
 
+EXCHANGES = {*KINDS, "shift", "send", "recv", "start_send", "start_recv", *(f"start_{kind}" for kind in KINDS)}
+
 MOST_NUMBERS = 1 << 16
 """Of a larger array, so many count, from all over it."""
 
@@ -54,10 +58,13 @@ def sketch_forward(model: Layer, drawn_late: bool = False) -> dict[str, Sketch]:
     Code that communicates has constants that differ between ranks and meshes by design. So only its functions count.
     """
     reach = reach_of(model)
-    communicates = any(isinstance(thing, World | Mesh) for thing in reach.found.values())
+    communicates = any(isinstance(thing, World | Mesh) for thing in reach.found.values()) and reach.names_any(EXCHANGES)
+    reports = reach.names_any(("print", "debug", "info"))
     sketches = {}
     for name, thing in reach.found.items():
         if (name in reach.changed) != drawn_late or (drawn_late and not isinstance(thing, np.ndarray)):
+            continue
+        if reports and name.lower().endswith("rank"):  # as in `if rank == 0: print(...)`
             continue
         if isinstance(thing, FunctionType) and reach.is_followed(thing.__globals__.get("__name__")):
             sketches[name] = [CODE, _hashed(_plain_code(thing.__code__))]
@@ -79,7 +86,17 @@ def sketch_of(thing: Any) -> Sketch | None:
     """Return the sketch of a number, a text, an array or a library's function. None for anything else."""
     if isinstance(thing, FunctionType | BuiltinFunctionType | np.ufunc | type(np.sum)):
         return ["function", thing.__name__]
-    if isinstance(thing, str | int | np.integer | np.bool_):
+    if isinstance(thing, str) and "/" in thing:  # a path may change from job to job
+        return None
+    if type(thing) in (list, tuple):
+        return ["value", f"{len(thing)} items"]
+    if type(thing) is getattr(sys.modules.get("torch"), "Tensor", None):
+        return (
+            sketch_of(thing.detach().cpu().double().numpy())
+            if thing.is_floating_point() and not thing.is_sparse
+            else None
+        )
+    if isinstance(thing, str | int | np.integer | np.bool_ | Enum | slice | range | None):
         return ["value", _hashed(str(thing))]
     if isinstance(thing, float | complex | np.inexact):
         return ["value", *_numbers(np.asarray(thing))]
@@ -95,7 +112,7 @@ def _numbers(array: Any) -> Sketch:
     if some.dtype.kind in "biu":
         return [_hashed((array.shape, some.astype("<i8").tobytes()))]
     wide = some.astype(complex).view(float) if some.dtype.kind == "c" else some.astype(float)
-    wide = np.arcsinh(np.nan_to_num(wide).clip(-6e4, 6e4) if array.ndim else np.nan_to_num(wide))  # as of a mask
+    wide = np.arcsinh(np.nan_to_num(wide).clip(min=-6e4))  # a mask may hold the lowest number of its type
     sums = [(wide * np.cos(np.arange(len(wide)) ** 2.0 * turn)).sum() for turn in (1, 2, 3)]
     return [str(array.shape), 1e-2 if is_half(some.dtype) else 1e-4, *map(float, [np.sqrt((wide**2).sum()), *sums])]
 

@@ -18,6 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.world import World
+
 MOST_ITEMS, MOST_THINGS = 64, 20_000
 """How many items of one list or dict are followed, and how many things in all."""
 
@@ -40,6 +42,7 @@ class Reach:
         self._packages = {type(root).__module__.partition(".")[0] for root in roots.values()} - {"builtins", "torch"}
         self._read, self._written, self._keys = set(methods), set[str](), set[str]()
         self._skipped = skipped
+        self._globals: set[str] = set()
         known = -1
         while known < (known := len(self._read) + len(self._written) + len(self._keys)):
             self._search(roots)
@@ -51,7 +54,10 @@ class Reach:
         waiting, seen = deque(roots), {id(root) for root in roots.values()}
         while waiting and len(self.found) < MOST_THINGS + len(roots):
             outer = waiting.popleft()
-            for name, thing in list(self._inside(outer, self.found[outer])):
+            inside: list[tuple[str, Any]] = []
+            with suppress(TypeError):  # a proxy, which only claims to be a dict or a function
+                inside.extend(self._inside(outer, self.found[outer]))
+            for name, thing in inside:
                 is_changed = outer in self.changed or name.rpartition(".")[2] in self._written
                 while self.found.setdefault(name, thing) is not thing:
                     name += "'"
@@ -60,6 +66,10 @@ class Reach:
                 if id(thing) not in seen or isinstance(thing, tuple):  # equal tuples may or may not be one object
                     seen.add(id(thing))
                     waiting.append(name)
+
+    def names_any(self, names: Collection[str]) -> bool:
+        """Return whether the code reads an attribute or a global by one of these names."""
+        return not (self._read | self._globals).isdisjoint(names)
 
     def is_followed(self, module: str | None) -> bool:
         """Return whether the module of this name belongs to the program, and not to a library."""
@@ -87,7 +97,7 @@ class Reach:
             yield from ((f"{name}[{key!r}]", dict.get(thing, key)) for key in keys)
         elif type(thing) in (list, tuple):
             yield from ((f"{name}[{at}]", item) for at, item in enumerate(thing[:MOST_ITEMS]))
-        elif not isinstance(thing, str | int | float | np.ndarray | np.generic | np.ufunc | None):
+        elif not isinstance(thing, str | int | float | np.ndarray | np.generic | np.ufunc | World | None):
             yield from self._attributes(name, thing)
 
     def _attributes(self, name: str, thing: Any) -> Iterator[tuple[str, Any]]:
@@ -100,6 +110,10 @@ class Reach:
             with suppress(AttributeError):
                 own = {**own, **object.__getattribute__(thing, "__dict__")}
         names = self._read.difference(self._skipped) | {"__wrapped__"}
+        if not self.is_followed(kinds[0].__module__) and not isinstance(
+            thing, ModuleType
+        ):  # any may matter to a library
+            names |= {key for key, value in own.items() if type(value) is np.ndarray}
         prefix = f"{name}." * bool(name)
         yield from ((prefix + key, own[key]) for key in sorted(names & own.keys()))
         for kind in (kind for kind in kinds if self.is_followed(kind.__module__)):
@@ -125,6 +139,7 @@ class Reach:
         self._keys.update(step.argval for step in steps if step.opname == "LOAD_CONST" and isinstance(step.argval, str))
         self._written.update(_written_by(code))
         used = dict.fromkeys(step.argval for step in steps if step.opname == "LOAD_GLOBAL")
+        self._globals.update(used)
         yield from ((key, function.__globals__[key]) for key in used if key in function.__globals__)
         for key, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # a variable that has no value yet

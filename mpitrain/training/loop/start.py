@@ -29,7 +29,7 @@ from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
-from mpitrain.training.upgrade.runs import upgrade
+from mpitrain.training.upgrade.runs import upgrade, without_random_checksum
 from mpitrain.world import World
 
 
@@ -77,6 +77,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     if saved is None:
         return []
     notes = _notes_of(world, saved)
+    if trainer.options.reproducible and "seeded" not in notes:
+        saved = without_random_checksum(trainer, saved)
     found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: allowed_changes(found, folder.files.path))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():

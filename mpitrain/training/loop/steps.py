@@ -26,6 +26,7 @@ from mpitrain.files import parsing
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
+from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.callbacks import Callback
@@ -174,6 +175,8 @@ class TrainingLoop(Run):
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
             due |= {"forward": forwards} if any(forwards.values()) else {}
+            due |= {"seeded": True} if self.trainer.options.reproducible else {}
+            due |= {"inputs": notes_on(self.trainer.model).input_shapes}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
             text = json.dumps(plain | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}

@@ -14,7 +14,8 @@
     12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node;
          in the metrics a line for each failure; in the schema the role of each column
 
-The entry "run" of a state may have the sketches of a custom forward. Readers need none, and pass over what is unknown.
+The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
+were read with seeded generators. Readers need none of these, and pass over what they do not know.
 
 migrations.py turns each into the next, and tests/released/ has stored samples of each.
 """

@@ -138,6 +138,7 @@ class Trainer(BaseTrainer):
         strategy.asked = asked
         strategy.begin(step)
         self.replica.resume()
+        self._main.restore_statistics()
         batches.begin(step)  # a stream may use the network to make its batch
         counted = batches.totals(step, of_replica=strategy.of_own_samples)
         if strategy.of_own_samples == strategy.alike:

@@ -74,6 +74,7 @@ class BoundLearner:
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
         if run.caller == "program":
@@ -206,11 +207,32 @@ class BoundLearner:
     def average_statistics(self) -> None:
         """Replace the running statistics that differ between ranks by their mean. The others keep their bits."""
         buffers, xp = self.replica.buffers, self.device.xp
+        self.restore_statistics()
+        own = buffers.copy()
         for sides, weight in ((("sequence", "space"), 1.0), (OWN_SAMPLES, self.passes.weight())):
             if (ranks := self.mesh[sides]).size > 1 and buffers.size:
                 highest, minus_lowest = ranks.allreduce(xp.stack([buffers, -buffers]), "max")
                 mean = ranks.allreduce(buffers * float(weight), "mean")
                 buffers[...] = xp.where(highest == -minus_lowest, buffers, mean)
+        means = self.layout.named_buffers(buffers)
+        norms = {path for path, layer in leaves(self.model) if is_built_in(type(layer))}
+        for name, array in self.layout.named_buffers(own).items():
+            if name.rpartition(".")[0] in norms:  # a batch norm goes on from the mean
+                array[...] = means[name]
+        self._before_mean = own, buffers.copy()
+
+    def own_statistics(self) -> Array:
+        """Return the buffers with which the training goes on: a custom layer may keep a queue, for example."""
+        if self._before_mean is None:
+            return self.replica.buffers
+        own, mean = self._before_mean
+        return self.device.xp.where(self.replica.buffers == mean, own, self.replica.buffers)
+
+    def restore_statistics(self) -> None:
+        """Give custom layers the buffers that they had before `average_statistics`, unless these have changed since."""
+        if self._before_mean is not None:
+            self.replica.buffers[...] = self.own_statistics()
+            self._before_mean = None
 
     @contextmanager
     def consensus(self, statistics_differ: bool) -> Iterator[None]:
@@ -225,11 +247,11 @@ class BoundLearner:
     @contextmanager
     def statistics_kept(self) -> Iterator[None]:
         """Put this rank's running statistics back at the end."""
-        kept = self.replica.buffers.copy()
+        kept = self.replica.buffers.copy(), self._before_mean
         try:
             yield
         finally:
-            self.replica.buffers[...] = kept
+            self.replica.buffers[...], self._before_mean = kept
 
     def close(self) -> None:
         """Free the learner's shared memory and plans. A second call does nothing."""

@@ -3,6 +3,7 @@
 import json
 import pickle
 import random
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from itertools import pairwise
@@ -27,7 +28,8 @@ from mpitrain.world import World
 
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
-READING = ("batch", "batch_of_epoch", "__getitem__", "__call__", "train", "dataset", "collate", "transforms")
+READING: tuple[str, ...] = ("batch", "batch_of_epoch", "__getitem__", "__call__", "forward", "train", "collate")
+READING += ("dataset", "datasets", "transform", "transforms", "target_transform", "_modules")
 """The methods that make a batch, and the attributes that lead to them through `from_dataset` and PyTorch's classes."""
 
 
@@ -42,7 +44,8 @@ def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
         if not (is_called or isinstance(layer, Inlined)) and type(layer).__call__ is not Layer.__call__:
             yield f"{where}: a trainer calls {kind}.forward here, and not its __call__; put that code into a Module"
     if mesh.sides["pipeline"] > 1 and declaration_of(model).overridden and not overridden_passes(model):
-        yield f"pipeline: no stage uses {type(model).__name__}.{declaration_of(model).overridden[0]}"
+        method = declaration_of(model).overridden[0]
+        yield f"pipeline: the stages are plain Sequentials, without {type(model).__name__}.{method}"
     for kind, layer in {type(layer).__name__: layer for layer in subclasses_in(model).values()}.items():
         declared, methods = declaration_of(layer), " and ".join(overridden_passes(layer))
         for side in ("sequence", "space"):
@@ -65,7 +68,7 @@ def compare_ranks(mesh: Mesh, model: Layer, network: Network, forward: Sketches,
     line = first_text(mesh.world, f"{listed(names, 5)} (first on rank {mesh.world.rank})" if names else "")
     if line and mesh.world.rank == 0:
         logger.warning(
-            "the ranks compute different functions: they differ in %s, expected one model on all; draw "
+            "the ranks may compute different functions: they differ in %s, expected one model on all; draw "
             "constants with one seed, as np.random.default_rng(0) does; the training goes on",
             line,
         )
@@ -84,13 +87,15 @@ class RandomnessWatch:
         self._unseeded = [
             f"a generator without a seed in {name}" for name in reached if _makes_generator(reached[name])
         ]
-        self._generators = {
-            name: one for name, one in reached.items() if type(one) in GENERATORS and "__self__" not in name
-        }
+        kinds = (*GENERATORS, getattr(sys.modules.get("torch"), "Generator", None))
+        self._generators = {name: one for name, one in reached.items() if type(one) in kinds and "__self__" not in name}
         self._before = self._states()
 
     def _states(self) -> dict[str, bytes]:
-        return {name: pickle.dumps(generator) for name, generator in self._generators.items()}
+        return {
+            name: pickle.dumps(one if type(one) in GENERATORS else one.get_state().numpy())
+            for name, one in self._generators.items()
+        }
 
     @contextmanager
     def passes(self, world: World) -> Iterator[None]:
@@ -102,7 +107,7 @@ class RandomnessWatch:
         names = [name for name, state in before.items() if after[name] != state] + self._unseeded
         if (line := first_text(world, listed(names, 5) if names else "")) and world.rank == 0:
             logger.warning(
-                "reproducible: a step draws random numbers from %s, so its bits depend on the ranks and on restarts; "
+                "reproducible: a step draws random numbers from %s, so its bits may depend on ranks and restarts; "
                 "in a data set, draw from np.random, random or torch; in a model, from self.random or call.seed",
                 line,
             )
@@ -112,6 +117,6 @@ def _makes_generator(function: Any) -> bool:
     """Return whether this is a function that calls `default_rng()` or the like without an argument."""
     steps = instructions(function.__code__) if isinstance(function, FunctionType) else []
     return any(
-        name.argval in ("default_rng", "RandomState", "Random") and "CALL" in call.opname and not call.arg
+        name.argval in ("default_rng", "RandomState", "Random", "seed") and "CALL" in call.opname and not call.arg
         for name, call in pairwise(step for step in steps if step.opname != "PUSH_NULL")
     )

@@ -172,6 +172,8 @@ class StepTrainer(BaseTrainer):
         step, batches, clock = self.done, self.batches, self.passes.clock
         clock.begin()
         self._resume()
+        for learner in self._each:
+            learner.restore_statistics()
         batches.begin(step)
         samples, own = batches.totals(step, of_replica=False).samples, batches.dealt(step, 0).samples
         batch = self._placed(batches.take(step, 0))

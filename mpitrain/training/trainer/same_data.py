@@ -2,7 +2,7 @@
 
 import hashlib
 import math
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -43,7 +43,7 @@ def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
 
 def _seeded(options: Options) -> AbstractContextManager[None]:
     """Return the context in which samples are read: in a reproducible run, with the same augmentation each time."""
-    return seeded((options.seed, HELD_OUT) if options.reproducible else None)
+    return seeded((options.seed, HELD_OUT)) if options.reproducible else nullcontext()
 
 
 def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) -> tuple[float, ...]:

@@ -110,9 +110,11 @@ def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[st
 def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
     """Return the buffers on rank 0: a row for each rank of those that differ, and one of the others. Collective."""
     partition, world = learner.partition, learner.world
+    buffers = learner.own_statistics()
     if may_differ and learner.options.balance:  # a reader would not know the weights of the mean
         learner.average_statistics()
-    own = partition.whole.named_buffers(np.array(to_host(partition.gathered_buffers(learner.replica.buffers))))
+        buffers = learner.replica.buffers
+    own = partition.whole.named_buffers(np.array(to_host(partition.gathered_buffers(buffers))))
     rows = {name: array[np.newaxis] for name, array in own.items()}
     if may_differ and own:
         checksums = np.array([zlib.crc32(array.tobytes()) for array in own.values()])
@@ -230,6 +232,7 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[st
     buffers, frozen, sources = agreed(learner.world, look)  # nothing has changed so far
     _load_frozen(learner, *frozen)
     replica.mark_trained()
+    learner.restore_statistics()
     learner.passes.continue_at(done)
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}

@@ -6,6 +6,7 @@ The command line builds its trainer from the checkpoint. A program has built its
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,7 @@ from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.initial import Start, schema_of_run
 from mpitrain.training.trainer.matching import scaled_as
-from mpitrain.training.trainer.same_data import data_differ, known_by
+from mpitrain.training.trainer.same_data import data_differ, fingerprint, known_by
 from mpitrain.training.upgrade.run_texts import Built, text_changes
 from mpitrain.training.upgrade.tables import has_same_options, resize
 
@@ -50,6 +51,15 @@ def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], o
             stored["text"], run, Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
         )
     return changes(stored, run)
+
+
+def without_random_checksum(trainer: BaseTrainer, saved: Checkpoint) -> Checkpoint:
+    """Drop the checksum of data that are augmented at random: up to 0.5.0, it was made without a seed. Collective."""
+    own, other = (replace(trainer.options, seed=seed) for seed in (0, 1))
+    shown, shown_other = (known_by(trainer.world, trainer.samples, None, one) for one in (own, other))
+    checksum = fingerprint(trainer.samples, shown, own) if trainer.world.rank == 0 else ""
+    is_random = data_differ(trainer.world, trainer.samples, shown_other, checksum, other)
+    return saved._replace(origin=saved.origin._replace(data="")) if is_random else saved
 
 
 def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) -> None:
