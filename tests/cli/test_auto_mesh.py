@@ -123,8 +123,8 @@ def test_one_line_for_what_is_wrong(here, options, text):
 
 @pytest.mark.thorough
 def test_a_device_has_its_own_memory(here):
-    """The emulated one has 1 GiB."""
-    assert " of 870 MiB on a rank" in trained(here, *MODEL, "--mesh", "auto", "--device", "emulated", "--steps", 1)
+    """The emulated one has 80 GiB."""
+    assert " of 68 GiB on a rank" in trained(here, *MODEL, "--mesh", "auto", "--device", "emulated", "--steps", 1)
 
 
 @pytest.mark.gate
