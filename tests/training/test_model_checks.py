@@ -373,9 +373,16 @@ def test_a_pipeline_takes_a_forward_that_only_checks(warned):
     assert warned == ["pipeline: the stages are plain Sequentials, without Checked.forward"]
 
 
+class Refusing(nn.Layer):
+    def forward(self, x, call):
+        if x.max(initial=0) >= 100:
+            raise UsageError("an id is too large")
+        return x, None
+
+
 def test_a_prediction_leaves_other_messages_alone_and_reports_the_error_of_one_stage():
     def program(world):
-        made = on_texts(world, speaking(False), mesh="pipeline=2")
+        made = on_texts(world, nn.Sequential(Refusing(), speaking(False)), mesh="pipeline=2")
         work = world.start_send(np.ones(3), 0) if world.rank else None
         assert len(made.predict(TEXTS.all.inputs[:3])) == 3
         if world.rank:
@@ -384,5 +391,5 @@ def test_a_prediction_leaves_other_messages_alone_and_reports_the_error_of_one_s
             assert world.recv(np.zeros(3), 1).all()
         made.predict(TEXTS.all.inputs[:3] + 100)
 
-    with pytest.raises(ValueError, match="embedding"):
+    with pytest.raises(UsageError, match="an id is too large"):
         virtual.run(program, 2)
