@@ -13,10 +13,10 @@ import hashlib
 import inspect
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from difflib import get_close_matches
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -80,8 +80,8 @@ class Layout:
     alignment: int = 1
     inner_blocks: frozenset[str] = frozenset()
     # Of a rank that has a part of the model: the layout of all that learns, and what an earlier rank holds, too.
-    _whole: "Layout | None" = field(default=None, repr=False, compare=False)
-    _later_copies: frozenset[str] = field(default=frozenset(), repr=False, compare=False)
+    _whole = cast("Layout | None", None)
+    _later_copies = frozenset[str]()
 
     @classmethod
     def of(cls, model: Layer) -> "Layout":
@@ -119,7 +119,8 @@ class Layout:
     def _with(self, **changes: Any) -> "Layout":
         """Return a copy with other fields. The constructor would look for the arguments of earlier releases."""
         other = object.__new__(type(self))
-        vars(other).update({one.name: getattr(self, one.name) for one in fields(self)}, **changes)
+        names = (*(one.name for one in fields(self)), "_whole", "_later_copies")
+        vars(other).update({name: getattr(self, name) for name in names}, **changes)
         return other
 
     def _end(self, slot: Slot) -> int:

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -93,7 +92,7 @@ class ModelPartition:
         if self.owners is not None:
             later = frozenset(name for name, is_first in self.owners.first.items() if not is_first)
             learning = self.whole.only(self.whole.parameters.keys() - frozen)
-            self.layout = replace(self.layout, _whole=learning, _later_copies=later)
+            self.layout = self.layout._with(_whole=learning, _later_copies=later)
 
     @property
     def first(self) -> bool:

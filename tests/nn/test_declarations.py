@@ -162,8 +162,9 @@ def outcome(use, name, mixin=None):
 
 def row_of(name):
     mixins = (None,) if name == "CrossAttention" else (None, Mirrored)  # a module has no forward to override
-    cells = (" / ".join(dict.fromkeys(outcome(use, name, mixin) for mixin in mixins)) for use in USES)
-    return f"| `{name}` | {' | '.join(cells)} |\n"
+    cells = {use: "/".join(dict.fromkeys(outcome(use, name, mixin) for mixin in mixins)) for use in USES}
+    assert cells.pop("pipeline") == "yes"
+    return f"| `{name}` | {' | '.join(cells.values())} |\n"
 
 
 @pytest.mark.thorough(except_for=["SwiGLU"])
@@ -193,6 +194,6 @@ def test_a_definition_computes_what_the_kernels_do(name):
 
 
 if __name__ == "__main__":
-    table = f"| layer | {' | '.join(USES)} |\n{'| --- ' * (1 + len(USES))}|\n"
+    table = f"| layer | {' | '.join(use for use in USES if use != 'pipeline')} |\n{'| --- ' * len(USES)}|\n"
     table += "".join(row_of(name) for name in NAMES if name in nn.__all__)
     PAGE.write_text(re.sub(r"(?m)^\| layer \|.*\n(\|.*\n)*", table, PAGE.read_text()))

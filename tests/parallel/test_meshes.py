@@ -52,9 +52,7 @@ def network(name):
 MESHES = ("data=3", "tensor=3", "pipeline=3", "data=2,tensor=4", "data=2,pipeline=2,tensor=2")
 
 
-@pytest.mark.parametrize(
-    "mesh", [pytest.param(mesh, marks=[pytest.mark.gate] * (mesh in ("tensor=3", MESHES[-1]))) for mesh in MESHES]
-)
+@pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("name", ["mlp", "cnn", "gpt", "dlrm"])
 def test_every_mesh_computes_what_one_rank_does(name, mesh):
     """The gpt with tied weights and dropout; adaptive steps and clipping count each parameter once."""
@@ -288,7 +286,6 @@ def test_a_rank_holds_its_part_alone(model, expected):
     assert virtual.run(count, 4).results == [expected] * 4
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(
     ("strategy", "compress"),
     [("sync", "topk"), ("sync", "qsgd"), ("sync", "powersgd"), ("local(every=2)", "sign"), ("dpsgd", "topk")],

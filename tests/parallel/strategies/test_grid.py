@@ -13,8 +13,8 @@ from mpitrain.training.command.train import train
 pytestmark = pytest.mark.thorough
 gate = pytest.mark.gate
 
-GRID = [pytest.param(name, None, ranks, marks=[gate] * (ranks == 5)) for name in STRATEGIES for ranks in (1, 2, 5)]
-GRID += [pytest.param(name, how, 3, marks=[gate] * (name == "sync")) for name in COMPRESSED for how in COMPRESSORS]
+GRID = [pytest.param(name, None, ranks, marks=[gate] * (ranks == 2)) for name in STRATEGIES for ranks in (1, 2, 5)]
+GRID += [pytest.param(name, how, 3) for name in COMPRESSED for how in COMPRESSORS]
 
 
 def run(settings, ranks, resumed=None):
