@@ -22,7 +22,7 @@ _owners: dict[int, weakref.ref[Any]] = {}  # by id, so that two arrays over one 
 
 
 def count(array: np.ndarray[Any, Any]) -> None:
-    """Takes note of the memory under an array until it is gone. MemoryError if the device has no room for it."""
+    """Count an array's memory until it is freed. Raise MemoryError if the device has too little."""
     owner = array
     base: Any = array
     while (base := getattr(base, "base", None)) is not None:  # `as_strided` puts another object between two arrays

@@ -5,7 +5,7 @@
 Each run must
     - store the model that it evaluates, with all copies of a parameter equal;
     - compute what one rank does in float64, or as many plain replicas if each has a model. Compression and asynchronous
-      strategies have no such oracle;
+      strategies have no such oracle, nor does a run in float16 that skips a step;
     - end with the same bits if it is resumed on the same mesh.
 
 A failure is shrunk to the fewest options that still fail. A new option needs a line in `OPTIONS` and in `keywords`.

@@ -42,7 +42,7 @@ BOUND = ("values", "gradients", "running", "path")
 EXCHANGES = {*KINDS, "shift", "send", "recv", "start_send", "start_recv", *(f"start_{kind}" for kind in KINDS)}
 
 MOST_NUMBERS = 1 << 16
-"""Of a larger array, so many count, from all over it."""
+"""About how many evenly spaced elements of a large array go into its sketch."""
 
 
 def reach_of(model: Layer) -> Reach:

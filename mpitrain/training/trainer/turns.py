@@ -17,7 +17,7 @@ from mpitrain.training.bar import Bar
 from mpitrain.world import World
 
 TAG = 7919
-"""Of the messages with results: the program may have some under way with the default tag."""
+"""The tag of messages with results. It keeps them apart from a program's messages with the default tag."""
 
 Results = Mapping[int, Any]
 Consume = Callable[[Iterator[Any]], object]
