@@ -13,9 +13,10 @@ import pytest
 from python_steps import steps_of_python
 from watching import wait_until
 
-from mpitrain.launch.attempt import Address, Attempt
+from mpitrain.launch.attempt import Attempt
+from mpitrain.launch.handshake import Address
 from mpitrain.launch.hosts import hosts_of
-from mpitrain.launch.hub import Hub
+from mpitrain.launch.hub import Hub, neighbours
 from mpitrain.launch.keeper import Keeper, KeeperConnection, Name
 from mpitrain.launch.pool import HostPool
 from mpitrain.training.store.snapshots import homes_of
@@ -69,21 +70,11 @@ def test_a_copy_that_does_not_arrive_is_reported(keepers):
         put(keepers[1][0], "a", b"bytes", copy_to=gone)
 
 
-def test_a_keeper_serves_nobody_without_the_key(keepers):
-    (keeper, _), (connection, _) = keepers
-    put(connection, "a", b"bytes")
-    with socket.create_connection(("127.0.0.1", keeper.address.port)) as stranger:
-        stranger.sendall(b"prove x\nother\n")
-        assert len(stranger.makefile("rb").read()) == 32  # the proof, and the end
-    with pytest.raises(ConnectionError):
-        KeeperConnection.to(keeper.address, "other")
-
-
 @pytest.mark.parametrize("fault", [None, signal.SIGKILL, signal.SIGSTOP])
 def test_the_hub_knows_whether_a_keeper_lives_and_ends_it(fault):
     with closing(Hub("key", other_hosts=False)) as hub:
         variables, here = Attempt("job", 1, 1, "key", hub.address, 30, True).variables, socket.gethostname()
-        keeper = subprocess.Popen([sys.executable, "-m", "mpitrain.launch.keeper"], env=os.environ | variables)
+        keeper = subprocess.Popen([sys.executable, "-m", "mpitrain.launch.host_keeper"], env=os.environ | variables)
         try:
             assert wait_until(lambda: here in hub, 60)
             if fault:
@@ -93,6 +84,7 @@ def test_the_hub_knows_whether_a_keeper_lives_and_ends_it(fault):
             assert answers == ([here] * (fault == signal.SIGKILL), [here] * (fault == signal.SIGSTOP))
         finally:
             keeper.send_signal(signal.SIGCONT)
+        assert fault == signal.SIGKILL or wait_until(lambda: here in hub, 60)  # one that was silent joins again
     assert keeper.wait(60) == (-signal.SIGKILL if fault == signal.SIGKILL else 0)
 
 
@@ -110,8 +102,8 @@ def test_the_work_for_a_restart_grows_with_the_hosts_and_no_faster():
         pool = HostPool(
             hosts_of(",".join(f"h{number}:8" for number in range(count))), (), lambda ranks: ranks % 16 == 0
         )
-        known = [(Address(host.name, 0, []), True) for host in pool.ready]
-        names = [host.name for host in pool.ready for _ in range(8)]
+        known = [(Address(name, 0, []), True) for name in pool.ready]
+        names = [name for name in pool.ready for _ in range(8)]
         return steps_of_python(lambda: (pool.lose("h1"), pool.chosen(), homes_of(names, known)))
 
     assert steps(4096) < 9 * steps(512) < 81 * steps(64)
@@ -130,7 +122,7 @@ def test_the_work_for_a_restart_grows_with_the_hosts_and_no_faster():
         (1, "lose f, lose b, take_back b, lose b, take_back b", "a:2,c:2,e:1"),
         (1, "lose f, lose b, take_back b, confirm b, lose b, take_back b", "a:2,c:2,e:1,b:1"),
         (1, "lose f, leave_out a, take_back a", "b:2,c:2,e:1"),
-        (1, "put_last a", "b:2,c:2,e:1,f:1"),
+        (1, "move a", "b:2,c:2,e:1,f:1"),
     ],
 )
 def test_which_hosts_get_ranks(multiple, script, chosen):
@@ -172,3 +164,12 @@ def test_a_later_attempt_takes_the_folder_and_the_earlier_one_writes_no_more(tmp
         process.communicate("first" if process is first else "second")
     assert (first.returncode, second.returncode) == (-signal.SIGKILL, 0)
     assert os.listdir(tmp_path / "run") == ["summary.json"] and "second" in (tmp_path / "run/summary.json").read_text()
+
+
+@pytest.mark.parametrize("hosts", [1, 2, 3, 5, 8, 17, 101, 4096])
+def test_the_links_of_rings_and_of_recursive_doubling_are_watched(hosts):
+    for place in {0, hosts // 3, hosts - 1}:
+        watched = neighbours(place, hosts)
+        used = set(range(hosts)) if hosts <= 17 else {(place + 1) % hosts, *(place ^ 1 << bit for bit in range(12))}
+        assert used & set(range(hosts)) - {place} <= watched and len(watched) <= 2 * (4 + hosts.bit_length())
+        assert all(place in neighbours(other, hosts) for other in watched)

@@ -94,6 +94,8 @@ def test_a_rank_may_ask_to_end_the_job_before_mpi_has_started(script, verdict):
         ("012 finalized, 012 exit 143, 012 ended", 143, (Cause.DIED, "the ranks have got SIGTERM", ())),
         ("2 still, 012 answer 60", None, (Cause.DIED, "rank 2 on host c has been frozen for 60 s", ["c"])),
         ("2 still, 012 answer 59, 2 moves, 2 still, 012 answer 59", None, None),
+        ("1 broken here ECC, 1 failed, 2 dropped", 1, (Cause.BROKEN, "rank 1 on host b has failed: ECC", ["b"])),
+        ("1 failed, 2 broken elsewhere NCCL, 012 ended", 1, None),
         ("2 wrong core 0,2 they differ", None, (Cause.WRONG_CORE, "they differ", ["a", "c"])),
     ],
 )
@@ -101,7 +103,7 @@ def test_a_failure_of_the_machine_is_told_from_an_error_of_the_program(script, l
     roll = roll_of(THREE._replace(frozen=60))
     play(roll, f"0 started, 0 fit 1, {script}")
     roll.conclude(launcher)
-    assert roll.failure == failure
+    assert (roll.failure and roll.failure[:3]) == failure
 
 
 @pytest.mark.parametrize(
@@ -250,7 +252,7 @@ def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys,
     handlers, sent = {}, []
     monkeypatch.setattr(signal, "signal", handlers.__setitem__)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
-    supervisor.Relay().pass_on_to(SimpleNamespace(send_signal=sent.append), "save")
+    supervisor.Relay().pass_on_to(SimpleNamespace(send_signal=sent.append, returncode=None), "save")
     for second, number in arrivals.items():
         monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now, sleep=float))
         handlers[number](number, None)

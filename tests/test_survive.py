@@ -3,16 +3,20 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from failing_hosts import SurvivingJob, has_namespaces, send, undisturbed
 from watching import alive, wait_until
 
+from mpitrain.errors import UsageError
 from mpitrain.training.store.metric_fields import FIELDS
+from mpitrain.training.store.run_folder import RunFolder, about_best
 
 pytestmark = [pytest.mark.jobs, pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")]
 
@@ -36,6 +40,14 @@ def ends_undisturbed(job, digest, failures):
     assert {*told[0]} == {field.name for field in FIELDS if "failure" in field.kinds} >= {*told[-1]}
     assert all(job.lines.count(line["event"]) for line in told) and 0 < job.summary["useful_share"] <= 1
     return told
+
+
+def resumes_undisturbed(job, digest):
+    """Continue a run that has ended, from the step that its last line names."""
+    step = int(re.search(r"--resume run continues from step (\d+)$", job.output)[1])
+    command = [sys.executable, "-m", "mpitrain", "--resume", "run"]
+    subprocess.run(command, cwd=job.folder, check=True, capture_output=True)
+    assert (job.summary["resumed_at"], job.summary["parameters_sha256"]) == (step, digest) and job.has_each_step_once()
 
 
 @pytest.mark.gate
@@ -122,12 +134,13 @@ def test_a_run_ends_with_a_snapshot_under_way(tmp_path):
         assert job.process.wait(90) == 0 and "has waited" not in job.output, job.output
 
 
-def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path):
-    with SurvivingJob(tmp_path, *RUN, "--mesh", "pipeline=2", hosts=(1, 1)) as job:
+def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, "--mesh", "pipeline=2", "--wait-for-hosts", "2s", hosts=(1, 1)) as job:
         job.await_snapshot()
         job.kill("h2")
         assert job.outcome() == 69
         assert "; the job needs 2 ranks, and the hosts that are left have 1: give it more, or --spare-" in job.lines[-1]
+        resumes_undisturbed(job, digest)
 
 
 def test_a_frozen_host_with_rank_0_never_writes_again(tmp_path, digest):
@@ -197,6 +210,104 @@ def test_a_sweep_goes_on(tmp_path, digest):
         assert [(one["resumed_at"] > 0, len(one["failures"])) for one in summaries] == [(True, 1)] * 3
 
 
+def test_a_job_waits_for_a_host_that_reboots_and_keeps_its_options_and_its_folder(tmp_path, digest, mpitrain):
+    (tmp_path / "options.toml").write_text('mesh = "pipeline=2"\n')
+    (tmp_path / "down-h3").touch()
+    with SurvivingJob(tmp_path, *RUN, "--config", "options.toml", hosts=(1, 1), spares=(1,)) as job:
+        job.await_snapshot()
+        for file in (tmp_path / "options.toml", job.run / "config.toml"):
+            file.write_text("lr = 7.0\n")
+        job.kill("h2")
+        job.wait(lambda: "it waits up to 300 s" in job.output and [*job.run.glob("checkpoints/*/manifest.json")])
+        assert "restarting" in mpitrain("runs", str(tmp_path))[1] and "the spare 127.0.0.3 does not" in job.output
+        with pytest.raises(UsageError, match="is still running"):
+            RunFolder.at(job.run)
+        job.bring_back("h2")
+        assert ends_undisturbed(job, digest, 1)[0]["step"] > 0 and job.summary["mesh"] == "data=1,pipeline=2"
+
+
+@pytest.mark.parametrize(("how", "code"), [("an exception", 1), ("Ctrl-C in a restart", 130)])
+def test_the_newest_snapshot_becomes_a_checkpoint(tmp_path, digest, how, code):
+    with SurvivingJob(tmp_path, *RUN, "--shard", "parameters", hosts=(1, 1)) as job:
+        job.await_snapshot()
+        if how == "an exception":
+            job.plant("bug", "h2")
+        else:
+            job.plant("late", "h1")
+            job.kill("h2")
+            job.wait(lambda: "it goes on" in job.output and job.ranks())
+            job.process.send_signal(signal.SIGINT)
+        assert job.outcome() == code and not [*job.run.glob(".lock*")], job.output
+        resumes_undisturbed(job, digest)
+
+
+@pytest.mark.parametrize(("fault", "failures", "ranks"), [("stale", 1, 2), ("crash", 3, 1)])
+def test_a_host_that_is_half_dead(tmp_path, digest, fault, failures, ranks):
+    with SurvivingJob(tmp_path, *RUN, hosts=(1, 1)) as job:
+        job.await_snapshot()
+        job.plant(fault, "h2")
+        told = ends_undisturbed(job, digest, failures)
+        assert job.summary["ranks"] == ranks and all("on host 127.0.0.2" in line["event"] for line in told)
+
+
+@pytest.mark.parametrize("until", ["a later snapshot", "the last step", "a rank has died"])
+@pytest.mark.parametrize("disk", ["full", "absent"])
+def test_a_run_outlives_its_disk(tmp_path, digest, disk, until):
+    options = ("--eval-every", "100", "--shard", "optimiser")
+    with SurvivingJob(tmp_path, "-n", "2", *RUN, *options) as job:
+        job.await_snapshot()
+        (tmp_path / "full").touch() if disk == "full" else job.run.rename(tmp_path / "away")
+        job.wait(lambda: "the training goes on without checkpoints" in job.output)
+        if until == "the last step":
+            (tmp_path / "slow").unlink()
+            job.wait(lambda: "epoch 1/1" in job.output)
+        else:
+            job.await_snapshot()
+            job.await_snapshot()
+        if until == "a rank has died":
+            os.kill(job.ranks()[0][0], signal.SIGKILL)
+            job.wait(lambda: "the job waits up to 600 s for the disk" in job.output)
+        (tmp_path / "full").unlink() if disk == "full" else (tmp_path / "away").rename(job.run)
+        assert job.outcome() == 0 and bool(job.summary["resumed_at"]) == (until == "a rank has died"), job.output
+        assert job.summary["parameters_sha256"] == digest and job.has_each_step_once()
+        evaluations = {line["step"]: line["test_accuracy"] for line in job.metrics() if "test_accuracy" in line}
+        assert [*evaluations] == [*range(100, 625, 100), 625]
+        assert about_best(job.run / "best.safetensors")["value"] == max(evaluations.values())
+
+
+def test_a_run_gives_up_on_its_disk(tmp_path, digest):
+    """The disk is full for the ranks alone, so the keeper can write the snapshot, and `run` the metrics."""
+    with SurvivingJob(tmp_path, "-n", "1", *RUN, MPITRAIN_TIME_SCALE="0.05") as job:
+        job.await_snapshot()
+        (tmp_path / "full").touch()
+        assert job.process.wait(120) == 2 and "the disk has failed for 30 s: cannot write run/" in job.output
+        resumes_undisturbed(job, digest)
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and iproute2")
+@pytest.mark.parametrize("link", ["between two hosts", "of run"])
+def test_a_link_is_cut(tmp_path, digest, monkeypatch, link):
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "benchmarks" / "hosts")
+    settings = {"MPITRAIN_TIME_SCALE": "0.5", "MPITRAIN_PORTS": "20000-20003", "MPITRAIN_INTERFACE": "eth0"}
+    with (
+        import_module("hosts").up(3, None, 1500) as network,
+        SurvivingJob(tmp_path, *RUN, "--shard", "optimiser", hosts=(0, 1, 1), network=network, **settings) as job,
+    ):
+        job.await_snapshot()
+        if link == "of run":
+            for host in ("h2", "h3"):  # for what stands for ssh
+                (tmp_path / f"down-{host}").touch()
+            job.cut("h1")
+            job.wait(lambda: "it waits up to" in job.output and len(job.processes("h2")) == 1)
+            for host in ("h1", "h2", "h3"):
+                job.bring_back(host)
+        else:
+            job.set_route("h2", "h3", is_cut=True)
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert told["step"] > 0 and job.summary["ranks"] == 1 + (link == "of run"), job.output
+        assert link == "of run" or told["event"].startswith("the link between the hosts h2 and h3 is cut; ")
+
+
 KILLED = [137, 9, 14, 255]
 """The exit codes of launchers for a rank that was killed. 14: another one has aborted over its closed socket."""
 
@@ -221,6 +332,9 @@ class Fault(Callback):
             if how == "raises":
                 raise ValueError("no such batch")
             if how == "is killed":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if how == "is killed once" and not os.path.exists("killed"):
+                os.mkdir("killed")
                 os.kill(os.getpid(), signal.SIGKILL)
             if how == "is slow":
                 time.sleep(9)
@@ -249,7 +363,8 @@ with mpitrain.init() as world:
     mesh = "data=2,pipeline=2" if how == "shrinks" else None
     lr = 1e38 if how == "diverges" else 0.1
     trainer = mpitrain.Trainer(world, model, CLASSES, samples, lr=lr, global_batch=8, reproducible=True, mesh=mesh)
-    mpitrain.fit(trainer, "run", callbacks=[Fault()], keep=-1 if how == "is refused" else 2, progress="none")
+    folder = f"runs/{time.time()}" if how == "is dated" else "run"
+    mpitrain.fit(trainer, folder, callbacks=[Fault()], keep=-1 if how == "is refused" else 2, progress="none")
 """
 
 
@@ -281,6 +396,26 @@ def test_a_model_that_uses_the_rank_is_told_from_a_core_that_is_wrong_from_the_s
     with SurvivingJob(tmp_path, "program.py", how, hosts=(0, 1, 1, 1), faults=False) as job:
         assert job.outcome() == 0 and job.summary["ranks"] == ranks, job.output
         assert ("127.0.0.2 is left out" if ranks == 2 else "cores are no longer compared") in job.output
+
+
+@pytest.mark.parametrize(("how", "code", "starts"), [("is killed once", 0, 2), ("raises", 1, 1)])
+def test_a_program_behind_a_firewall(tmp_path, how, code, starts):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    (tmp_path / "sitecustomize.py").write_text("import socket\nsocket.socket.connect_ex = lambda *_: 0\n")
+    with SurvivingJob(tmp_path, "program.py", how, hosts=(0, 2), faults=False, PYTHONPATH=str(tmp_path)) as job:
+        assert (job.outcome(), job.output.count("the top")) == (code, starts), job.output
+        assert "as behind a firewall" in job.output and not [*tmp_path.glob(".mpitrain*")]
+
+
+def test_a_program_that_has_changed_and_begins_a_new_folder_is_told_so(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with SurvivingJob(tmp_path, "-n", "1", "program.py", "is dated") as job:
+        job.await_snapshot()
+        (tmp_path / "program.py").write_text(f"{PROGRAM}\n")
+        os.kill(job.ranks()[0][0], signal.SIGKILL)
+        assert job.outcome() == 0 and job.output.count("program.py has changed since the job began") == 1, job.output
+        first, second = sorted(tmp_path.glob("runs/*"))
+        assert f"the new folder {second}, and does not continue {first}" in job.output and RunFolder(first).saved_steps
 
 
 def test_snapshots_go_on_without_a_keeper_that_was_killed(tmp_path, digest):
@@ -336,6 +471,8 @@ def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
         ("--survive --hosts a,b --spare-hosts b:2", "--spare-hosts b:2: b is among --hosts, expected other hosts"),
         ("--survive --hosts a --spare-hosts e;f", "--spare-hosts e;f: expected hosts with their numbers of ranks"),
         ("--survive --spare-nodes 1", "--spare-nodes 1: expected 0 or more, with --survive in a SLURM job"),
+        ("--wait-for-hosts 5m", "--wait-for-hosts 5m: expected --survive with it"),
+        ("--survive --wait-for-hosts soon", "--wait-for-hosts soon: expected seconds, or a time such as 30s"),
         ("--survive doctor", "--survive: expected a training, a sweep or a program, found doctor"),
     ],
 )

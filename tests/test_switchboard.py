@@ -5,59 +5,36 @@ import resource
 import socket
 import subprocess
 import sys
-import threading
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from mpitrain.launch import slurm, supervisor
-from mpitrain.launch.hosts import Host, check_alike
-from mpitrain.launch.lifeline import find_run
+from mpitrain.launch.handshake import Address, connect
+from mpitrain.launch.hosts import Host
+from mpitrain.launch.logins import Logins
 from mpitrain.launch.roll import Expected, Roll
 from mpitrain.launch.supervisor import Switchboard
 
 HERE = "127.0.0.1"
 
 
-@pytest.fixture
-def board():
-    with closing(Switchboard(Roll(Expected(1)), other_hosts=False)) as board:
-        yield board
+def say_hello(variable, rank):
+    """Return the connection of a rank to the board with this variable."""
+    _, key, _, port, identity, *addresses = variable.split(",")
+    line = connect(Address("", int(port), addresses, identity), key, 60)
+    line.sendall(f"hello {rank} a 1\n".encode())
+    return line
 
 
-@pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
-def test_a_caller_without_the_key_is_no_rank(board, sent):
-    with socket.create_connection((HERE, board.port)) as caller:
-        caller.sendall(sent)
-        board.listen()
-        board.listen()
-        assert not board.callers and not board.roll.members
-    assert board.roll.conclude(os.EX_OK).code == 1
-
-
-def test_a_rank_accepts_only_a_listener_with_its_key(board):
-    with board.answering_probes() as (key, port, address):
-        assert key not in board.variable
-        find_run([address], int(port), key).close()
-        assert find_run([address], int(port), "another job's") is None
-
-
-def test_a_listener_that_passes_the_challenge_on_to_run_is_not_accepted(board):
-    heard = []
-
-    def relay():
-        with other.accept()[0] as rank, socket.create_connection((HERE, board.port)) as run:
-            heard.append(rank.recv(1000))
-            run.sendall(heard[0])
-            rank.sendall(run.recv(1000))
-            heard.append(rank.recv(1000))
-
-    with board.answering_probes() as (key, _, _), socket.create_server(("127.0.0.2", 0)) as other:
-        thread = threading.Thread(target=relay)
-        thread.start()
-        assert find_run(["127.0.0.2"], other.getsockname()[1], key) is None
-        thread.join()
-    assert key.encode() not in heard[0] and heard[1] == b""
+def joined(board, rank):
+    """Do the same, and serve the board until its roll has the rank."""
+    with ThreadPoolExecutor() as threads:
+        call = threads.submit(say_hello, board.variable, rank)
+        while rank not in board.roll.members and not (call.done() and call.exception()):
+            board.listener.serve(0.01)
+        return call.result()
 
 
 def test_all_addresses_of_an_interface_are_offered():
@@ -66,22 +43,21 @@ def test_all_addresses_of_an_interface_are_offered():
     setup = " && ".join(["ip link set lo up", *(f"ip address add {address} dev lo" for address in added)])
     if subprocess.run([*private, setup], capture_output=True).returncode:
         pytest.skip("needs namespaces and iproute2")
-    ask = f'{setup} && "$0" -c "from mpitrain.launch.hosts import own_addresses; print(*own_addresses())"'
+    ask = f'{setup} && "$0" -c "from mpitrain.launch.listener import own_addresses; print(*own_addresses())"'
     offered = subprocess.check_output([*private, ask, sys.executable], text=True).split()
     assert sorted(offered) == sorted(address.partition("/")[0] for address in added)
 
 
 SERVING = """
-import resource, sys
+import resource, select, sys
 from mpitrain.launch.roll import Expected, Roll
 from mpitrain.launch.supervisor import Switchboard
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (40, int(sys.argv[1])))
 board = Switchboard(roll := Roll(Expected(60)), other_hosts=False)
 print(board.variable, flush=True)
-input()
 wakeups = 0
-while roll.now < 1:
+while not select.select([0], [], [], 0)[0]:
     board.listen()
     wakeups += 1
 for rank in roll.members:
@@ -96,13 +72,13 @@ print(len(roll.members), wakeups, roll.conclude(0).code)
 def test_more_ranks_than_files(hard, watched):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen([sys.executable, "-c", SERVING, str(hard)], text=True, **pipes) as run, ExitStack() as ranks:
-        _, key, _, port, address = run.stdout.readline().strip().split(",")
+        variable = run.stdout.readline().strip()
         for rank in range(60):
-            line = ranks.enter_context(socket.create_connection((address, int(port))))
-            line.sendall(f"hello {key} {rank} a 1\n".encode())
+            with suppress(ConnectionError):
+                ranks.enter_context(say_hello(variable, rank))
         out, err = run.communicate("\n", timeout=60)
     members, wakeups, code = map(int, out.split())
-    assert (members, code) == (watched, 0) and wakeups < 100
+    assert (members, code) == (watched, 0) and wakeups < 5 * 60
     assert err == (watched < 60) * (
         "mpitrain: `run` may open 40 files (ulimit -Hn), so it watches only 16 of 60 ranks; the job goes on, but only "
         "the launcher can notice a loss of the others\n"
@@ -117,9 +93,7 @@ LIMIT = "import resource, mpitrain\nmpitrain.init().barrier()\nprint(resource.ge
 def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tmp_path, spare):
     """`run` is made to keep most of its files for itself, since launchers need several for each rank."""
     (tmp_path / "limit.py").write_text(LIMIT)
-    run = (
-        f"from mpitrain import cli; import mpitrain.launch.supervisor as s; s.SPARE_FILES = {spare or 150}; cli.main()"
-    )
+    run = f"from mpitrain import cli; import mpitrain.launch.listener as s; s.SPARE_FILES = {spare or 150}; cli.main()"
     done = subprocess.run(
         [sys.executable, "-c", run, "run", "-n", "3", "limit.py"], cwd=tmp_path, capture_output=True, text=True,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=120, input="",
@@ -136,8 +110,7 @@ def test_the_silence_of_a_suspended_job_does_not_count(monkeypatch, state, lost)
     monkeypatch.setattr(slurm, "answer", lambda *command: asked.append(command) or (0, f"8 SUSPENDED\n7 {state}\n"))
     monkeypatch.setattr(supervisor, "time", type("Clock", (), {"monotonic": lambda: next(clock)}))
     board = Switchboard(roll := Roll(Expected(1, scheduler="srun", silence=40)), other_hosts=False)
-    with closing(board), socket.create_connection((HERE, board.port)) as rank:
-        rank.sendall(f"hello {board.variable.split(',')[1]} 0 a 1\n".encode())
+    with closing(board), joined(board, 0):
         while roll.now < 100:
             board.listen()
     assert (roll.verdict is not None) == lost and 0 < len(asked) < 20
@@ -155,27 +128,26 @@ echo '{"hostname": "'$1'", "reaches run": true}'
 def test_only_so_many_logins_run_at_a_time(tmp_path, monkeypatch):
     (tmp_path / "ssh").write_text(SSH)
     (tmp_path / "ssh").chmod(0o755)
-    monkeypatch.setattr("mpitrain.launch.hosts.PROBE", """print('{"hostname": "a", "reaches run": true}')""")
-    monkeypatch.setattr("mpitrain.launch.hosts.LOGINS", 3)
-    logins = check_alike([Host(f"n{number}", 1) for number in range(12)], str(tmp_path / "ssh"), ())
-    assert [login.hostname for login in logins.values()] == [f"n{number}" for number in range(12)]
+    monkeypatch.setattr("mpitrain.launch.logins.PROBE", """print('{"hostname": "a", "reaches run": true}')""")
+    monkeypatch.setattr("mpitrain.launch.logins.LOGINS", 3)
+    names = [f"n{number}" for number in range(12)]
+    with closing(Logins(str(tmp_path / "ssh"))) as logins:
+        logins.check(names)
+    assert [logins.known[name].hostname for name in names] == names
     assert max(map(int, (tmp_path / "running").read_text().split())) <= 3
 
 
 def test_a_host_that_never_starts_is_lost_though_strangers_once_took_all_files(monkeypatch):
     roll = Roll(Expected(4, [Host("a", 2), Host("b", 2)], {"a": "a", "b": "b"}))
     with closing(Switchboard(roll, other_hosts=False)) as board, ExitStack() as lines:
-        monkeypatch.setattr(board, "_make_room", lambda: len(board.callers) < 3)
-        strangers = [socket.create_connection(("127.0.0.1", board.port)) for _ in range(4)]
-        while not board.was_full:
-            board._serve(0.1)
+        monkeypatch.setattr(board.listener, "_most_strangers", lambda: 3)
+        strangers = [socket.create_connection((HERE, board.listener.address.port)) for _ in range(4)]
+        while not board.listener.was_full:
+            board.listener.serve(0.1)
         for stranger in strangers:
             stranger.close()
         for rank in (0, 1):
-            line = lines.enter_context(socket.create_connection(("127.0.0.1", board.port)))
-            line.sendall(f"hello {board._key} {rank} a 1\n".encode())
-        while len(roll.members) < 2:
-            board._serve(0.1)
+            lines.enter_context(joined(board, rank))
         for _ in range(600):
             roll.tick()
             roll.hear(0, "here")

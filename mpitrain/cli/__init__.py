@@ -271,8 +271,10 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
     from mpitrain.engines.code_broadcast import LOADING
     from mpitrain.engines.watch.endings import abort_without_mpi
     from mpitrain.launch.library import MissingLibrary
+    from mpitrain.launch.machine_faults import report_machine_fault
     from mpitrain.launch.wrong_launcher import WrongLauncher
 
+    report_machine_fault(error)
     launched = environment_rank(os.environ)
     alone = launched is None or launched.size == 1
     if not alone and LOADING.is_set() and isinstance(error, UsageError):

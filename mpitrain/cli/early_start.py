@@ -13,6 +13,7 @@ from threading import Event
 from mpitrain.engines.code_broadcast import loaded_once
 from mpitrain.engines.watch import starting
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import kept_options
 from mpitrain.launch.environment import LaunchedRank
 
 ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
@@ -58,19 +59,29 @@ def join_preflight() -> None:
         preflight(None, knows_data=False)
 
 
-def _seconds(option: str, arguments: Sequence[str]) -> float | None:
-    """Return a limit that the command line or its files give. None if there is none that the parser would take."""
+def _typed(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the word that follows each flag."""
     words = [part for word in arguments for part in (word.split("=", 1) if word.startswith("--") else [word])]
-    typed = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+    return {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+
+
+def option_files(arguments: Sequence[str]) -> list[Path]:
+    """Return the files from which a training with these `arguments` may take options; the first counts most."""
+    typed = _typed(arguments)
     files = [Path(typed[flag], "config.toml") for flag in ("--resume", "--folder") if flag in typed]
     if "--config" in typed:
         files.insert(0, Path(os.path.expanduser(typed["--config"])))
-    found = typed.get(f"--{option}")
-    for file in filter(os.path.isfile, files):  # a pipe can be read only once
+    return files
+
+
+def _seconds(option: str, arguments: Sequence[str]) -> float | None:
+    """Return a limit that the command line or its files give. None if there is none that the parser would take."""
+    found = _typed(arguments).get(f"--{option}")
+    for file in filter(os.path.isfile, option_files(arguments)):  # a pipe can be read only once
         import tomllib
 
         with suppress(OSError, ValueError, RecursionError):
-            found = found or tomllib.loads(file.read_text("utf-8-sig")).get(option)
+            found = found or (kept_options(file) or tomllib.loads(file.read_text("utf-8-sig"))).get(option)
     with suppress(TypeError, ValueError, OverflowError):
         if found is not None and float(found) > 0:
             return float(found)

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.arguments import nbytes_of
-from mpitrain.cli.inputs import algorithm_files, tuning_file
+from mpitrain.cli.inputs import algorithm_files, module_files, tuning_file
 from mpitrain.cli.train import network_of
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.watch.sites import PACKAGE
@@ -24,6 +24,7 @@ from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
@@ -151,9 +152,7 @@ def exec(
 
 def _named_files(command: Sequence[str]) -> list[str]:
     """Return the words of a program's command line that may be files which it reads, and the program itself."""
-    stems = [name.replace(".", "/") for name in command[1:2] if command[0] == "-m"]
-    module = [stem + end for stem in stems for end in (".py", "/__init__.py", "/__main__.py")]
-    return [*module, *command, *(word.partition("=")[2] for word in command)]
+    return [*module_files(command), *command, *(word.partition("=")[2] for word in command)]
 
 
 def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: bool, json: Path | None) -> int:
@@ -197,6 +196,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         return for_launcher(TRY_AGAIN)
     except Exception as error:
         check_environment(error, command)
+        report_machine_fault(error)
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own
         return 1
     return 0

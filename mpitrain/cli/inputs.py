@@ -1,7 +1,7 @@
 """The files that the options of a command name, for the check that no output replaces one (mpitrain/outputs.py)."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,12 @@ if TYPE_CHECKING:
 def algorithm_files(names: str | None) -> list[str]:
     """Return the files in a list of algorithms or strategies, such as `ring,mine.py:fast`."""
     return [file for name in listed(names or "") if (file := own_file(name))]
+
+
+def module_files(command: Sequence[str]) -> list[str]:
+    """Return the files below the working directory that a program's `command` may mean, if it begins with -m."""
+    stems = [name.replace(".", "/") for name in command[1:2] if command[0] == "-m"]
+    return [stem + end for stem in stems for end in (".py", "/__init__.py", "/__main__.py")]
 
 
 def tuning_file(given: Path | None = None) -> str | Path | None:

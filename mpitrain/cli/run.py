@@ -6,24 +6,30 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import cache, partial
-from itertools import chain, pairwise
+from itertools import chain, dropwhile, pairwise
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
-from mpitrain.cli.options import check_data, fits_fewer_ranks, train_options
+from mpitrain.cli.early_start import option_files
+from mpitrain.cli.inputs import algorithm_files, module_files
+from mpitrain.cli.options import Asked, check_data, fits_fewer_ranks, train_options
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
-from mpitrain.escaping import visible
 from mpitrain.launch.hosts import Host, hosts_of
 from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
+from mpitrain.launch.logins import Logins
 from mpitrain.launch.restarts import Restarts
-from mpitrain.launch.roll import HOST_LOST, SILENCE
+from mpitrain.launch.roll import HOST_LOST
 from mpitrain.launch.sites import site_of
+from mpitrain.launch.supervisor import say
+from mpitrain.launch.times import TIMES, check_scale
+from mpitrain.training.command.job_files import JobFiles
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -60,6 +66,7 @@ def run(
     survive: Annotated[bool, Parameter(negative="")] = False,
     spare_hosts: str | None = None,
     spare_nodes: int = 0,
+    wait_for_hosts: str | None = None,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train under the MPI launcher that fits this machine: mpitrain run -n 8 [train options]
@@ -89,9 +96,13 @@ def run(
         With --survive and --hosts: machines that take the place of lost ones, such as e:8,f:8.
     spare_nodes:
         With --survive in a SLURM job: so many of its nodes wait to take the place of lost ones.
+    wait_for_hosts:
+        With --survive: how long a job that has too few hosts left waits for them, such as 30s or 2h. Default: 5m.
     dry_run:
         Only print the command, and why it was chosen.
     """
+    check_scale()
+    waiting = seconds_to_wait(wait_for_hosts, survive)
     interpreter, arguments = as_command(arguments)
     training = not arguments or arguments[0] not in chain(*COMMANDS.values())
     if survive and not training and arguments[0] not in ("sweep", "exec"):
@@ -101,10 +112,11 @@ def run(
         from mpitrain.cli.sweep import sweep_options
 
         sweep, asked = sweep_options(arguments[1:])
+    files = _job_files(arguments, asked) if survive else None
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
-    limit = limits_of(os.environ, SILENCE, None if asked is None else asked.config.stall_abort).abort
+    limit = limits_of(os.environ, TIMES.silence, None if asked is None else asked.config.stall_abort).abort
     job = AskedJob(
         survey(os.environ),
         (sys.executable, *interpreter, "-m", "mpitrain", *arguments),
@@ -113,28 +125,51 @@ def run(
         ranks=ranks,
         per_node=ranks_per_node,
         hosts=others,
-        ssh=ssh,
+        logins=Logins(ssh),
         stall_abort=math.ceil(limit) if math.isfinite(limit) else None,
         survives=survive,
         spares=_spares(survive, others, spare_hosts, spare_nodes),
     )
-    restarts = None
-    if survive:
-        fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
-        site = site_of(job, spare_nodes)
-        restarts = Restarts(site, fits if sweep is None else sweep.ranks_per_trial.__le__)
-        job = site.job_on(site.hosts)
+    site = site_of(job, spare_nodes) if survive else None
     if dry_run:
+        job = job if site is None else site.job_on(site.hosts)
         launch = job.launch({**os.environ, **job.allocation})
         print(f"# {launch.why}\n{launch}")
         return 0
-    code, line = job.run({}) if restarts is None else restarts.run()
-    if line:
-        resumable = asked is not None and code in (HOST_LOST, 128 + signal.SIGKILL)
+    if site is None or files is None:
+        code, line = job.run_once()
+        resumable = asked is not None and bool(line) and code in (HOST_LOST, 128 + signal.SIGKILL)
         again = "--resume with the run's folder" if sweep is None else "the same command"
-        remedy = f"; {again} continues from its last checkpoint" * resumable
-        print(f"mpitrain: {visible(line)}{remedy}", file=sys.stderr, flush=True)
+        remedy = f"{again} continues from its last checkpoint" * resumable
+    else:
+        fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
+        with closing(files):
+            code, line = Restarts(site, files, fits if sweep is None else sweep.ranks_per_trial.__le__, waiting).run()
+        remedy = files.resume_line() if code else ""
+    if line or remedy:
+        say("; ".join(filter(None, (line, remedy))))
     return code
+
+
+def _job_files(arguments: Sequence[str], asked: Asked | None) -> JobFiles:
+    """Return the files of a job with --survive. `asked` is the training of its `arguments`; None for a program."""
+    if asked is None:
+        program = list(dropwhile(lambda word: not (is_program(word) or os.path.isfile(word)), arguments[1:]))
+        return JobFiles("exec", (), module_files(program) or program[:1], has_folder=True)
+    programs = algorithm_files(f"{asked.config.algorithm},{asked.config.strategy}")
+    command = "sweep" if "sweep" in arguments[:1] else "train"
+    return JobFiles(command, option_files(arguments), programs, has_folder=bool(asked.resume or asked.folder))
+
+
+def seconds_to_wait(text: str | None, survive: bool) -> int:
+    """Return the value of --wait-for-hosts. Raise `UsageError` if it is no time, or the job does not `survive`."""
+    if text is None:
+        return TIMES.wait_for_hosts
+    if not survive:
+        raise UsageError(f"--wait-for-hosts {text}: expected --survive with it; add that, or omit it")
+    if (found := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?)([smh]?)", text)) is None:
+        raise UsageError(f"--wait-for-hosts {text}: expected seconds, or a time such as 30s, 10m or 2h; 0 for none")
+    return math.ceil(float(found[1]) * {"m": 60, "h": 3600}.get(found[2], 1))
 
 
 def _spares(survive: bool, hosts: Sequence[Host], spare_hosts: str | None, spare_nodes: int) -> Sequence[Host]:

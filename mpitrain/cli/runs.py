@@ -13,7 +13,7 @@ from mpitrain.files import FAULTS, Unreadable, read_json
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
-from mpitrain.training.store.folder_lock import LOCK, is_locked
+from mpitrain.training.store.folder_lock import LOCK, is_locked, is_restarting
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.summary_file import read_summary
 from mpitrain.training.store.sweep_folder import SweepFolder
@@ -128,9 +128,9 @@ def last_metrics(run: RunFolder) -> dict[str, Any]:
 
 
 def unfinished(run: RunFolder) -> str:
-    """Running or stopped, and where it was saved."""
+    """Say whether a run is running, restarting or stopped, and where it was saved."""
     if is_locked(run.path):
-        return "running"
+        return "restarting" if is_restarting(run.path) else "running"
     if run.saved_steps:
         return f"stopped, saved at step {run.saved_steps[0]:,}"
     return "stopped before it was saved"
@@ -248,11 +248,12 @@ def look_at_sweep(sweep: SweepFolder) -> Found:
     except UsageError as error:
         return Found("", None, "", None, f"damaged: {error}")
     ended = sum(trial.summary is not None or trial.state == "diverged" for trial in trials)
-    state = f"{'running ' * is_locked(sweep.path)}sweep, {ended} of {len(trials)} trials ended"
+    doing = "restarting " if is_restarting(sweep.path) else "running " * is_locked(sweep.path)
+    state = f"{doing}sweep, {ended} of {len(trials)} trials ended"
     best = trials[0]
     return Found(best.model, None, _main_result(best) if best.summary and not incomparable(trials) else "", None, state)
 
 
 def _changed(run: Path) -> float:
     """When it was last worked on."""
-    return max(path.stat().st_mtime for path in run.iterdir() if path.name != LOCK)
+    return max(path.stat().st_mtime for path in run.iterdir() if not path.name.startswith(LOCK))

@@ -15,7 +15,7 @@ from cyclopts import Parameter
 
 from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
-from mpitrain.cli.run import as_command, with_delimiter
+from mpitrain.cli.run import as_command, seconds_to_wait, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
@@ -85,6 +85,7 @@ def submit(
     mem: str | None = None,
     survive: Annotated[bool, Parameter(negative="")] = False,
     spare_nodes: int = 0,
+    wait_for_hosts: str | None = None,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train in a SLURM job: mpitrain submit --nodes 2-4 --ranks-per-node 8 --time 2:00:00 [train options]
@@ -129,6 +130,8 @@ def submit(
         If a rank or a node fails, go on within the job, from a snapshot in the memory of the nodes.
     spare_nodes
         With --survive: take so many more nodes, which wait to take the place of lost ones.
+    wait_for_hosts
+        With --survive: how long a job that has too few nodes left waits for them, such as 30s. Default: 5m.
     dry_run
         Only show the job script.
     """
@@ -145,6 +148,7 @@ def submit(
         raise UsageError(f"--mem {mem}: expected a whole number with K, M, G or T, such as 64G, or 0 for all")
     if spare_nodes < 0 or (spare_nodes and not survive):
         raise UsageError(f"--spare-nodes {spare_nodes}: expected 0 or more, and --survive with it")
+    seconds_to_wait(wait_for_hosts, survive)
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
@@ -159,7 +163,7 @@ def submit(
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
     if training is not None:
         check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
-    job = job.surviving(spare_nodes) if survive else job
+    job = job.surviving(spare_nodes, wait_for_hosts) if survive else job
     text = job.script()
     if dry_run:
         print(text, end="")

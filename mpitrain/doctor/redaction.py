@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from functools import cache
 
-SECRET = re.compile("TOKEN|KEY|SECRET|PASSW|CREDENTIAL|JWT|LIFELINE", re.IGNORECASE)
+SECRET = re.compile("TOKEN|KEY|SECRET|PASSW|CREDENTIAL|JWT|LIFELINE|SURVIVE", re.IGNORECASE)
 """In the names of variables whose values are secrets."""
 
 SHORTEST_SECRET = 6

@@ -5,19 +5,14 @@ Each such start is an *attempt*. Needs nothing but Python.
 
 import json
 import os
+from collections.abc import Mapping
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from mpitrain.launch.handshake import Address
 
 SURVIVE = "MPITRAIN_SURVIVE"
 """Holds the `Attempt`, as JSON."""
-
-
-class Address(NamedTuple):
-    """Where a keeper listens (keeper.py): on a host of this name, at a TCP `port` of these IP `addresses`."""
-
-    hostname: str
-    port: int
-    addresses: list[str]
 
 
 class Attempt(NamedTuple):
@@ -31,6 +26,10 @@ class Attempt(NamedTuple):
         hub: The keeper inside `run`.
         silence: Seconds without an answer after which a host is lost.
         ranks_start_keepers: False under SLURM, which would kill a keeper with the ranks that have started it.
+        wait_for_hosts: The seconds of --wait-for-hosts.
+        directory: The working directory of `run`.
+        options: What the job's files of options had when it began, by their absolute paths.
+        compares_cores: False once it is known that the program's results depend on the rank.
     """
 
     job: str
@@ -40,6 +39,15 @@ class Attempt(NamedTuple):
     hub: Address
     silence: int
     ranks_start_keepers: bool
+    wait_for_hosts: int = 0
+    directory: str = ""
+    options: Mapping[str, dict[str, Any]] = {}
+    compares_cores: bool = True
+
+    @property
+    def journal(self) -> str:
+        """The path of the file through which ranks behind a firewall speak to `run` (lifeline.py)."""
+        return os.path.join(self.directory, f".mpitrain-{self.job}-{self.number}")
 
     @property
     def variables(self) -> dict[str, str]:
@@ -54,3 +62,9 @@ def current_attempt() -> Attempt | None:
         return None
     attempt = Attempt(*json.loads(text))
     return attempt._replace(hub=Address(*attempt.hub))
+
+
+def kept_options(path: os.PathLike[str]) -> dict[str, Any] | None:
+    """Return the options that a file had when this job began; None without --survive, or for another file."""
+    attempt = current_attempt()
+    return None if attempt is None else attempt.options.get(os.path.abspath(path))

@@ -1,46 +1,65 @@
 """The keeper inside `mpitrain run`. It knows the keepers of all hosts, and holds the notes that outlive them.
 
 Notes are small values of JSON: the job's events, and for each run the manifest of its newest snapshot. Beside the
-requests of keeper.py the hub answers two more:
+requests of keeper.py the hub takes these:
 
-    join ADDRESS NODE      from a keeper, which then repeats each line that it gets, and ends when the hub hangs up
+    join ADDRESS NODE      from a keeper, which gets the addresses of its neighbours, and then waits for orders
+    cut HOST HOST          from a keeper, again and again while its link to a neighbour is cut
+    warn LINE              from a keeper that cannot listen
     keepers                the address of each keeper, and whether its host has ranks now
 """
 
 import json
 import select
 import socket
+import struct
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from mpitrain.launch.attempt import Address, Attempt
+from mpitrain.launch.attempt import Attempt
+from mpitrain.launch.handshake import Address
 from mpitrain.launch.keeper import Keeper, KeeperConnection, KeptFile, Name
+from mpitrain.launch.lifeline import is_unwatched
+from mpitrain.launch.times import TIMES
 
-EVENTS, FOLDER = "events", "folder"
-"""The notes on the whole job: its `Event`s, and the folder that a new run of the command line has got."""
+EVENTS = "events"
+"""The note on the whole job that has the kind, the time and the line of each event."""
 
-NEXT_TRY = 600.0
-"""Seconds until a rank tries again to reach a hub that does not answer. Behind a firewall, each try takes long."""
+NEAR = 8
+"""How many hosts on each side of a host are its neighbours. So up to 17 hosts have all their links watched."""
 
 
 class Hub(Keeper):
-    """The hub of a job. `hostnames` are those of SLURM's nodes, by their names there."""
+    """The hub of a job.
+
+    Attributes:
+        hostnames: Those of SLURM's nodes, by their names there.
+        places: The place of each host in the job, by its name in SLURM or else by its hostname.
+        has_ranks: Returns the hostnames of the hosts that have ranks now.
+        hear_cut: Gets the hostnames at both ends of a link that is cut. It is called in any thread.
+        warn: Gets what has kept a keeper from listening. It is called in any thread.
+    """
 
     def __init__(self, key: str, other_hosts: bool):
         self.hostnames: dict[str, str] = {}
-        self.has_ranks: Callable[[], Collection[str]] = set  # returns hostnames
+        self.places: dict[str, int] = {}
+        self.has_ranks: Callable[[], Collection[str]] = set
+        self.hear_cut: Callable[[str, str], object] = lambda first, second: None
+        self.warn: Callable[[str], object] = lambda line: None
         self._keepers: dict[str, tuple[Address, KeeperConnection]] = {}
+        self._at_place: dict[int, Address] = {}
         super().__init__(key, other_hosts)
 
     def __contains__(self, hostname: object) -> bool:
         return hostname in self._keepers
 
-    def note(self, name: str) -> Any:
-        """Return a note on the whole job; None if there is none."""
-        file = self._files.get(Name("", "", name))
-        return file and json.loads(file.content.tobytes())
+    def notes(self, name: str) -> dict[str, Any]:
+        """Return the notes of a `name` that are not None, by their runs."""
+        with self._lock:
+            files = {one.run: file for one, file in self._files.items() if one.part == name}
+        return {run: note for run, file in files.items() if (note := json.loads(file.content.tobytes())) is not None}
 
     def write_note(self, name: str, value: Any) -> None:
         """Leave a note on the whole job."""
@@ -51,33 +70,41 @@ class Hub(Keeper):
             self._files[Name("", "", name)] = file
 
     def roll_call(self, seconds: float, but: Collection[str] = ()) -> tuple[list[str], list[str]]:
-        """Ask all keepers for a sign of life, and dismiss those that give none within so many `seconds`.
+        """Ask all keepers for a sign of life within so many `seconds`.
 
         Return the hostnames of those that have ended, and of those that are silent. It does not wait for the hosts
         `but`, which are known to be lost.
         """
-        poll, asked, ended = select.poll(), {}, list[str]()
-        for hostname, (_, keeper) in list(self._keepers.items()):
+        asked, deadline = list(self._keepers), time.monotonic() + seconds
+
+        def is_over(awaited: Collection[str]) -> bool:
+            return time.monotonic() > deadline or all(hostname in but for hostname in awaited)
+
+        answers = self.ask(dict.fromkeys(asked, ()), is_over)
+        return [one for one in answers if answers[one] is None], [one for one in asked if one not in answers]
+
+    def ask(self, orders: Mapping[str, Sequence[Any]], is_over: Callable[[Collection[str]], bool]) -> dict[str, Any]:
+        """Give keepers their `orders` (host_keeper.py), and return their answers by hostname; None if one has ended.
+
+        `is_over` gets the hostnames that are still awaited. The hub hangs up on these, and they join again if they can.
+        """
+        keepers = {hostname: self._keepers[hostname][1] for hostname in orders if hostname in self}
+        poll, awaited, answers = select.poll(), dict[int, str](), dict[str, Any]()
+        for hostname, keeper in keepers.items():
             with suppress(OSError):  # reading tells what became of it
-                keeper.send("?")
-            asked[keeper.socket.fileno()] = hostname, keeper
+                keeper.send(orders[hostname])
+            awaited[keeper.socket.fileno()] = hostname
             poll.register(keeper.socket, select.POLLIN)
-        began = time.monotonic()
-        while asked:
-            awaited = any(hostname not in but for hostname, _ in asked.values())
-            if not (ready := poll.poll(1000 * max(0, began + (seconds if awaited else 0.1) - time.monotonic()))):
-                break
+        while awaited and ((ready := poll.poll(100)) or not is_over(awaited.values())):
             for descriptor, _ in ready:
-                hostname, keeper = asked.pop(descriptor)
                 poll.unregister(descriptor)
-                try:
-                    keeper.receive()
-                except OSError:
-                    ended.append(hostname)
-        silent = [hostname for hostname, _ in asked.values()]
-        for hostname in (*ended, *silent):
-            self._keepers.pop(hostname)[1].close()
-        return ended, silent
+                answers[hostname := awaited.pop(descriptor)] = None
+                with suppress(OSError):
+                    answers[hostname] = keepers[hostname].receive()
+        for hostname, keeper in keepers.items():
+            if answers.get(hostname) is None:
+                self._dismiss(hostname, keeper)
+        return answers
 
     def close(self) -> None:
         """Hang up on all keepers, which then end."""
@@ -85,23 +112,48 @@ class Hub(Keeper):
         while self._keepers:
             self._keepers.popitem()[1][1].close()
 
-    def _answer(self, caller: KeeperConnection, request: Sequence[Any]) -> bool:
-        if request[0] == "join":
-            address, node = Address(*request[1]), request[2]
-            _, earlier = self._keepers.get(address.hostname, (None, None))
-            self._keepers[address.hostname] = address, caller
+    def _dismiss(self, hostname: str, keeper: KeeperConnection) -> None:
+        """Reset a keeper's connection. TCP would tell it of a plain end only long after a cut link is back."""
+        with self._lock:
+            if self._keepers[hostname][1] is keeper:
+                del self._keepers[hostname]
+        keeper.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        keeper.close()
+
+    def _join(self, keeper: KeeperConnection, address: Address, node: str) -> None:
+        """Register a keeper, and send it those of its neighbours that have joined before."""
+        with self._lock:
+            place = self.places.setdefault(node if node in self.places else address.hostname, len(self.places))
+            keeper.send([self._at_place[one] for one in neighbours(place, len(self.places)) if one in self._at_place])
+            self._at_place[place] = address
+            self._keepers[address.hostname] = address, keeper  # an earlier connection ends with its last use
             self.hostnames[node or address.hostname] = address.hostname
-            if earlier is not None:
-                earlier.close()
-            return True
-        if request[0] == "keepers":
-            working = self.has_ranks()
-            living = [
-                address for _, (address, keeper) in sorted(self._keepers.copy().items()) if not _has_hung_up(keeper)
-            ]
-            caller.send([(address, address.hostname in working) for address in living])
-            return False
-        return super()._answer(caller, request)
+
+    def _answer(self, caller: KeeperConnection, request: Sequence[Any]) -> bool:
+        match request:
+            case ["join", address, node]:
+                self._join(caller, Address(*address), node)
+                return True
+            case ["keepers"]:
+                working = self.has_ranks()
+                living = sorted(address for address, one in self._keepers.copy().values() if not _has_hung_up(one))
+                caller.send([(address, address.hostname in working) for address in living])
+            case ["cut", first, second]:
+                self.hear_cut(first, second)
+            case ["warn", line]:
+                self.warn(line)
+            case _:
+                return super()._answer(caller, request)
+        return False
+
+
+def neighbours(place: int, hosts: int) -> set[int]:
+    """Return the places to which the links of a host are watched: the `NEAR` ones, and those a power of 2 away.
+
+    Rings, trees and recursive doubling send over these.
+    """
+    distances = {*range(1, NEAR + 1), *(1 << power for power in range(hosts.bit_length()))}
+    return {(place + sign * distance) % hosts for distance in distances for sign in (1, -1)} - {place}
 
 
 def _has_hung_up(keeper: KeeperConnection) -> bool:
@@ -119,9 +171,9 @@ _unreachable_until = [0.0]
 def _hub_of(attempt: Attempt) -> Iterator[KeeperConnection]:
     """Yield this process's connection to the hub. After an error, the next request gets a new one."""
     if not _connections:
-        if time.monotonic() < _unreachable_until[0]:
+        if is_unwatched() or time.monotonic() < _unreachable_until[0]:
             raise ConnectionError(f"host {attempt.hub.hostname} does not answer at TCP port {attempt.hub.port}")
-        _unreachable_until[0] = time.monotonic() + NEXT_TRY
+        _unreachable_until[0] = time.monotonic() + TIMES.hub_retry
         _connections.append(KeeperConnection.to(attempt.hub, attempt.key))
         _unreachable_until[0] = 0.0
     hub = _connections.pop()

@@ -3,14 +3,17 @@
 import os
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 
-from mpitrain.launch.hosts import Host, Login, check_alike
+from mpitrain.launch.hosts import Host
 from mpitrain.launch.launcher import Launch, Machine, plan
 from mpitrain.launch.lifeline import LIFELINE
-from mpitrain.launch.roll import ENDING, SILENCE, SILENCE_UNDER_SRUN, Expected, Roll, Verdict
-from mpitrain.launch.supervisor import Relay, Switchboard, supervise
+from mpitrain.launch.logins import Logins
+from mpitrain.launch.roll import Expected, Roll, Verdict
+from mpitrain.launch.supervisor import Relay, Switchboard, say, supervise
+from mpitrain.launch.times import TIMES
 
 OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
 """Variables of the batch systems from which launchers learn of other hosts by themselves."""
@@ -18,7 +21,7 @@ OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
 
 @dataclass(frozen=True)
 class AskedJob:
-    """The ranks that `run` is to start. `ranks`, `per_node`, `hosts`, `ssh` and `nodes` are as for `plan`.
+    """The ranks that `run` is to start. `ranks`, `per_node`, `hosts` and `nodes` are as for `plan`.
 
     Attributes:
         machine: This machine.
@@ -28,8 +31,8 @@ class AskedJob:
         saves: What it does on SIGUSR1; see `supervise`.
         stall_abort: The seconds of --stall-abort, if there is such a limit.
         survives: Whether the ranks are started again after a failure.
-        spares: Further hosts, which are checked with the others.
-        logins: What that check has shown, by name. Copies of a job share it, and the `relay`.
+        spares: Further hosts.
+        logins: What logs in to hosts. Copies of a job share it, and the `relay`.
         relay: Passes signals on to the launcher.
     """
 
@@ -40,19 +43,18 @@ class AskedJob:
     ranks: int | None = None
     per_node: int | None = None
     hosts: Sequence[Host] = ()
-    ssh: str = "ssh"
     nodes: Sequence[str] = ()
     allocation: Mapping[str, str] = field(default_factory=dict)
     stall_abort: int | None = None
     survives: bool = False
     spares: Sequence[Host] = ()
-    logins: dict[str, Login] = field(default_factory=dict)
+    logins: Logins = field(default_factory=Logins)
     relay: Relay = field(default_factory=Relay)
 
     def launch(self, environment: Mapping[str, str]) -> Launch:
         """Return how to start the ranks from this `environment`."""
         return plan(
-            environment, self.machine, self.ranks, self.command, self.per_node, self.hosts, self.ssh, self.nodes
+            environment, self.machine, self.ranks, self.command, self.per_node, self.hosts, self.logins.ssh, self.nodes
         )
 
     @property
@@ -68,37 +70,46 @@ class AskedJob:
     def silence(self, by_srun: bool = False) -> int:
         """Return the seconds for which a host may be silent. With a limit for stalls, the ranks can report first."""
         if self.stall_abort is not None:
-            return self.stall_abort + 2 * ENDING
-        return SILENCE_UNDER_SRUN if by_srun and not self.survives else SILENCE
+            return self.stall_abort + 2 * TIMES.ending
+        return TIMES.silence_under_srun if by_srun and not self.survives else TIMES.silence
 
-    def run(self, variables: Mapping[str, str], prepare: Callable[[Roll], None] = lambda roll: None) -> Verdict:
-        """Start the ranks with these further `variables`, and return their outcome. `prepare` gets their roll first."""
-        environment = {**os.environ, **self.allocation, **variables}
-        launch = self.launch(environment)
+    def expected(self) -> Expected:
+        """Return what a roll is to expect of this job."""
+        launch = self.launch({**os.environ, **self.allocation})
         scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
-        silence = self.silence(by_srun=scheduler == "srun")
-        expected = Expected(launch.ranks, self.hosts, {}, launch.per_node, scheduler, silence, outside=self.is_outside)
-        board = Switchboard(Roll(expected), self.has_other_hosts)
-        if self.hosts:
-            self._check_hosts(board)
-        prepare(board.roll)
-        environment[LIFELINE] = board.variable
-        launch = self.launch(environment)  # which hands the variable to other hosts
+        logins = {host.name: self.logins.known[host.name] for host in self.hosts}
+        return Expected(
+            launch.ranks,
+            self.hosts,
+            {name: login.hostname for name, login in logins.items()},
+            launch.per_node,
+            scheduler,
+            self.silence(by_srun=scheduler == "srun"),
+            [name for name, login in logins.items() if not login.reaches_run],
+            self.is_outside,
+            (self.stall_abort or TIMES.frozen) if self.survives else None,
+        )
+
+    def check_hosts(self) -> None:
+        """Log in to the hosts, and say which of them cannot reach this one. Raise `UsageError` if one is unfit."""
+        self.launch({**os.environ, **self.allocation})  # first, since a wrong option needs no login
+        self.logins.check([host.name for host in self.hosts])
+        if names := [name for name in dict(self.hosts) if not self.logins.known[name].reaches_run]:
+            say(
+                f"{', '.join(names)} cannot reach this host at TCP port {self.logins.port}, as behind a firewall; the "
+                f"job goes on, but only the launcher can notice a loss there"
+            )
+
+    def run_once(self) -> Verdict:
+        """Check the hosts, start the ranks, and return their outcome."""
+        with closing(self.logins):
+            self.check_hosts()
+        return self.run(Switchboard(Roll(self.expected()), self.has_other_hosts), {})
+
+    def run(self, board: Switchboard, variables: Mapping[str, str]) -> Verdict:
+        """Start ranks that call a `board`, with these further `variables`, and return their outcome."""
+        environment = {**os.environ, **self.allocation, **variables, LIFELINE: board.variable}
+        launch = self.launch(environment)  # which hands the variables to other hosts
         sys.stdout.flush()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
         return supervise(launch, environment | dict(launch.environment), board, self.relay, self.reads, self.saves)
-
-    def _check_hosts(self, board: Switchboard) -> None:
-        """Log in to the hosts, once. Note in the roll their hostnames, and which of them cannot reach the `board`."""
-        if not self.logins:
-            with board.answering_probes() as way_back:
-                self.logins.update(check_alike([*self.hosts, *self.spares], self.ssh, way_back))
-            if names := [name for name, login in self.logins.items() if not login.reaches_run]:
-                print(
-                    f"mpitrain: {', '.join(names)} cannot reach this host at TCP port {board.port}, as behind a "
-                    f"firewall; the job goes on, but only the launcher can notice a loss there",
-                    file=sys.stderr, flush=True,
-                )  # fmt: skip
-        hostnames = {host.name: self.logins[host.name].hostname for host in self.hosts}
-        unwatched = [name for name in hostnames if not self.logins[name].reaches_run]
-        board.roll.expect(board.roll.expected._replace(hostnames=hostnames, unwatched=unwatched))

@@ -53,7 +53,7 @@ class Job:
     swept: Swept | None
     of_run: Sequence[str] = ()  # options of `mpitrain run` itself
 
-    def surviving(self, spare_nodes: int) -> "Job":
+    def surviving(self, spare_nodes: int, wait_for_hosts: str | None) -> "Job":
         """Return this job with --survive, and with so many more nodes. SLURM would end it with a failed one."""
         nodes = str(self.options["nodes"])
         if spare_nodes and not re.fullmatch(r"\d+(-\d+(:\d+)?|(,\d+)*)", nodes):
@@ -61,6 +61,7 @@ class Job:
         nodes = re.sub(r"(?<![:\d])\d+", lambda count: str(int(count[0]) + spare_nodes), nodes)
         options = {**self.options, "nodes": nodes, "no-kill": True}
         of_run = ["--survive", *["--spare-nodes", str(spare_nodes)] * (spare_nodes > 0)]
+        of_run += [] if wait_for_hosts is None else ["--wait-for-hosts", wait_for_hosts]
         return replace(self, options=options, binding=self.binding | {"nodes", "no-kill"}, of_run=of_run)
 
     def command_line(self) -> list[str]:

@@ -1,11 +1,9 @@
-"""The keeper of a host: a small process that holds snapshots in its memory, from one attempt of a job to the next.
+"""A keeper holds snapshots in its memory, from one attempt of a job to the next. Each host has one (host_keeper.py).
 
-It ends with its connection to `mpitrain run`, also on a host that is cut off, and then its memory is free. Files in
-/dev/shm or /tmp would outlive a job that is killed, and systemd or SLURM may remove them while it runs.
+Files in /dev/shm or /tmp would outlive a job that is killed, and systemd or SLURM may remove them while it runs.
 
 It serves its files by TCP. So a rank reads only the ranges that it needs, also from hosts that now have no ranks, or
-those of another trial. A caller first gets the proof of lifeline.py, and gives the job's key. Then each request and
-each answer is a line of JSON:
+those of another trial. After the handshake, each request and each answer is a line of JSON:
 
     put NAME BYTES ATTEMPT KEPT COPY_TO, the bytes     once both have them: their CRC-32, and the CPU time; or an error
     get NAME START STOP CHECKSUM                       the number of bytes, and these; null if it has no such file
@@ -14,13 +12,9 @@ A NAME is a run, a snapshot of it, and a part of that. To put a part drops all o
 that is KEPT. Needs nothing but Python.
 """
 
-import hmac
 import json
 import mmap
-import os
-import signal
 import socket
-import sys
 import threading
 import time
 import zlib
@@ -30,13 +24,9 @@ from functools import cached_property
 from io import BufferedReader
 from typing import Any, NamedTuple, Self
 
-from mpitrain.launch.attempt import Address, Attempt, current_attempt
-from mpitrain.launch.hosts import listen_for_hosts
-from mpitrain.launch.lifeline import find_run, proof, start_detached
-from mpitrain.launch.sentry import end_if_cut_off
-
-PATIENCE = 120
-"""Seconds for which the other end of a connection may be silent in the midst of a request."""
+from mpitrain.launch.handshake import Address, connect
+from mpitrain.launch.listener import Listener
+from mpitrain.launch.times import TIMES
 
 LONGEST = 1 << 14
 """The most bytes in the line of a request."""
@@ -55,16 +45,13 @@ class KeeperConnection:
 
     def __init__(self, connected: socket.socket):
         self.socket = connected
-        connected.settimeout(PATIENCE)
+        connected.settimeout(TIMES.request)
         self.incoming: BufferedReader = connected.makefile("rb")
 
     @classmethod
     def to(cls, keeper: Address, key: str) -> Self:
         """Connect to a keeper."""
-        if (connected := find_run(keeper.addresses, keeper.port, key)) is None:
-            raise ConnectionError(f"host {keeper.hostname} does not answer at TCP port {keeper.port}")
-        connected.sendall(f"{key}\n".encode())
-        return cls(connected)
+        return cls(connect(keeper, key))
 
     def send(self, value: Any, content: Iterable[bytes | memoryview] = ()) -> None:
         """Send a line, and then the `content`."""
@@ -91,14 +78,14 @@ class KeeperConnection:
         """Send a file of so many bytes. Call `finish_put` next."""
         self.send(["put", name, nbytes, attempt, kept, copy_to], content)
 
-    def finish_put(self, patience: float | None = PATIENCE) -> tuple[int, float]:
+    def finish_put(self, patience: float | None = TIMES.request) -> tuple[int, float]:
         """Wait until the keeper has the file, and so has the one that is to get a copy.
 
         Return the CRC-32 of the file, and the seconds of CPU time that both have spent.
         """
         self.socket.settimeout(patience)
         answer = self.receive()
-        self.socket.settimeout(PATIENCE)
+        self.socket.settimeout(TIMES.request)
         if isinstance(answer, str):
             raise OSError(answer)
         return answer[0], answer[1]
@@ -136,36 +123,32 @@ class Keeper:
     `attempt` is the newest that it has heard of. Ranks of earlier ones cannot put files.
     """
 
-    def __init__(self, key: str, other_hosts: bool):
+    def __init__(self, key: str, other_hosts: bool, interface: str = ""):
         self.key, self.attempt = key, 0
-        self._server, addresses = listen_for_hosts(other_hosts)
-        self.address = Address(socket.gethostname(), self._server.getsockname()[1], addresses)
+        self._listener = Listener(key, other_hosts, self._admit, threading.active_count, interface)
+        self.address = self._listener.address
         self._files: dict[Name, KeptFile] = {}
         self._lock = threading.Lock()
-        threading.Thread(target=self._accept, name="mpitrain keeper", daemon=True).start()
+        self._listener.serve_in_thread()
 
     def close(self) -> None:
         """Stop listening."""
-        self._server.shutdown(socket.SHUT_RDWR)
-        self._server.close()
+        self._listener.close()
 
-    def _accept(self) -> None:
-        while self._server.fileno() >= 0:
-            try:
-                threading.Thread(target=self._serve, args=(self._server.accept()[0],), daemon=True).start()
-            except (OSError, RuntimeError):  # no file or no thread is left for now
-                time.sleep(0.1)
+    def _admit(self, connected: socket.socket) -> None:
+        try:
+            threading.Thread(target=self._serve, args=(connected,), daemon=True).start()
+        except RuntimeError:  # no thread is left for now
+            connected.close()
 
     def _serve(self, connected: socket.socket) -> None:
         caller, is_kept = KeeperConnection(connected), False
         with suppress(OSError, ValueError, TypeError):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _, challenge = caller.incoming.readline(LONGEST).decode().split()
-            connected.sendall(proof(self.key, challenge, connected.getsockname()[0]))
-            if hmac.compare_digest(caller.incoming.readline(LONGEST).strip(), self.key.encode()):
-                connected.settimeout(None)
-                while not is_kept:
-                    is_kept = self._answer(caller, caller.receive(LONGEST))
+            connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # ends this thread if the caller is lost
+            connected.settimeout(None)
+            while not is_kept:
+                is_kept = self._answer(caller, caller.receive(LONGEST))
         if not is_kept:
             caller.close()
 
@@ -206,35 +189,3 @@ class Keeper:
         if attempt < self.attempt:
             raise ValueError(f"attempt {attempt} is over")
         self.attempt = attempt
-
-
-def start_keeper(attempt: Attempt) -> None:
-    """Start the keeper of this host, unless it has one.
-
-    The keeper holds a socket whose name only one process of a host can have. It has no file, and nobody connects to it.
-    """
-    with socket.socket(socket.AF_UNIX) as claim:
-        try:
-            claim.bind(f"\0mpitrain-{attempt.job}-{zlib.crc32(socket.gethostname().encode())}")
-        except OSError:
-            return
-        start_detached((sys.executable, "-m", __name__), claim, attempt.variables, keeps_errors=False)
-
-
-def main(attempt: Attempt) -> None:
-    """Keep files, and answer the questions of `run`, until that is gone or hangs up."""
-    for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):  # SLURM signals all processes of a job
-        signal.signal(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    keeper = Keeper(attempt.key, other_hosts=len(attempt.hub.addresses) > 1)
-    with suppress(OSError):
-        hub = KeeperConnection.to(attempt.hub, attempt.key)
-        hub.socket.settimeout(None)
-        end_if_cut_off(hub.socket, attempt.silence)
-        hub.send(["join", keeper.address, os.environ.get("SLURMD_NODENAME", "")])
-        while True:
-            hub.send(hub.receive())
-
-
-if __name__ == "__main__" and (given := current_attempt()):
-    main(given)

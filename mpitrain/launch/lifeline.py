@@ -2,11 +2,10 @@
 
 Launchers cannot be trusted with that: Open MPI's returns 0 if it loses a host, and waits for ever for a silent one. So
 each rank connects to `run` by TCP before it does anything else, and says how far it has come. It shares the connection
-with its sentry (sentry.py), a small process that answers while the rank is busy, and outlives it.
+with its sentry (sentry.py), a small process that answers while the rank is busy, and outlives it. After the
+handshake (handshake.py) come lines:
 
-    rank      prove CHALLENGE                a random word, sent to each address of `run`
-    run       PROOF                          that it knows the key; no other listener gets to hear more
-    rank      hello KEY RANK HOST DAEMON     DAEMON: the number of the process that started it for the launcher
+    rank      hello RANK HOST DAEMON         DAEMON: the number of the process that started it for the launcher
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
               finalized                      all ranks have come to the end of MPI
@@ -19,40 +18,50 @@ with its sentry (sentry.py), a small process that answers while the rank is busy
 Under --survive there are more:
 
     rank      fit RANKS                      a training begins, which can run on any multiple of so many ranks
+              opened, trains, closed PATH    it has locked a folder; takes steps there; is done with it. PATH is JSON
               progress, snapshot             it has kept a later state than it began with; one that has more to follow
               wrong CAUSE RANKS LINE         these ranks, with commas between them, have computed wrong numbers
+              acquitted                      the program is the cause of such numbers
+              broken CAUSE LINE              it has an error that only a machine causes (machine_faults.py)
+              waits, works                   it has begun or ceased to wait for long in one call
     run       !                              kill the rank now
     sentry    still, moves                   the rank has begun or ceased to get no time on any CPU
+
+A rank that cannot connect, as behind a firewall, appends what a restart depends on to a file: the job's *journal*.
 
 Needs nothing but Python. In a process that `run` has not started, all of this does nothing.
 """
 
 import atexit
 import os
-import select
 import signal
 import socket
 import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank, launcher_on_host
+from mpitrain.launch.handshake import Address, connect, end_if_cut_off
+from mpitrain.launch.times import TIMES
 
 LIFELINE = "MPITRAIN_LIFELINE"
 """Holds, with commas between them: the seconds in which `run` must answer a rank, the job's key, the seconds for which
-a host may be silent, the port of `run`, and its addresses. Then, each after a slash, hostnames that cannot reach it."""
+a host may be silent, and the port, the identity and the addresses of `run`. Then, each after a slash, hostnames that
+cannot reach it."""
 
-PATIENCE = 10
-"""Seconds in which `run` must answer a rank of a small job."""
+IN_JOURNAL = ("fit", "opened", "trains", "closed", "progress", "snapshot", "broken", "failed")
+"""The words that go into the journal."""
+
 
 OF_A_RANK = ("OMPI_", "PMI_", "PMIX_", "SLURM_PROCID")
 """How the variables begin by which tools find the ranks of a job. A sentry does not get them."""
 
 _connections: list[socket.socket] = []  # the one of this process, if it has one
+_journals: list[str] = []  # the path of the job's, if this rank has no connection
 
 
 @contextmanager
@@ -67,15 +76,29 @@ def connected() -> Iterator[None]:
     except SystemExit as end:
         code = end.code % 256 if isinstance(end.code, int) else int(end.code is not None)
         raise
+    except Exception as error:
+        from mpitrain.launch.machine_faults import report_machine_fault
+
+        report_machine_fault(error)
+        raise
 
 
 def tell(line: str) -> bool:
     """Send a line to `run`. Return False if nobody listens."""
+    if _journals and (line.startswith(IN_JOURNAL) or (line.startswith("exit") and line != "exit 0")):
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
+        with suppress(OSError), open(os.open(_journals[0], flags, 0o600), "ab", buffering=0) as journal:
+            journal.write(f"{line}\n".encode())
     try:
         _connections[0].sendall(f"{line}\n".encode(), socket.MSG_NOSIGNAL)
     except (IndexError, OSError):
         return False
     return True
+
+
+def is_unwatched() -> bool:
+    """Return whether this is a rank of `run --survive` that could not connect to it."""
+    return bool(_journals)
 
 
 def for_launcher(code: int) -> int:
@@ -91,25 +114,30 @@ def _connect() -> None:
     if not told or launched is None:
         return
     way, *unwatched = told.split("/")
-    patience, key, silence, port, *addresses = way.split(",")
+    patience, key, silence, port, identity, *addresses = way.split(",")
     host, daemon = socket.gethostname(), launcher_on_host()
+    _journals.extend(() if attempt is None else [attempt.journal])
     if host in unwatched:  # `run` has said so
         return
-    connection = find_run(addresses, int(port), key, int(patience))
-    if connection is None:
+    try:
+        connection = connect(Address("", int(port), addresses, identity), key, int(patience))
+    except ConnectionError:
         sys.stderr.write(
             f"mpitrain: rank {launched.rank} on {host} cannot reach `mpitrain run` at port {port} of "
             f"{', '.join(addresses)}; it goes on, but nobody will notice if this host falls silent\n"
         )
         return
+    _journals.clear()
     _connections.append(connection)
+    end_if_cut_off(connection, int(silence))
     daemon_number = 0 if daemon is None else int(daemon.name)
-    tell(f"hello {key} {launched.rank} {host.replace(' ', '_') or '?'} {daemon_number}")
+    tell(f"hello {launched.rank} {host.replace(' ', '_') or '?'} {daemon_number}")
     # The sentry keeps the rank's stderr open. The daemon waits for the end of that, and so for the sentry's report.
-    script, arguments = Path(__file__).with_name("sentry.py"), (os.getpid(), daemon_number, silence, int(bool(attempt)))
+    script = Path(__file__).with_name("sentry.py")
+    arguments = (os.getpid(), daemon_number, TIMES.rank_exit, int(bool(attempt)))
     start_detached((sys.executable, "-I", "-S", str(script), *map(str, arguments)), connection, {}, keeps_errors=True)
     if attempt is not None and attempt.ranks_start_keepers:
-        from mpitrain.launch.keeper import start_keeper
+        from mpitrain.launch.host_keeper import start_keeper
 
         start_keeper(attempt)
     if attempt is not None:
@@ -127,50 +155,6 @@ def _forget() -> None:
     """Close a forked child's copy of the connection: its end is not that of the rank."""
     while _connections:
         _connections.pop().close()
-
-
-def proof(key: str, challenge: str, address: str) -> bytes:
-    """Return the answer of `run` to a challenge that has come to one of its addresses.
-
-    It depends on the address, so that another machine cannot pass a challenge on to `run`, and the answer back.
-    """
-    import hmac  # here, since it loads OpenSSL, and most processes never get here
-
-    return hmac.digest(key.encode(), f"{challenge} {address.removeprefix('::ffff:')}".encode(), "sha256")
-
-
-def find_run(addresses: Sequence[str], port: int, key: str, patience: int = PATIENCE) -> socket.socket | None:
-    """Try all addresses at once, and return the first connection whose other end proves that it knows the key.
-
-    Some lead nowhere from this host, and some to another machine. Those get only a random word. The `patience` is
-    counted second by second, so that it does not run out while the job is suspended.
-    """
-    poll, trying, challenge = select.poll(), {}, os.urandom(16).hex()
-    with ExitStack() as stack:
-        for address in addresses:
-            with suppress(OSError):
-                one = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
-                one.setblocking(False)
-                one.connect_ex((address, port))
-                trying[one.fileno()] = one, proof(key, challenge, address)
-                poll.register(one, select.POLLOUT)
-        while trying and patience:
-            ready = poll.poll(1000)
-            patience -= not ready
-            for descriptor, events in ready:
-                one, expected = trying[descriptor]
-                with suppress(OSError):
-                    if events == select.POLLOUT:
-                        one.send(f"prove {challenge}\n".encode(), socket.MSG_NOSIGNAL)
-                        poll.modify(descriptor, select.POLLIN)
-                        continue
-                    if one.recv(len(expected)) == expected:
-                        one.setblocking(True)
-                        one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                        return one.dup()
-                poll.unregister(descriptor)
-                del trying[descriptor]
-    return None
 
 
 def start_detached(

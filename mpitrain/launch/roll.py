@@ -4,11 +4,10 @@ Pure bookkeeping. It gets the lines of lifeline.py, and a `tick` for each second
 the time for which a job is suspended does not count as silence. No line and no tick costs more in a larger job.
 """
 
-import math
 import os
 import signal
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
@@ -16,32 +15,18 @@ from typing import NamedTuple
 
 from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.hosts import Host
+from mpitrain.launch.times import TIMES
 from mpitrain.rank_names import numbered
 
 HOST_LOST = os.EX_UNAVAILABLE
 """69: the exit code of a job that has lost a host. A batch script may start it again, on other nodes."""
 
-SILENCE = 30
-"""Seconds without an answer after which a host is lost."""
-
-SILENCE_UNDER_SRUN = 330
-"""Seconds without an answer after which a host is lost, where SLURM watches the nodes.
-
-SLURM should notice first, since it then requeues the job. By default it takes 300 seconds."""
-
-ENDING = 5
-"""Seconds without an answer after which a host is lost, once a rank has failed.
-
-The launcher gets twice as long to end the other ranks."""
-
-FROZEN = 60
-"""Seconds without any time on a CPU after which a rank is frozen, under --survive."""
-
-LINGERING = 15
-"""Seconds that the launcher may go on after its last rank."""
 
 ASKED = 256
 """How many nodes are asked for a sign of life in one second. If there are more, they take turns."""
+
+NEWS = ("fit", "opened", "trains", "closed", "progress", "snapshot", "acquitted")
+"""The words of lifeline.py that matter beyond one start of the ranks."""
 
 DROPPED = "dropped"
 """Stands for the last word of a connection that was closed without one: the sentry was killed, too."""
@@ -67,7 +52,7 @@ class Expected(NamedTuple):
     hostnames: Mapping[str, str] = {}
     per_node: int | None = None
     scheduler: str = ""
-    silence: int = SILENCE
+    silence: int = TIMES.silence
     unwatched: Sequence[str] = ()
     outside: bool = False
     frozen: int | None = None
@@ -132,21 +117,27 @@ class Verdict(NamedTuple):
 
 
 class Cause(Enum):
-    """What has failed. Ranks name the last two by these values."""
+    """What has failed. Ranks name causes by these values."""
 
     LOST = "lost"  # a host
     UNSTARTED = "unstarted"  # perhaps one of some hosts, on which no rank has started
+    CUT = "cut"  # the link between two hosts that live
     DIED = "died"  # a rank, which was killed or frozen
+    BROKEN = "here"  # a part of a rank's host, such as a GPU
+    BROKEN_ELSEWHERE = "elsewhere"  # a part of some host
+    DISK = "disk"  # which is full, or absent
     WRONG_BITS = "bits"  # a replica differs from the others
     WRONG_CORE = "core"  # a rank computes other numbers than the others
+    OTHER_RESULTS = "results"  # the same, but the program's code may be the cause
 
 
 class Failure(NamedTuple):
-    """A failure of the machine: its cause, a line that says what happened, and the `hosts`, by the user's names."""
+    """A failure of the machine: its cause, a line about it, the `hosts` by the user's names, and their `ranks`."""
 
     cause: Cause
     line: str
     hosts: Sequence[str] = ()
+    ranks: Sequence[int] = ()
 
 
 class Roll:
@@ -156,21 +147,24 @@ class Roll:
         verdict: Set once the ranks have to be ended, whatever their launcher does.
         failure: The first failure of the machine, unless the program had an error of its own before.
         restarts: Whether the ranks would be started again after that.
-        multiple: The ranks of which the trainings so far need a multiple; 0 before the first.
-        has_progressed: Whether one of them has kept a later state than it began with.
-        at_snapshot: Called after each such state that has more to follow. It may return a verdict.
+        news: The first word and the rest of each line that is among the `NEWS`. policy.py takes them.
     """
 
     def __init__(self, expected: Expected):
-        self.expect(expected)
+        self.expected = expected
+        self._callers = expected.callers
+        self._host_of_rank = [host.name for host in expected.hosts for _ in range(host.ranks)]
+        self._aliases: dict[str, list[str]] = {}
+        for name, hostname in expected.hostnames.items():
+            self._aliases.setdefault(hostname, []).append(name)
         self.launcher: Node | None = None  # the ranks of this node are children of the launcher itself
         self.launcher_has_ended = False
         self.members: dict[int, Member] = {}
         self.verdict: Verdict | None = None
         self.failure: Failure | None = None
-        self.restarts = self.has_progressed = self._has_error = self._was_ended = False
-        self.multiple = 0
-        self.at_snapshot: Callable[[], Verdict | None] = lambda: None
+        self.restarts = self._has_error = self._was_ended = False
+        self.news = deque[tuple[str, str]]()
+        self._waiting = Counter[str]()  # the ranks that wait for long, by the name of their host
         self._still: dict[int, int] = {}  # the tick since which a rank has had no time on a CPU; the oldest first
         self.now = 0
         self.silence = 0  # the longest that the latest tick has seen, in seconds
@@ -180,14 +174,6 @@ class Roll:
         self._turns = OrderedDict[Node, Crew]()  # those with living sentries; the first is asked next
         self._gone: list[Member] = []  # in the order of their last words
         self._failed: list[Member] = []  # those of them that end the job
-
-    def expect(self, expected: Expected) -> None:
-        """Note which job was asked for."""
-        self.expected, self._callers = expected, expected.callers
-        self._host_of_rank = [host.name for host in expected.hosts for _ in range(host.ranks)]
-        self._aliases: dict[str, list[str]] = {}
-        for name, hostname in expected.hostnames.items():
-            self._aliases.setdefault(hostname, []).append(name)
 
     def expect_no_more(self) -> None:
         """Leave the ranks that have not called yet to the launcher, since `run` may have no room for them."""
@@ -255,17 +241,52 @@ class Roll:
             self._still[member.rank] = self.now
         elif word == "moves":
             self._still.pop(member.rank, None)
-        elif word == "fit":
-            self.restarts, self.multiple = True, math.lcm(self.multiple or 1, int(rest))
-        elif word in ("progress", "snapshot"):
-            self.has_progressed = True
-            if word == "snapshot" and not self.is_doomed:
-                self.verdict = self.at_snapshot()
-        elif word == "wrong" and not self.is_doomed:
-            cause, ranks, line = rest.split(" ", 2)
-            nodes = {self.members[rank].node for rank in map(int, ranks.split(",")) if rank in self.members}
-            self.failure = Failure(Cause(cause), line, sorted({self._names(node)[0] for node in nodes}))
-            self._decide(1, line)
+        elif word in ("waits", "works"):
+            self._waiting[self._names(member.node)[0]] += 1 if word == "waits" else -1
+        elif word == "wrong":
+            cause, numbers, line = rest.split(" ", 2)
+            ranks = [*map(int, numbers.split(","))]
+            nodes = {self.members[rank].node for rank in ranks if rank in self.members}
+            self.fail(Failure(Cause(cause), line, sorted({self._names(node)[0] for node in nodes}), ranks))
+        elif word == "broken":
+            cause, _, line = rest.partition(" ")
+            self._note_death(member, f"has failed: {line}", Cause(cause))
+        else:
+            self._hear_of_training(word, rest)
+
+    def _hear_of_training(self, word: str, rest: str) -> None:
+        if word == "fit":
+            self.restarts = True
+        if word in NEWS:
+            self.news.append((word, rest))
+
+    def hear_journal(self, lines: Iterable[str]) -> None:
+        """Note what ranks without a connection have written, once their launcher has ended."""
+        for word, _, rest in (line.partition(" ") for line in lines):
+            if word == "broken" and not self._has_error:
+                cause, _, line = rest.partition(" ")
+                self.failure = self.failure or Failure(Cause(cause), f"a rank has failed: {line}")
+            elif word in ("failed", "exit") and rest != str(128 + signal.SIGTERM):
+                self._has_error = True
+                if self.failure is not None and self.failure.cause is Cause.DIED:  # the launcher has killed the others
+                    self.failure = None
+            self._hear_of_training(word, rest)
+
+    def has_unseen_death(self, code: int) -> bool:
+        """Return whether a launcher's exit `code` must stand for the death of a rank that had no connection."""
+        is_watched = len(self.members) == self.expected.ranks
+        return not is_watched and not self._has_error and code not in (0, 1, 2, os.EX_TEMPFAIL)
+
+    def is_stalled(self, host: str) -> bool:
+        """Return whether a rank on a host has long waited for others: in a call, or for MPI to start."""
+        is_starting = bool(self.members) and not self._started and self.now - self._joined > self._start_seconds
+        return self._waiting[host] > 0 or is_starting
+
+    def fail(self, failure: Failure) -> None:
+        """End the ranks over a `failure`, unless they are ending already."""
+        if not self.is_doomed:
+            self.failure = failure
+            self._decide(1, failure.line)
 
     def _note_exit(self, member: Member) -> None:
         self._still.pop(member.rank, None)
@@ -276,11 +297,11 @@ class Roll:
         elif member.code or "finalized" not in member.said:
             self._has_error = True
 
-    def _note_death(self, member: Member, what: str) -> None:
+    def _note_death(self, member: Member, what: str, cause: Cause = Cause.DIED) -> None:
         """Note what became of a rank as the failure, unless it follows from an earlier one, or from an error."""
         if self.failure is None and self.verdict is None and not self._has_error:
             named = f"rank {member.rank} on host {self._name(member.node)} {what}"
-            self.failure = Failure(Cause.DIED, named, self._names(member.node)[:1])
+            self.failure = Failure(cause, named, self._names(member.node)[:1], [member.rank])
 
     def _note_end(self, member: Member) -> None:
         crew = self._crews[member.node]
@@ -339,13 +360,13 @@ class Roll:
         since = {node: asked for node in nodes if (asked := self._turns[node].asked) is not None}
         first = min(since, key=since.__getitem__, default=None)
         self.silence = 0 if first is None else self.now - max(since[first], self._pardoned)
-        limit = ENDING if self._failed or self.launcher_has_ended else self.expected.silence
+        limit = TIMES.ending if self._failed or self.launcher_has_ended else self.expected.silence
         if first is not None and self.silence >= limit:
             self._lose(first, f"it has not answered for {self.silence} s")
 
     def _check_progress(self) -> None:
         """End a job whose ranks outlive a failed one for too long, or do not start."""
-        if self._turns and self._failed and self.now - self._failed[0].heard > 2 * ENDING + self.round_seconds:
+        if self._turns and self._failed and self.now - self._failed[0].heard > 2 * TIMES.ending + self.round_seconds:
             first = self._failed[0]
             if first.last_word != "ended":
                 self._lose(first.node, "its processes were killed")
@@ -356,9 +377,12 @@ class Roll:
             if self.now - max(since, self._pardoned) >= self.expected.frozen and not is_silent:
                 self._note_death(self.members[rank], f"has been frozen for {self.now - since} s")
                 self._decide(1, self.failure.line if self.failure else "")
-        limit = max(SILENCE, self.expected.silence) + extra_start_seconds(self.expected.ranks)
-        if self._lacks_hosts and self.now - self._joined > limit:
+        if self._lacks_hosts and self.now - self._joined > self._start_seconds:
             self._lose_unstarted(f" within {self.now - 1} s")
+
+    @property
+    def _start_seconds(self) -> int:
+        return max(TIMES.start, self.expected.silence) + extra_start_seconds(self.expected.ranks)
 
     @property
     def _lacks_hosts(self) -> bool:
@@ -444,7 +468,8 @@ class Roll:
             ranks = numbered(sorted(one.rank for one in self._at(node)))
             line = f"host {self._name(node)} was lost, with {ranks}: {why}"
             # Once a rank has died and the others are killed, launchers end their daemons in any order.
-            if not self.is_doomed or not self._failed or self._failed[0].node == node:
+            is_first = self.failure is None or self.failure.cause is Cause.DIED
+            if not self.is_doomed or (is_first and (not self._failed or self._failed[0].node == node)):
                 self.failure = Failure(Cause.LOST, line, self._names(node)[:1])
                 self._decide(HOST_LOST, line)
 

@@ -1,4 +1,4 @@
-"""The sentry of a rank: `python sentry.py RANK DAEMON SECONDS SURVIVE`, with the lifeline as its input.
+"""The sentry of a rank: `python sentry.py RANK DAEMON GRACE SURVIVE`, with the lifeline as its input.
 
 It tells `mpitrain run` that this host is alive, and what became of the rank and of the launcher's daemon (lifeline.py
 has the words). It ends the rank if `run` or the daemon is gone. A thread could do none of this: a rank may hold
@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import time
+from contextlib import suppress
 
 LOOK = 0.1
 """Seconds between two looks at the processes, where the kernel cannot wake the sentry at their end."""
@@ -20,8 +21,6 @@ LOOK = 0.1
 PULSE = 1.0
 """Seconds between two looks at the time that a rank has had on CPUs."""
 
-GRACE = 2.0
-"""Seconds that a process gets to end by itself, and to remove its files."""
 
 DAEMONS = ("prted", "orted", "hydra_pmi_proxy")
 """Daemons that serve one job, and are not the launcher itself."""
@@ -126,39 +125,25 @@ def watch(connection: socket.socket, rank: Process, daemon: Process | None, surv
             was_still = is_still
 
 
-def end(rank: Process, daemon: Process | None) -> None:
-    """End the rank, unless it ends by itself. Its daemon gets the first try, since that also removes files."""
-    if rank.ends_within(GRACE) and not (daemon is not None and daemon.is_stopped()):
+def end(rank: Process, daemon: Process | None, grace: int) -> None:
+    """End the rank, unless it ends within `grace` seconds. Its daemon gets the first try: that also removes files."""
+    if rank.ends_within(grace) and not (daemon is not None and daemon.is_stopped()):
         return
     if daemon is not None and daemon.name in DAEMONS:
         daemon.send(signal.SIGTERM)
-        daemon.ends_within(GRACE)
+        daemon.ends_within(grace)
         daemon.send(signal.SIGKILL)
-        rank.ends_within(GRACE / 2)
+        rank.ends_within(grace / 2)
     rank.send(signal.SIGKILL)
 
 
-def end_if_cut_off(connection: socket.socket, silence: int) -> None:
-    """Let a connection fail after a little more than `silence` seconds without a sign of the machine of `run`.
-
-    Its kernel gives that sign, so `run` may be stopped for any time.
-    """
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * min(silence + 5, 2_000_000))
-
-
-def main(rank_number: int, daemon_number: int, silence: int, survive: int) -> None:
+def main(rank_number: int, daemon_number: int, grace: int, survive: int) -> None:
     """Watch the process of a rank, and see to its end. `daemon_number` is 0 if the launcher's daemon is unknown."""
     rank, daemon = Process(rank_number), Process(daemon_number) if daemon_number else None
     connection = socket.socket(fileno=0)
-    try:
-        end_if_cut_off(connection, silence)
+    with suppress(OSError):  # the link is cut, or `run` has ended
         watch(connection, rank, daemon, bool(survive))
-    except OSError:  # the link is cut, or `run` has ended
-        pass
-    end(rank, daemon)
+    end(rank, daemon, grace)
 
 
 if __name__ == "__main__":

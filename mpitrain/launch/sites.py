@@ -1,37 +1,39 @@
 """The hosts of a job that heals itself, as `run` reaches them: by ssh, through SLURM, or not at all."""
 
 import os
-import socket
+import re
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from mpitrain.allowance import slurm_cpus_of_nodes, slurm_runs
 from mpitrain.errors import UsageError
-from mpitrain.launch import keeper, slurm
+from mpitrain.launch import host_keeper, slurm
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.environment import extra_start_seconds
-from mpitrain.launch.hosts import PATIENCE, Host, answering
+from mpitrain.launch.first_node import Guards
+from mpitrain.launch.hosts import Host, ranks_of
 from mpitrain.launch.hub import Hub
 from mpitrain.launch.job import AskedJob
-from mpitrain.launch.pool import ranks_of
-from mpitrain.launch.supervisor import LOOK
+from mpitrain.launch.library import answer
+from mpitrain.launch.supervisor import LOOK, say
+from mpitrain.launch.times import TIMES
 
 
 class Site:
-    """The hosts of a `job` that only its launcher knows. They count as one, without a name, which cannot be left out.
+    """The hosts of --hosts and --spare-hosts. Those that only the launcher knows count as one, without a name.
 
     Attributes:
         hosts: Those that the job begins with.
         spares: The others.
     """
 
-    has_names, ranks_start_keepers = False, True
+    ranks_start_keepers = True
     spares_option = "--spare-hosts"
-    seconds_between_looks = 3.0
-    """How often the hosts that are away are tried."""
+    between_logins = TIMES.next_login
 
     def __init__(self, job: AskedJob):
         self._job = job
@@ -40,44 +42,42 @@ class Site:
 
     def job_on(self, hosts: Sequence[Host]) -> AskedJob:
         """Return the job on some of the `hosts`."""
-        return self._job
+        return replace(self._job, hosts=hosts) if self._job.hosts else self._job
 
-    def open(self, hub: Hub, attempt: Attempt) -> str:
-        """Prepare the hosts for the first attempt. Return a warning, if there is one."""
-        return ""
+    def open(self, hub: Hub, attempt: Attempt) -> None:
+        """Prepare the hosts for the first attempt. Raise `UsageError` if the job could not start without --survive."""
+        self._job.check_hosts()
+        hostnames = self.hostnames
+        for host in self._job.hosts:
+            hub.places.setdefault(hostnames[host.name], len(hub.places))
+
+    def guard(self, hosts: Sequence[Host]) -> None:
+        """Let some `hosts` of an attempt watch the host of `run`, where a batch system can do anything about it."""
+
+    def close(self) -> None:
+        """End what is under way on the hosts."""
+        self._job.logins.close()
 
     @property
     def hostnames(self) -> Mapping[str, str]:
         """What the hosts call themselves, by their names, as far as that is known."""
-        return {name: login.hostname for name, login in self._job.logins.items()}
+        return {name: login.hostname for name, login in self._job.logins.known.copy().items()}
 
-    def answering(self, names: Sequence[str]) -> Collection[str]:
-        """Return those of some hosts that could run ranks now."""
-        return names
+    def log_in(self, name: str) -> None:
+        """Raise `UsageError` unless a host could run ranks now. For any thread."""
+        self._job.logins.log_in(name)
 
-
-class SshSite(Site):
-    """The hosts of --hosts and --spare-hosts."""
-
-    has_names = True
-
-    def job_on(self, hosts: Sequence[Host]) -> AskedJob:
-        return replace(self._job, hosts=hosts)
-
-    def answering(self, names: Sequence[str]) -> Collection[str]:
-        logins = self._job.logins
-        own = [name for name in names if logins[name].hostname == socket.gethostname()]
-        found = answering([name for name in names if name not in own], self._job.ssh)
-        for name, hostname in found.items():
-            logins[name] = logins[name]._replace(hostname=hostname)
-        return [*own, *found]
+    def has_given_up(self, name: str) -> bool:
+        """Return whether a host that does not answer can never come back to this job."""
+        return False
 
 
 class SlurmSite(Site):
-    """The nodes of a SLURM job, the last `spare_nodes` of which are spares. A node answers if it has a keeper."""
+    """The nodes of a SLURM job, the last `spare_nodes` of which are spares."""
 
-    has_names, ranks_start_keepers = True, False
-    spares_option, seconds_between_looks = "--spare-nodes", 60.0
+    ranks_start_keepers = False
+    spares_option = "--spare-nodes"
+    between_logins = TIMES.next_step
 
     def __init__(self, job: AskedJob, spare_nodes: int):
         self._job, nodes = job, slurm.nodes_of_job(os.environ)
@@ -94,7 +94,8 @@ class SlurmSite(Site):
         for name, count in zip(nodes, counts, strict=True):
             (self.hosts if left > 0 else self.spares).append(Host(name, min(count, left) if left > 0 else count))
             left -= count
-        self._steps: list[subprocess.Popen[bytes]] = []  # of the keepers; they end when the hub hangs up
+        self._steps: list[subprocess.Popen[bytes]] = []  # of the keepers; they end with the hub
+        self._guards: Guards | None = None
 
     def job_on(self, hosts: Sequence[Host]) -> AskedJob:
         is_even = len({host.ranks for host in hosts}) == 1
@@ -102,49 +103,67 @@ class SlurmSite(Site):
         variables = slurm.narrowed(os.environ, hosts, self._cpus)
         return replace(self._job, ranks=ranks, per_node=per_node, nodes=[*dict(hosts)], allocation=variables)
 
-    def open(self, hub: Hub, attempt: Attempt) -> str:
+    def open(self, hub: Hub, attempt: Attempt) -> None:
         self._hub, self._variables = hub, attempt.variables
-        if self._start_keepers([[host.name for host in (*self.hosts, *self.spares)]]):
-            return ""
-        return (
-            "srun has not started a keeper of snapshots on each node; after a failure, a checkpoint may have to serve"
-        )
+        hub.places.update((host.name, place) for place, host in enumerate((*self.hosts, *self.spares)))
+        names = [host.name for host in self.hosts]
+        self._start_keepers(names)
+        if not all(map(self._has_keeper, names)):
+            say("not each node has a keeper of snapshots, as behind a firewall; after a failure, checkpoints may serve")
+
+    def guard(self, hosts: Sequence[Host]) -> None:
+        if (here := os.environ.get("SLURMD_NODENAME")) is None:  # after `salloc`
+            return
+        others = [name for name, _ in hosts if name != here] or [name for name, _ in self.spares if name != here]
+        nodes = sorted({*others[:1], *others[-1:]})  # far apart, since neighbours may fail together
+        if nodes:
+            self.close()
+            self._guards = Guards(nodes)
+
+    def close(self) -> None:
+        if self._guards is not None:
+            self._guards.close()
 
     @property
     def hostnames(self) -> Mapping[str, str]:
         return self._hub.hostnames.copy()
 
-    def answering(self, names: Sequence[str]) -> Collection[str]:
-        self._start_keepers([[name] for name in names if not self._has_keeper(name)])  # a failed node fails its step
-        return [*filter(self._has_keeper, names)]
+    def log_in(self, name: str) -> None:
+        if not self._has_keeper(name) and not self._start_keepers([name]):
+            raise UsageError("srun starts no step there")
+
+    def has_given_up(self, name: str) -> bool:
+        """SLURM takes a node that is down out of the job."""
+        job = os.environ["SLURM_JOB_ID"]
+        with suppress(UsageError):
+            listed = answer("squeue", "--noheader", f"--jobs={job}", "--format=%A %N")[1]
+            for nodes in re.findall(rf"^{job} (\S+)$", listed, re.MULTILINE):
+                return name not in slurm.nodes_of_job({"SLURM_JOB_NODELIST": nodes})
+        return False
 
     def _has_keeper(self, name: str) -> bool:
         return self._hub.hostnames.get(name) in self._hub
 
-    def _start_keepers(self, groups: Sequence[Sequence[str]]) -> bool:
-        """Start a step with keepers for each group of nodes. Return True if all nodes then have one."""
-        steps = [
-            subprocess.Popen(
-                (*slurm.beside_ranks(os.environ, nodes), sys.executable, "-m", keeper.__name__),
-                env=os.environ | self._variables, process_group=0, stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            )
-            for nodes in groups
-        ]  # fmt: skip
-        deadline = time.monotonic() + PATIENCE / 3 + extra_start_seconds(sum(map(len, groups)))
-        for step, nodes in zip(steps, groups, strict=True):
-            while not all(map(self._has_keeper, nodes)) and step.poll() is None and time.monotonic() < deadline:
-                time.sleep(LOOK)
-            if any(map(self._has_keeper, nodes)):
-                self._steps.append(step)
-            else:
-                step.kill()
-                step.wait()
-        return all(self._has_keeper(name) for nodes in groups for name in nodes)
+    def _start_keepers(self, nodes: Sequence[str]) -> bool:
+        """Start a step with a keeper on each of some nodes. Return True if it has run, perhaps behind a firewall."""
+        step = subprocess.Popen(
+            (*slurm.beside_ranks(os.environ, nodes), sys.executable, "-m", host_keeper.__name__),
+            env=os.environ | self._variables,
+            process_group=0,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
+        deadline = time.monotonic() + TIMES.login + extra_start_seconds(len(nodes))
+        while not all(map(self._has_keeper, nodes)) and step.poll() is None and time.monotonic() < deadline:
+            time.sleep(LOOK)
+        if any(map(self._has_keeper, nodes)):
+            self._steps.append(step)
+            return True
+        step.kill()
+        return host_keeper.NO_KEEPER.encode() in step.communicate()[0]
 
 
 def site_of(job: AskedJob, spare_nodes: int) -> Site:
     """Return the hosts of a job."""
-    if job.hosts:
-        return SshSite(job)
-    return SlurmSite(job, spare_nodes) if "SLURM_JOB_ID" in os.environ else Site(job)
+    return SlurmSite(job, spare_nodes) if "SLURM_JOB_ID" in os.environ and not job.hosts else Site(job)

@@ -4,7 +4,6 @@ lifeline.py has what the ranks say, and roll.py what follows from it. Here are t
 """
 
 import ctypes
-import errno
 import math
 import os
 import resource
@@ -18,21 +17,21 @@ import subprocess
 import sys
 import threading
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import IO
 
 from mpitrain.errors import UsageError
+from mpitrain.escaping import visible
 from mpitrain.launch import slurm
 from mpitrain.launch.environment import extra_start_seconds
-from mpitrain.launch.hosts import listen_for_hosts
 from mpitrain.launch.launcher import Launch
-from mpitrain.launch.lifeline import PATIENCE, proof
-from mpitrain.launch.roll import DROPPED, ENDING, LINGERING, Node, Roll, Verdict
+from mpitrain.launch.listener import Listener, users_file_limits
+from mpitrain.launch.roll import DROPPED, Node, Roll, Verdict
+from mpitrain.launch.times import TIMES
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 """Options of Linux's prctl: get a signal when the parent has ended; adopt the orphans of descendants."""
@@ -40,32 +39,16 @@ PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 LOOK = 0.02
 """Seconds between two looks while something is about to end."""
 
-GRACE = 3.0
-"""Seconds for each step of ending a job."""
 
-LONGEST = 1000
+LONGEST = 1 << 15
 """The most bytes of one line on a lifeline. A caller that sends more is no rank, and is disconnected."""
 
-ACCEPTED = 64
-"""How many calls are accepted at one wake-up."""
-
-SPARE_FILES = 24
-"""How many of the files that `run` may open are not given to callers."""
-
-NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-
-STRANGER = 60
-"""Seconds that a caller has to give the key."""
 
 SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
-ECHO = 5.0
-"""Seconds after the first of the `ENDINGS` in which SIGTERM and SIGHUP only repeat it, as they do for the ranks.
-
-`timeout` signals its child and then the whole process group; batch systems and shells repeat signals, too."""
 
 SPARED = 0.6
 """Seconds before SIGTERM is passed on as SIGUSR1. Open MPI's launcher may have got it, too, as at a shutdown. It then
@@ -74,92 +57,54 @@ sleeps for half a second before it kills the ranks, which save meanwhile; and an
 
 @dataclass
 class Caller:
-    """A connection: the roll's tick at its start, its `rank` once it has given the key, and the start of a line."""
+    """A connection that has proved the key: its `rank` once it has said hello, and the start of a line."""
 
-    since: int
     rank: int | None = None
     rest: bytes = b""
-
-
-@cache
-def _users_file_limits() -> tuple[int, int]:
-    """Return the limits of open files as they were before `run` has raised its own."""
-    return resource.getrlimit(resource.RLIMIT_NOFILE)
-
-
-def allow_all_files() -> None:
-    """Raise this process's soft limit of open files to the hard one. The ranks keep the user's."""
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (_users_file_limits()[1],) * 2)
 
 
 class Switchboard:
     """The end of all lifelines in `run`. It hands their lines to a `roll`; `variable` tells ranks how to connect.
 
-    Only with `other_hosts` does it listen beyond the loopback address. It raises this process's soft limit of open
-    files when callers need that; `file_limits` are those from before.
+    Only with `other_hosts` does it listen beyond the loopback address. It calls `report` whenever the roll may have
+    changed: with True once a second.
     """
 
-    def __init__(self, roll: Roll, other_hosts: bool):
-        self.roll, self._key = roll, secrets.token_hex(16)
-        self._proven_key = self._key
-        self.file_limits = _users_file_limits()
-        self._server, self._addresses = listen_for_hosts(other_hosts)
-        self._server.setblocking(False)
-        self.port: int = self._server.getsockname()[1]
+    def __init__(self, roll: Roll, other_hosts: bool, report: Callable[[bool], None] = lambda has_ticked: None):
+        self.roll = roll
+        self._key = secrets.token_hex(16)
+        self._report = report
         self.callers: dict[socket.socket, Caller] = {}
-        self._strangers = OrderedDict[socket.socket, Caller]()  # the callers that have not given the key, oldest first
+        self.listener = Listener(self._key, other_hosts, self._admit, self.callers.__len__)
+        self.selector = self.listener.selector
         self._of_rank: dict[int, socket.socket] = {}
-        self._is_paused = False
-        self.was_full = False  # whether calls ever had to wait for lack of files
         self._next_tick = time.monotonic() + 1
-        self.selector = selectors.DefaultSelector()
-        self.selector.register(self._server, selectors.EVENT_READ, self._accept)
 
     @property
     def variable(self) -> str:
         """Return the value of lifeline.py's `LIFELINE` for the ranks."""
         expected = self.roll.expected
-        patience = PATIENCE + extra_start_seconds(expected.ranks) // 10  # they may all call at once
-        way = ",".join(map(str, (patience, self._key, expected.silence, self.port, *self._addresses)))
+        _, port, addresses, identity = self.listener.address
+        patience = TIMES.handshake + extra_start_seconds(expected.ranks) // 10  # they may all call at once
+        way = ",".join(map(str, (patience, self._key, expected.silence, port, identity, *addresses)))
         watched = {expected.hostnames[name] for name in expected.hostnames.keys() - set(expected.unwatched)}
         return "/".join((way, *sorted(set(expected.hostnames.values()) - watched)))
 
-    @contextmanager
-    def answering_probes(self) -> Iterator[tuple[str, ...]]:
-        """Answer the challenges of callers while this lasts. Yield a key, the port and the addresses.
-
-        The key is not that of the ranks, since it will stand on command lines.
-        """
-        self._proven_key, done = secrets.token_hex(16), threading.Event()
-
-        def answer() -> None:
-            while not done.is_set():
-                self._serve(LOOK)
-
-        thread = threading.Thread(target=answer, daemon=True)
-        thread.start()
-        try:
-            yield (self._proven_key, str(self.port), *self._addresses)
-        finally:
-            done.set()
-            thread.join()
-            self._proven_key = self._key
-
     def listen(self) -> bool:
         """Take in what arrives next, or let the roll's next second begin. Return True for the latter."""
-        self._serve(max(0.0, self._next_tick - time.monotonic()))
+        self.listener.serve(max(0.0, self._next_tick - time.monotonic()))
         if time.monotonic() < self._next_tick:
+            self._report(False)
             return False
         self._pardon_suspended()
         self._next_tick = time.monotonic() + 1
         for rank in self.roll.tick():
             with suppress(OSError):  # reading tells what became of it
                 self._of_rank[rank].send(b"?")
-        while self._strangers and next(iter(self._strangers.values())).since + STRANGER < self.roll.now:
-            self._hang_up(next(iter(self._strangers)))
-        if self._is_paused and not self._strangers:
+        self.listener.tick()
+        if self.listener.is_paused and not self.listener.strangers:
             self._refuse_the_rest()
+        self._report(True)
         return True
 
     def kill_ranks(self) -> None:
@@ -167,21 +112,15 @@ class Switchboard:
         for connection in self._of_rank.values():
             with suppress(OSError):
                 connection.send(b"!")
-        deadline = time.monotonic() + GRACE
+        deadline = time.monotonic() + TIMES.launcher_exit
         while self.roll.has_living_ranks and time.monotonic() < deadline:
-            self._serve(LOOK)
+            self.listener.serve(LOOK)
 
     def close(self) -> None:
         """Hang up on all: each sentry then ends its rank."""
         for connection in list(self.callers):
             self._hang_up(connection)
-        self.selector.close()
-        self._server.close()
-
-    def _serve(self, seconds: float) -> None:
-        """Wait up to so many seconds for calls and lines, and take them in."""
-        for key, _ in self.selector.select(seconds):
-            key.data()
+        self.listener.close()
 
     def _pardon_suspended(self) -> None:
         """Ask SLURM, a few times before a silent host would be lost, whether it has suspended the job.
@@ -192,36 +131,13 @@ class Switchboard:
         if roll.expected.scheduler and roll.silence and roll.now % interval == 0 and slurm.is_suspended(os.environ):
             roll.pardon()
 
-    def _accept(self) -> None:
-        for _ in range(ACCEPTED):
-            if not self._make_room():
-                return self._pause()
-            try:
-                connection, _ = self._server.accept()
-            except OSError as error:
-                return self._pause() if error.errno in NO_ROOM else None
-            connection.setblocking(False)
-            self.callers[connection] = self._strangers[connection] = Caller(self.roll.now)
-            self.selector.register(connection, selectors.EVENT_READ, partial(self._read, connection))
-
-    def _make_room(self) -> bool:
-        """Raise the soft limit of open files if another caller needs that. Return False at the hard limit."""
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft < hard and len(self.callers) + SPARE_FILES >= soft // 2:  # `run` may have inherited files
-            with suppress(OSError, ValueError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-                soft = hard
-        return len(self.callers) + SPARE_FILES < soft
-
-    def _pause(self) -> None:
-        """Accept no calls until a caller has hung up: those that wait would wake `run` again and again."""
-        self.selector.unregister(self._server)
-        self._is_paused = self.was_full = True
+    def _admit(self, connection: socket.socket) -> None:
+        self.callers[connection] = Caller()
+        self.selector.register(connection, selectors.EVENT_READ, partial(self._read, connection))
 
     def _refuse_the_rest(self) -> None:
         """Stop listening, since ranks hold all files that `run` may open. The others then go on without it at once."""
-        self._server.close()
-        self._is_paused = False
+        self.listener.refuse_the_rest()
         self.roll.expect_no_more()
         if len(self.roll.members) < (ranks := self.roll.expected.ranks):
             print(
@@ -250,28 +166,26 @@ class Switchboard:
             self._hang_up(connection)
 
     def _take(self, connection: socket.socket, line: str) -> None:
-        """Hand a rank's line to the roll. `ValueError` for a stranger's that is neither a challenge nor a hello."""
+        """Hand a rank's line to the roll. Raise `ValueError` if its first one is no hello."""
         caller = self.callers[connection]
         if caller.rank is not None:
             return self.roll.hear(caller.rank, line)
-        if line.startswith("prove "):
-            return connection.sendall(proof(self._proven_key, line.split(" ")[1], connection.getsockname()[0]))
-        _, key, rank, hostname, daemon = line.split(" ")
-        if not secrets.compare_digest(key.encode(), self._key.encode()):
-            raise ValueError("wrong key")
+        _, rank, hostname, daemon = line.split(" ")
         self.roll.join(int(rank), Node(hostname, int(daemon)))
         caller.rank = int(rank)
         self._of_rank[caller.rank] = connection
-        del self._strangers[connection]
 
     def _hang_up(self, connection: socket.socket) -> None:
         self.selector.unregister(connection)
         del self.callers[connection]
-        self._strangers.pop(connection, None)
         connection.close()
-        if self._is_paused:
-            self.selector.register(self._server, selectors.EVENT_READ, self._accept)
-            self._is_paused = False
+        self.listener.resume()
+
+
+def say(line: str) -> None:
+    """Print a line of `run`, unless the terminal is gone or the disk is full."""
+    with suppress(OSError):
+        print(f"mpitrain: {visible(line)}", file=sys.stderr, flush=True)
 
 
 class Relay:
@@ -299,14 +213,14 @@ class Relay:
     def _hear(self, number: int, launcher: subprocess.Popen[bytes], saves: str) -> None:
         is_first = not self.endings
         self.heard += [number] if number in (*ENDINGS, signal.SIGUSR1) else []
-        if number in ENDINGS:
+        if launcher.returncode is not None:  # between two attempts
+            return
+        if number in ENDINGS:  # `timeout`, batch systems and shells repeat their signals
             self._first = min(self._first, time.monotonic())
-            if not is_first and number != signal.SIGINT and time.monotonic() < self._first + ECHO:
+            if not is_first and number != signal.SIGINT and time.monotonic() < self._first + TIMES.echo:
                 return
             if saves and is_first:
-                line = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
-                with suppress(OSError):  # after SIGHUP the terminal may be gone
-                    print(line, file=sys.stderr, flush=True)
+                say(f"asked the ranks to {saves}; Ctrl-C, or a signal after {TIMES.echo} s, ends them at once")
                 if number == signal.SIGTERM:
                     time.sleep(SPARED)
                 number = signal.SIGUSR1
@@ -336,7 +250,7 @@ def supervise(
     try:
         launcher = subprocess.Popen(
             launch.command, env=environment, stdin=subprocess.PIPE if typed else None if reads else subprocess.DEVNULL,
-            process_group=0, preexec_fn=partial(_prepare_launcher, prctl, board.file_limits),
+            process_group=0, preexec_fn=partial(_prepare_launcher, prctl, users_file_limits()),
         )  # fmt: skip
     except OSError as error:
         raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
@@ -374,7 +288,7 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
     with woken, waker:
-        while launcher.poll() is None and roll.verdict is None and lingered < LINGERING + roll.round_seconds:
+        while launcher.poll() is None and roll.verdict is None and lingered < TIMES.lingering + roll.round_seconds:
             if roll.is_doomed and not relay.heard:
                 break
             if board.listen():
@@ -386,11 +300,11 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
         return _end_for_restart(launcher, board)
     with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
         launcher.wait(10 * LOOK)
-    if board.was_full:  # a rank may have given up calling
+    if board.listener.was_full:  # a rank may have given up calling
         roll.expect_no_more()
     # Last words may still be under way. And MPICH's launcher does not wait for a silent host: who stays silent is lost.
     roll.launcher_has_ended, ticks = True, 0
-    while board.callers and roll.verdict is None and ticks <= ENDING + 1 + roll.round_seconds:
+    while board.callers and roll.verdict is None and ticks <= TIMES.ending + 1 + roll.round_seconds:
         ticks += board.listen()
     return launcher.returncode
 
@@ -402,7 +316,7 @@ def _end_for_restart(launcher: subprocess.Popen[bytes], board: Switchboard) -> i
         launcher.terminate()
     board.kill_ranks()
     with suppress(subprocess.TimeoutExpired):  # it may wait for a silent host
-        launcher.wait(GRACE / 3 if is_ordered else GRACE)
+        launcher.wait(TIMES.launcher_exit / 3 if is_ordered else TIMES.launcher_exit)
     code = launcher.poll()
     launcher.kill()
     launcher.wait()
@@ -422,7 +336,7 @@ def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard) -> None:
     if launcher.poll() is None:
         launcher.terminate()  # it ends the ranks that it can reach, and removes their files
         with suppress(subprocess.TimeoutExpired):
-            launcher.wait(GRACE)
+            launcher.wait(TIMES.launcher_exit)
         launcher.kill()
         launcher.wait()
     for pattern in SESSIONS if launcher.returncode < 0 else ():
@@ -433,8 +347,8 @@ def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard) -> None:
 
 def end_children() -> None:
     """End all else that launchers have started on this host, such as an ssh that waits for a lost one."""
-    deadline = time.monotonic() + GRACE
-    while (left := _children()) and time.monotonic() < deadline + GRACE:
+    deadline = time.monotonic() + TIMES.launcher_exit
+    while (left := _children()) and time.monotonic() < deadline + TIMES.launcher_exit:
         if time.monotonic() > deadline:
             for child in left:  # their own children then become ours
                 with suppress(OSError):

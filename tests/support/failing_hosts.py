@@ -34,13 +34,14 @@ INSIDE = '''
 import os
 
 if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and "PLANTS_FAULTS" in os.environ:
-    import sys, time
+    import errno, resource, sys, threading, time
     from contextlib import suppress
     from pathlib import Path
 
     if sys.orig_argv[1:3] == ["-m", "mpitrain"]:
         import numpy as np
         from mpitrain.nn import Linear
+        from mpitrain.training.store.run_folder import RunFolder
         from mpitrain.training.store.snapshots import SnapshotWriter
         from mpitrain.training.trainer import Trainer
 
@@ -60,7 +61,23 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
             if (job / f"flip-{host}").exists():
                 (job / f"flip-{host}").unlink()
                 self.strategy.masters.view(np.uint32)[5] ^= 1 << 20
+            if (job / f"crash-{host}").exists():
+                os.kill(os.getpid(), 9)
+            if (job / f"stale-{host}").exists():
+                (job / f"stale-{host}").unlink()
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            if (job / f"bug-{host}").exists():
+                raise ValueError("a bug")
             return step(self, *asked)
+
+        def fill_disk():
+            while True:
+                resource.setrlimit(resource.RLIMIT_FSIZE, (0 if (job / "full").exists() else -1, -1))
+                time.sleep(0.1)
+
+        def opened(*arguments):  # later than the start of MPI, which needs files elsewhere
+            threading.Thread(target=fill_disk, daemon=True).start()
+            return lock(*arguments)
 
         def held_finish(self):
             if (job / f"hold-{host}").exists():
@@ -68,11 +85,11 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
                 time.sleep(600)
             found = finish(self)
             if self.world.rank == 0 and not found[1]:
-                with (job / "snapshots").open("a") as noted:
-                    noted.write(".")
+                (job / "snapshots" / f"{time.time()}-{os.getpid()}").mkdir(parents=True)
             return found
 
         Linear.forward, Trainer.step, SnapshotWriter.finish = wrong_forward, slow_step, held_finish
+        lock, RunFolder.lock = RunFolder.lock, opened
 '''
 
 SETTINGS = {
@@ -184,7 +201,7 @@ class SurvivingJob:
     @property
     def snapshots(self):
         """How many are complete so far."""
-        return (self.folder / "snapshots").stat().st_size if self._has("snapshots") else 0
+        return len(os.listdir(self.folder / "snapshots")) if self._has("snapshots") else 0
 
     def _has(self, name):
         return (self.folder / name).exists()
@@ -218,7 +235,7 @@ class SurvivingJob:
         for down in self.folder.glob("down-*"):
             self.bring_back(down.name.removeprefix("down-"))
         assert wait_until(lambda: not self.processes(), 60), f"processes are left: {self.processes()}"
-        assert not [*self.folder.rglob(".lock")] or self.process.returncode, self.output
+        assert not [*self.folder.rglob(".lock*")] or self.process.returncode, self.output
         return self.process.returncode
 
     def files_left(self):
@@ -243,6 +260,13 @@ class SurvivingJob:
         (self.folder / f"down-{host}").touch()
         self._set_link(host, "down")
 
+    def set_route(self, first, second, is_cut):
+        """Let two hosts lose all packets to each other, or no longer."""
+        for here, there in (first, second), (second, first):
+            address = re.search(r"inet ([\d.]+)", self._ip(there, "-4 address show eth0"))[1]
+            nobody = "replace {} lladdr 02:00:00:00:00:99 nud permanent" if is_cut else "delete {}"
+            self._ip(here, f"neighbour {nobody.format(address)} dev eth0")
+
     def bring_back(self, host):
         """Let a host answer again; what was frozen there goes on."""
         if self._network:
@@ -252,7 +276,7 @@ class SurvivingJob:
         self._were_down.add(host)
 
     def plant(self, fault, host):
-        """Switch one of `INSIDE` on: wrong, flip or hold."""
+        """Switch one of `INSIDE` on: wrong, flip, hold, crash, stale or bug."""
         (self.folder / f"{fault}-{host}").touch()
 
     def kill_in_snapshot(self, host):
@@ -267,7 +291,10 @@ class SurvivingJob:
         send([pid for host in hosts for pid in self.processes(host)], number)
 
     def _set_link(self, host, state):
-        subprocess.run(["ip", "-n", f"mpitrain{os.getpid()}-{host}", "link", "set", "eth0", state], check=True)
+        self._ip(host, f"link set eth0 {state}")
+
+    def _ip(self, host, words):
+        return subprocess.check_output(["ip", "-n", f"mpitrain{os.getpid()}-{host}", *words.split()], text=True)
 
 
 def undisturbed(folder, *words):

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config import Config
 from mpitrain.training.store import run_folder
+from mpitrain.training.store.backlog import Backlog
 from mpitrain.training.store.folder_lock import is_locked
 from mpitrain.training.store.run_folder import RunFolder, write_whole
 
@@ -160,3 +161,40 @@ def test_a_lock_that_is_a_link_makes_no_file_elsewhere(tmp_path):
     with pytest.raises(UsageError, match="lock: it is a link"):
         RunFolder.at(tmp_path)
     assert not (tmp_path / "other").exists()
+
+
+def test_the_lock_holds_where_flock_does_not_leave_its_node(tmp_path, monkeypatch):
+    """As on GPFS. To read the file must not undo its lock, as it would that of `lockf`."""
+    folder = RunFolder.at(tmp_path)
+    monkeypatch.setattr(fcntl, "flock", lambda file, operation: None)
+    assert is_locked(tmp_path) and not (tmp_path / ".lock").read_bytes()
+    with (tmp_path / ".lock").open("r+") as file, pytest.raises(BlockingIOError):
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with pytest.raises(UsageError, match="is still running"):
+        RunFolder.at(tmp_path)
+    folder.close()
+
+
+def test_a_run_does_not_lock_itself_out_where_both_kinds_of_locks_are_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", fcntl.lockf)
+    folder = RunFolder.at(tmp_path)
+    assert is_locked(tmp_path)
+    folder.close()
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        ("a\n", "a\nbb\nc\n"),
+        ("a\nb", "a\nbb\nc\n"),
+        ("a\n\0\0\0c\nd", "a\nbb\nc\n"),
+        ("a\nbb\nc\nx\n", "a\nbb\nc\nx\n"),
+    ],
+    ids=["nothing", "half a line", "a hole", "those of a later attempt"],
+)
+def test_a_backlog_completes_whatever_the_disk_has_taken(tmp_path, found, expected):
+    (tmp_path / "metrics").write_text(found)
+    backlog = Backlog(0, bytearray(b"a\nbb\nc\nd\n"), {"best": b"\xff"})
+    backlog.forget_until(2)
+    Backlog.from_json(*json.loads(json.dumps(backlog.to_json(7)))).write(tmp_path / "metrics")
+    assert ((tmp_path / "metrics").read_text(), (tmp_path / "best").read_bytes()) == (expected, b"\xff")

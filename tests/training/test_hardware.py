@@ -134,6 +134,40 @@ def test_a_model_with_random_numbers_of_its_own_blames_no_core(ranks):
     assert not any(virtual.run(program, ranks).results)
 
 
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_cores_get_the_same_numbers_from_a_data_set_with_noise(ranks):
+    class Noisy:
+        def __len__(self):
+            return len(POINTS)
+
+        def __getitem__(self, at):
+            return POINTS[at] + noise.random(2, np.float32), INSIDE[at]
+
+    def program(world):
+        samples = mpitrain.data.from_dataset(Noisy())
+        with mpitrain.Trainer(world, nn.Linear(2, 2), CLASSES, samples, lr=0.01, global_batch=24) as trainer:
+            return Comparisons(trainer).of_cores()
+
+    noise = np.random.default_rng(1)
+    assert set(virtual.run(program, ranks).results) == {(None, True)}
+
+
+@pytest.mark.parametrize(
+    ("passes", "repeats", "is_telling"),
+    [({1: [0]}, 0, True), ({1: range(0, 99, 2)}, 8, True), ({1: range(99), 2: [5]}, 16, False)],
+    ids=["once", "every other time", "another rank, too"],
+)
+def test_a_difference_is_repeated_before_it_counts(passes, repeats, is_telling):
+    def program(world):
+        with trainer_of(world) as trainer:
+            comparisons, numbers = Comparisons(trainer), iter(range(99))
+            comparisons._compute = lambda: {0: world.rank * (next(numbers) in passes.get(world.rank, ()))}
+            found, is_telling = comparisons.of_cores()
+            return found.ranks, found.repeats, is_telling
+
+    assert list(virtual.run(program, 3).results) == [([1], repeats, is_telling)] * 3
+
+
 GPT = {"model": "gpt", "sequence": 16, "global_batch": 8}
 LLAMA = {"model": str(INPUTS / "tiny-llama"), "data": str(INPUTS / "chats.jsonl"), "global_batch": 4}
 MLP = {"hidden": (8, 8), "global_batch": 12}

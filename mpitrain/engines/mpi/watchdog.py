@@ -52,6 +52,8 @@ from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of
 from mpitrain.errors import CollectiveMismatch, UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
+from mpitrain.launch.machine_faults import report_machine_fault
+from mpitrain.launch.times import TIMES
 from mpitrain.rank_names import listed
 
 LOOK = 0.1
@@ -66,8 +68,6 @@ AT_ONCE = 0.01
 STEP = 0.5
 """Seconds after which a survey bypasses a watch that does not answer."""
 
-PATIENCE = 3.0
-"""Seconds that another watch may take to answer."""
 
 STOPPING = 1.0
 """Seconds until a wait that is in vain has been stopped, unless it is one inside the MPI library."""
@@ -122,11 +122,11 @@ class Watch:
         self._process, self._watched = os.getpid(), threading.get_ident()
         self._stamp, self._since = stamp(), math.inf  # from when on it has been seen in a call
         self._looked = time.monotonic()
-        self._reported = self._over = False
+        self._reported = self._over = self._is_stalled = False
         self._mailbox, self._carrying, self._carried = Mailbox(self._comm), threading.Lock(), -math.inf
         self._outbox: dict[tuple[int, object], object] = {}
         self._inbox: deque[tuple[int, Any]] = deque()
-        patience, silent = (PATIENCE, SILENT) if self._has_threads else (STEP, SILENT_WITHOUT_THREADS)
+        patience, silent = (TIMES.survey, SILENT) if self._has_threads else (STEP, SILENT_WITHOUT_THREADS)
         self._survey = Survey(self._rank, self._size, lambda *message: self._send(*message), STEP, patience)
         self._judge = Judge(self._size, silent, only_deadlocks=current_attempt() is not None)
         self._noted = math.inf  # since when it has waited, if the next rank has a note of that
@@ -185,9 +185,13 @@ class Watch:
             try:
                 RANK_GPU.select()
                 for fault in filter(None, (find() for find in FAULTS)):
+                    report_machine_fault(RuntimeError(fault))
                     _say_last(f"mpitrain: rank {self._rank} of {self._size}: {fault}")
                     self._abort()
                 waited = self._look()
+                if self._judge.only_deadlocks and self._is_stalled != (waited >= TIMES.stalled):
+                    self._is_stalled = not self._is_stalled
+                    tell("waits" if self._is_stalled else "works")
                 hears = self._has_threads or time.monotonic() < self._carried + STEP
                 if hears:
                     self._talk(self._has_reason(waited))

@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
+from mpitrain.launch.machine_faults import report_machine_fault
+from mpitrain.launch.times import TIMES
 
 if TYPE_CHECKING:
     from mpitrain.world import World
@@ -64,7 +66,7 @@ def abort_without_mpi(code: int) -> None:
         sys.stdout.flush()
         time.sleep(TELLING)
         with socket.socket(fileno=os.dup(int(os.environ["PMI_FD"]))) as launcher:
-            launcher.settimeout(PATIENCE)
+            launcher.settimeout(TIMES.ending)
             launcher.sendall(b"cmd=init pmi_version=1 pmi_subversion=1\n")
             launcher.recv(1024)
             launcher.sendall(f"cmd=abort exitcode={code}\n".encode())
@@ -76,6 +78,7 @@ def end_job_on_failure(world: "World") -> None:
     def end(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None, where: str) -> None:
         if issubclass(kind, KeyboardInterrupt):
             world.abort(130)
+        report_machine_fault(error)
         if not kind.__module__.startswith("mpi4py"):  # the library's errors may come from a peer that has died
             tell("failed")
         if threading.current_thread() is threading.main_thread():
@@ -112,7 +115,7 @@ def end_job_on_failure(world: "World") -> None:
 # hears of the signal too, and ends the process if the handler has not run soon after; upon which the launcher ends the
 # job.
 
-PATIENCE = 5.0
+HANDLING = 5.0
 """Seconds that the handler may take to run."""
 
 GENTLE = (signal.SIGUSR1, signal.SIGCONT)
@@ -121,8 +124,6 @@ GENTLE = (signal.SIGUSR1, signal.SIGCONT)
 LATELY = 1.0
 """Seconds by which the thread may hear of a signal after the handler has run."""
 
-ECHO = 5.0
-"""Seconds in which another SIGTERM is the same one: batch systems send it to a job's script and to its ranks."""
 
 _answered = [-math.inf]  # when the handler last ran
 _listeners: dict[int, Callable[[int], bool]] = {}
@@ -178,10 +179,10 @@ def _hear(heard: int, world: "World") -> None:
         if signal.getsignal(number) is not interrupt or number in GENTLE:
             continue
         came = time.monotonic()
-        if number in _listeners and came < first + (ECHO if number == signal.SIGTERM else 0):
+        if number in _listeners and came < first + (TIMES.echo if number == signal.SIGTERM else 0):
             first = min(first, came)  # a run may wait for a slow rank before it can save itself; the next is an order
             continue
-        while _answered[0] < came - LATELY and time.monotonic() < came + PATIENCE:
+        while _answered[0] < came - LATELY and time.monotonic() < came + HANDLING:
             time.sleep(0.05)
         if _answered[0] < came - LATELY:
             stack = stack_of(main)

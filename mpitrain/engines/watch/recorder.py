@@ -20,7 +20,7 @@ import sys
 import time
 from array import array
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -148,7 +148,8 @@ class Recorder:
 
     def _append(self, word: str, text: str) -> None:
         if self._file is not None:
-            os.write(self._file, f"{self._ring} {word} {json.dumps([time.time(), text])}\n".encode())
+            with suppress(OSError):  # a full disk must not end the watch
+                os.write(self._file, f"{self._ring} {word} {json.dumps([time.time(), text])}\n".encode())
 
     def content(self) -> bytes:
         """Return this rank's ring and its lines."""

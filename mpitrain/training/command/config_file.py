@@ -8,6 +8,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
 from mpitrain.files import Unreadable, toml
+from mpitrain.launch.attempt import kept_options
 from mpitrain.launch.environment import environment_rank
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.fields import flag
@@ -18,6 +19,8 @@ from mpitrain.training.store.run_folder import RunFolder
 
 def read_options(path: Path, what: str) -> dict[str, Any]:
     """The options that a file gives, each of its kind. `UsageError` names the file; `what` says who asked for it."""
+    if (kept := kept_options(path)) is not None:  # under --survive, whatever has become of the file
+        return dict(kept)
     try:
         text = path.read_bytes()
     except OSError as error:

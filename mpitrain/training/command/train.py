@@ -1,6 +1,6 @@
 """A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
 
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,8 +11,6 @@ from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.launch.attempt import current_attempt
-from mpitrain.launch.hub import FOLDER, write_note
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
@@ -90,7 +88,7 @@ def _train_on(
         if folder is None:
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
-            folder = open_folder(world, partial(_new_folder, config))
+            folder = open_folder(world, partial(RunFolder.create, config))
         elif saved is None:
             from_rank_0(world, folder.files.keep_given_config)
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
@@ -113,15 +111,6 @@ def _train_on(
         trainer.close()
         trainer.mesh.close()
         return summary
-
-
-def _new_folder(config: Config) -> RunFolder:
-    """Make the folder of a new run. Under --survive, tell `run`, which gives it to later attempts."""
-    folder = RunFolder.create(config)
-    if (attempt := current_attempt()) is not None:
-        with suppress(OSError):  # behind a firewall, of which `run` has warned
-            write_note(attempt, FOLDER, str(folder.path))
-    return folder
 
 
 def _locked(resumed: Path | None, into: Path | None) -> RunFolder:

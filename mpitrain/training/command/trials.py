@@ -23,6 +23,7 @@ from mpitrain.data.catalogue import notes_of
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
 from mpitrain.errors import Diverged, UsageError
+from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.log import logger
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import with_model
@@ -157,6 +158,8 @@ class Groups:
         try:
             result = train(group, trial.config, None, self.signals, trial.folder, self.world.node_rank)
         except (Diverged, UsageError) as error:
+            if report_machine_fault(error):
+                raise
             if not self._is_known_to_group(error):  # the others of the group will wait for this rank
                 ended(trial, error)
                 raise

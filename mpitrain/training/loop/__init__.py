@@ -100,6 +100,7 @@ def fit(
         agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
         folder.network = folder.network or ("as modelled" if virtual else None)
         summary = run.train(signals, periods, keep, progress)
+        folder.files.is_interrupted = summary is None
     if summary is None:
         raise Interrupted(signals.code)
     return summary

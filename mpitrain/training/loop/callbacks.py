@@ -198,7 +198,7 @@ class KeepBest(Monitor):
             weights = trainer._weight_blocks(omitted_names(run._omitted))
             try:
                 if run.world.rank == 0:
-                    write_best(run.files.best, trainer._shapes, weights, about, run._omitted)
+                    write_best(run.files.best, trainer._shapes, weights, about, run._omitted, run.files.write_or_keep)
             finally:
                 for _ in weights:  # all ranks gather them, also if the disk is full
                     pass

@@ -7,50 +7,46 @@ newest one is always one to go back to.
 import json
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import NoReturn
 
 import numpy as np
 
 from mpitrain.engines.agreement import differs, first_rank, first_text, from_rank_0, text_of
 from mpitrain.errors import WrongBits
-from mpitrain.launch.attempt import current_attempt
-from mpitrain.launch.hub import read_note, write_note
+from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
+from mpitrain.launch.times import TIMES
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer.assembly import drifting_algorithm, is_built_in
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.hardware import Comparisons, Dissent
+from mpitrain.training.trainer.hardware import REPEATS, Comparisons, Dissent
 from mpitrain.world import World
 
 MOST_BLAMED = 64
 """Ranks. If more differ at one time, the hardware is not the cause."""
 
-SUSPECTS = "suspects"
-"""The hub's note that has the hostnames of the ranks that have first differed at a start."""
 
 SAME_RATES = "if lr reads a clock or a rank's own loss, broadcast its result"
 
 CHECK_MEMORY = "check the memory there, and code that changes them on some ranks"
 
+CHECK_CORES = "check the processors there"
+
 ROUNDING = 1e-2
 """Copies of a parameter that differ by less may have been computed by other processors, or summed in another order."""
 
-KILLED_WITHIN = 30.0
-"""Seconds in which `run --survive` ends the ranks, once it has heard of wrong hardware."""
-
 
 class HardwareChecks:
-    """The comparisons of a run. Only one that `survives` compares its cores, and goes on after a fault.
+    """The comparisons of a run. Only an `attempt` of --survive compares its cores, and goes on after a fault.
 
     `before_end` is called on all ranks before a fault ends them.
     """
 
-    def __init__(self, trainer: BaseTrainer, survives: bool, before_end: Callable[[], None]):
-        self._trainer, self._survives, self._before_end = trainer, survives, before_end
+    def __init__(self, trainer: BaseTrainer, attempt: Attempt | None, before_end: Callable[[], None]):
+        self._trainer, self._survives, self._before_end = trainer, attempt is not None, before_end
         self._comparisons = Comparisons(trainer)
         networks = trainer._learners.values()
         self._compares_replicas = True
@@ -60,7 +56,8 @@ class HardwareChecks:
         ]
         self._has_own_update = not all(is_built_in(type(part)) for some in parts for part in some)
         has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several
-        self._compares_cores = survives and has_one_model and self._comparisons.can_compare_cores
+        is_asked = attempt is not None and attempt.compares_cores
+        self._compares_cores = is_asked and has_one_model and self._comparisons.can_compare_cores
         self._began_apart = False
         self._passed = -1  # the step
 
@@ -127,31 +124,8 @@ class HardwareChecks:
             self._began_apart = self._comparisons.of_replicas() is not None
             if not self._trainer.partition.complete:
                 self._check_copies(at_start=True)
-            self._check_cores_at_start()
-
-    def _check_cores_at_start(self) -> None:
-        """Compare the cores before the first step if the model has a program's code, which may depend on the rank.
-
-        A minority may be a wrong core or such code. So its hosts first get other ranks, and are blamed if they differ
-        again.
-        """
-        trainer, attempt = self._trainer, current_attempt()
-        if attempt is None or not self._compares_cores or self._began_apart or not self._has_own_model:
-            return
-        if (found := self._comparisons.of_cores()[0]) is None:
-            return
-
-        def earlier_suspects() -> list[str] | None:
-            with suppress(OSError):
-                before = read_note(attempt, SUSPECTS)
-                write_note(attempt, SUSPECTS, before or found.hostnames)
-                return before
-            return []
-
-        before = from_rank_0(trainer.world, earlier_suspects)
-        if found.outvoted and trainer.world.node_size < trainer.world.size and before in (None, found.hostnames):
-            self._end("bits" if before is None else "core", found, self._of_cores(found), "check the processors there")
-        self._stop_comparing_cores(found)
+            if self._compares_cores and not self._began_apart:
+                self._check_cores(at_start=True)
 
     @property
     def _has_own_model(self) -> bool:
@@ -159,36 +133,45 @@ class HardwareChecks:
         loss, layers = self._trainer.replica.objective, descendants(self._trainer.model)
         return not (loss.is_built_in and all(is_built_in(type(one)) for _, one in layers))
 
-    def _check_cores(self) -> None:
-        found, is_telling = self._comparisons.of_cores()
-        if found is not None and is_telling:
-            doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
-            self._end("core", found, self._of_cores(found) + doubt, "check the processors there")
-        if found is not None:
-            self._stop_comparing_cores(found)
+    def _check_cores(self, at_start: bool = False) -> None:
+        """Compare the cores, and let `run` hear of a difference that lasts, unless the program is its cause.
 
-    def _of_cores(self, found: Dissent) -> str:
-        return f"step {self._trainer.done}: the results of {found} for one microbatch differ from {_others(found)}"
-
-    def _stop_comparing_cores(self, found: Dissent) -> None:
+        A program's model may depend on the rank. So `run` then first sees whether the difference follows the host.
+        """
+        trainer, (found, is_telling) = self._trainer, self._comparisons.of_cores()
+        if found is None:
+            return
+        line = f"step {trainer.done}: the results of {found} for one microbatch differ from {_others(found)}"
+        if is_telling and found.repeats < (REPEATS // 2 if self._has_own_model else 1):
+            again = f"that came again in {found.repeats} of {REPEATS} repeats, so no host is blamed"
+            return self._warn(f"{line}; {again}; if the model draws no random numbers, {CHECK_CORES}")
+        if is_telling and len(found.ranks) <= MOST_BLAMED:
+            if trainer.description.caller != "program" or not (found.outvoted or at_start):
+                doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
+                self._end("core", found, line + doubt, CHECK_CORES)
+            if found.outvoted and trainer.world.node_size < trainer.world.size:
+                self._ask_for_restart("results", found, line)
         self._compares_cores = False
-        self._warn(
-            f"{self._of_cores(found)}; the model may depend on the rank or on random numbers, so cores are no longer "
-            f"compared"
-        )
+        if trainer.world.rank == 0:
+            tell("acquitted")
+        self._warn(f"{line}; the model may depend on the rank or on random numbers, so cores are no longer compared")
 
     def _warn(self, line: str) -> None:
         if self._trainer.world.rank == 0:
             logger.warning("%s", line)
 
+    def _ask_for_restart(self, cause: str, found: Dissent, line: str) -> None:
+        """Let `run` start the ranks again. Return if it does not hear them, as behind a firewall. Collective."""
+        self._before_end()
+        report = f"wrong {cause} {','.join(map(str, found.ranks))} {line[:500]}"
+        if from_rank_0(self._trainer.world, lambda: tell(report)):
+            time.sleep(TIMES.verdict)
+
     def _end(self, cause: str, found: Dissent, line: str, remedy: str) -> NoReturn:
         """Let `run` start the ranks again; or else raise `WrongBits`."""
         self._before_end()
-        is_hardware = (found.outvoted or found.voters == 2) and len(found.ranks) <= MOST_BLAMED
-        if self._survives and is_hardware:
-            if self._trainer.world.rank == 0:
-                tell(f"wrong {cause} {','.join(map(str, found.ranks))} {line[:500]}")
-            time.sleep(KILLED_WITHIN)
+        if self._survives and (found.outvoted or found.voters == 2) and len(found.ranks) <= MOST_BLAMED:
+            self._ask_for_restart(cause, found, line)
         raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {remedy}")
 
 

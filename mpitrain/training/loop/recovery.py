@@ -19,8 +19,11 @@ from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.hub import EVENTS, read_note, write_note
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
+from mpitrain.training.loop.disk_outage import DiskOutage
 from mpitrain.training.loop.run import Run
+from mpitrain.training.store.backlog import Backlog
 from mpitrain.training.store.checkpoint import Manifests, Origin
+from mpitrain.training.store.folder_lock import tell_of_folder
 from mpitrain.training.store.snapshots import SnapshotWriter, name_of
 
 SHARE = 0.02
@@ -74,7 +77,10 @@ class Recovery:
     ):
         self._run, self._attempt, self._confirmed_state = run, attempt, confirmed_state
         self.world, self._first, self._name = run.world, run.step, name_of(run.files)
-        self._writer = SnapshotWriter(run.world, attempt, run.files, manifests)
+        self._writer = SnapshotWriter(run.world, attempt, run.files, manifests, run.step)
+        self.outage = DiskOutage(run.world, run.files)
+        if run.world.rank == 0:
+            run.files.backlog = Backlog(run.files.metrics.stat().st_size)
         self._costs, self._cost, self._has_warned = deque[float](maxlen=3), 0.0, False
         self._step, self._has_asked = -1, False  # the step of the latest snapshot
         stored = self._note(ACCOUNT, self._name)
@@ -99,6 +105,8 @@ class Recovery:
         account.spent += lost
         account.useful[str(self._first)] = self._useful
         self._log_events(lost)
+        if self.world.rank == 0:
+            tell_of_folder("trains", self._run.files.path)
 
     @property
     def seconds_unsaved(self) -> float:
@@ -127,6 +135,14 @@ class Recovery:
                 finishes = at_once
             if finishes:
                 self._finish()
+
+    def take_now(self) -> None:
+        """Complete a snapshot of the present step, unless one was begun there. Collective."""
+        if self._writer.is_taking:
+            self._finish()
+        if self._step != self._run.step:
+            self._begin()
+            self._finish()
 
     def _begin(self) -> None:
         self._step, self._began = self._run.step, self.world.now()
@@ -168,6 +184,7 @@ class Recovery:
         self._marks = {key: one for key, one in self._marks.items() if key[0] != is_checkpoint or key[1] >= step}
         account.useful = dict([*account.useful.items()][-7:]) | {str(step): useful}
         if is_checkpoint:  # which serves as well as a snapshot
+            self.outage.note_success(step)
             account.saved = useful
             self._due = max(self._due, self._since + useful - self._useful + self._interval)
         with self.not_useful():
@@ -207,7 +224,8 @@ class Recovery:
             return
         run, account = self._run, self._account
         if new := (self._note(EVENTS) or [])[account.events :]:
-            written = {line["time"] for line in run.files.events()}  # by an attempt that then failed
+            is_start = lost_seconds is not None
+            written = {line["time"] for line in run.files.events()} if is_start else ()  # by an attempt that failed
             last = max((place for place, event in enumerate(new) if event[0] == "failure"), default=len(new) - 1)
             for place, (kind, at, text) in enumerate(new):
                 line = {"kind": kind, "step": run.step, "epoch": max(1, run.epoch), "time": at, "event": text}

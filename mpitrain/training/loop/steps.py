@@ -254,10 +254,11 @@ class TrainingLoop(Run):
         self._saves_by_time = trainer.steps_an_epoch == 1 and keep == Options.keep  # and not after each epoch
         self._save_seconds = min(every.save.seconds, FULL_BATCH if self._saves_by_time else math.inf)
         attempt = current_attempt() if self._opened.network is None else None
-        self._checks = HardwareChecks(trainer, attempt is not None, before_end=self._writer.finish)
+        self._checks = HardwareChecks(trainer, attempt, before_end=self._writer.finish)
         self._recovery = attempt and Recovery(self, attempt, self._writer.manifests, self._confirmed_state)
         if self._recovery is not None:
             self._writer.sealed = self._recovery.note_kept
+            self._writer.failed = self._note_failed_save
             self._saved_at -= self._recovery.seconds_unsaved
 
     def _steps(self) -> bool:
@@ -274,7 +275,6 @@ class TrainingLoop(Run):
             self._signals.stuck = self.step == self._first
             self._leave()
             return False
-        self._writer.finish()
         return True
 
     def _steps_until_asked(self) -> bool:
@@ -359,9 +359,10 @@ class TrainingLoop(Run):
         run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
         if self._saved < self.step:
             self._save()  # first: to evaluate may average what ranks keep apart
+        self._writer.finish()
+        self._wait_for_disk()
         if self._held_out[0] == self.step:
             return
-        self._writer.finish()
         self._shares.resolve()
         stopped = self._hooks.stopped
         try:
@@ -393,6 +394,7 @@ class TrainingLoop(Run):
         trainer, hooks = self.trainer, self._hooks
         asked = self._signals.take()._replace(done=float(self._writer.just_written()))
         late = self.world.now() - self._saved_at > self._save_seconds
+        late = late or (self._recovery is not None and self._recovery.outage.asks_to_save())
         if asked.to_save or (self.world.rank == 0 and late and not self._waiting):
             asked, self._waiting = asked._replace(to_save=1), True
         if self._recovery is not None and self._recovery.asks_to_meet():
@@ -506,11 +508,33 @@ class TrainingLoop(Run):
         """Copy the state; it is written while the run goes on, unless ranks have met for this. Collective."""
         if self._recovery is not None:
             self._recovery.mark(self.step)
-        self._writer.begin(*self._confirmed_state(compares_cores))
+        origin, state = self._confirmed_state(compares_cores)
+        self._writer.finish()  # the earlier one, whose failure is not that of this one
+        self._saved = self.step
+        self._writer.begin(origin, state, lambda: self.files.write_backlog(self.files.backlog))
         if self._opened.network is not None or self.trainer.pace is not None:
             self._writer.finish()
         self._written = 0.0
-        self._saved, self._saved_at, self._waiting = self.step, self.world.now(), False
+        self._saved_at, self._waiting = self.world.now(), False
+
+    def _note_failed_save(self, error: UsageError) -> None:
+        """Go on under --survive without the latest checkpoint, unless the disk has failed for too long. Collective."""
+        assert self._recovery is not None
+        self._saved = -1
+        self._recovery.outage.note_failure(error)
+
+    def _wait_for_disk(self) -> None:
+        """Try the last checkpoint again until it is written, or a signal raises `EvaluationCutShort`. Collective."""
+        while self._recovery is not None and self._saved < 0:
+            self._recovery.take_now()
+            self.world.sleep(JUST_NOW)
+            asked = np.array([self._signals.ending, self._recovery.outage.asks_to_save()])
+            is_ending, is_due = self.world.allreduce(asked, "max").tolist()
+            if is_ending:
+                raise EvaluationCutShort
+            if is_due:
+                self._save()
+                self._writer.finish()
 
     def _leave(self) -> None:
         """Save, unless time is short and that was just done. Collective."""
@@ -519,6 +543,8 @@ class TrainingLoop(Run):
         if self._saved < self.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
             self._save(compares_cores=False)  # there may be no time for it
         self._writer.finish()
+        if self._saved < 0 and self._recovery is not None and self._recovery.outage.error is not None:
+            raise self._recovery.outage.error
         if world.rank == 0:
             self._screen.close()
             self._signals.answer(f"mpitrain: saved at step {self._saved}; {self._opened.again}")
@@ -532,6 +558,8 @@ class TrainingLoop(Run):
         summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
         summary |= {"resumed_at": self._first} | ({} if self.stopped is None else {"stopped": self.stopped})
         if world.rank == 0:
+            files.write_backlog(files.backlog)
+            files.backlog = None
             write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
             if type(trainer).consensus is not BaseTrainer.consensus:
                 logger.warning(

@@ -8,7 +8,7 @@ the steps.
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -17,6 +17,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
+from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.trainer.base import StepDone
@@ -110,11 +111,10 @@ class Timeline:
         activities = [a for done, events in chosen for a in self._activities(done, events)]
         own = as_text([*events_of(activities), *map(event_of, self._counters(list(parts), times, windows))])
         written = gathered_bytes(self.world, own)
-        if self.file is not None:
-            check_attempt()
         self._room -= int(self.world.allreduce(np.array([len(own)]), "max")[0]) / AN_EVENT
         if self.file is not None:
-            with self._giving_up():
+            with self._giving_up(), suppress(UsageError):  # while the disk is absent
+                check_attempt()
                 self.file.add(b"".join(written))
 
     def _activities(self, done: StepDone, events: Sequence[Heard]) -> Iterator[Activity]:

@@ -239,7 +239,8 @@ class Manifests:
 class Writer:
     """Writes the checkpoints of a run into `folder`, and keeps the newest `keep`. `since`: the step from which the run
     goes on; later ones are damaged, or of a part that is done again. What is in the `frozen` files is only listed.
-    Collective to make. On rank 0, `sealed` is called with the step of each checkpoint that is complete."""
+    Collective to make. On rank 0, `sealed` is called with the step of each checkpoint that is complete. If one
+    cannot be written, `failed` gets the error on all ranks; by default it raises it."""
 
     def __init__(
         self,
@@ -255,6 +256,7 @@ class Writer:
         text = schema.to_json() if schema is not None and world.rank == 0 else ""
         self.manifests = Manifests(text.encode(), self._frozen)
         self.sealed: Callable[[int], None] = lambda step: None
+        self.failed: Callable[[UsageError], None] = _raise
         sealed = agreed(world, lambda: sealed_in(folder) if world.rank == 0 else {})
         self._good = [step for step in sorted(sealed) if step <= since]
         self._thread = ThreadPoolExecutor(1, "checkpoint")
@@ -262,14 +264,24 @@ class Writer:
         self._writing: tuple[Origin, Future[tuple[Written, str]]] | None = None
         self._told = True
 
-    def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
+    def begin(self, origin: Origin, state: Mapping[str, Any], first: Callable[[], None] = lambda: None) -> None:
         """Start to write what this rank has. Afterwards the state may change. Collective.
 
-        A checkpoint of the same step stays whole until the new manifest replaces its own.
+        A checkpoint of the same step stays whole until the new manifest replaces its own. Rank 0 calls `first` to
+        write what must be on the disk before this checkpoint.
         """
         self.finish()
         path = self.folder / str(origin.step)
-        agreed(self.world, lambda: _make(path) if self.world.rank == 0 and origin.step not in self._good else None)
+
+        def prepare() -> None:
+            first()
+            if origin.step not in self._good:
+                _make(path)
+
+        try:
+            agreed(self.world, lambda: prepare() if self.world.rank == 0 else None)
+        except UsageError as error:
+            return self.failed(error)
         state = self.manifests.without_frozen(state)
         taken = threading.Event()
         if _nbytes(state) <= COPIED:
@@ -303,13 +315,22 @@ class Writer:
         return True
 
     def finish(self, spare: int = 0) -> None:
-        """Wait until all have done their part: then it counts. `UsageError` if a rank could not. Collective.
+        """Wait until all have done their part: then it counts. Collective.
 
         `spare` more of the earlier checkpoints stay, for the case that this one is discarded.
         """
         if self._writing is None:
             return
         (origin, writing), self._writing = self._writing, None
+        try:
+            self._complete(origin, writing, spare)
+        except UsageError as error:
+            self.failed(error)
+            if self.world.rank == 0 and origin.step not in self._good:
+                with suppress(UsageError):
+                    self._remove(origin.step)  # its parts fill the disk
+
+    def _complete(self, origin: Origin, writing: Future[tuple[Written, str]], spare: int) -> None:
         own, fault = agreed(self.world, writing.result)
         written = gather_written(self.world, own)
         if self._frozen is not None and (fault := first_text(self.world, fault)):
@@ -321,21 +342,20 @@ class Writer:
     def discard(self, step: int) -> None:
         """Remove the checkpoint of a `step`, if there is one."""
         if self.world.rank == 0 and step in self._good:
-            check_attempt()
+            self._remove(step)
             self._good.remove(step)
-            with suppress(OSError):
-                (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
-            shutil.rmtree(self.folder / str(step), ignore_errors=True)
+
+    def _remove(self, step: int) -> None:
+        check_attempt()
+        with suppress(OSError):
+            (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
+        shutil.rmtree(self.folder / str(step), ignore_errors=True)
 
     def _seal(self, origin: Origin, written: Sequence[Written], keep: int) -> None:
         path = self.folder / str(origin.step)
+        check_attempt()
         files = _seen(path, written)
-        content = self.manifests.of(origin, files, written)
-        if self.manifests.schema:
-            write_whole(path / SCHEMA, [self.manifests.schema])
-        content |= {"checksum": _checksum(content)}
-        lines = ",\n".join(f' "{name}": {json.dumps(value)}' for name, value in content.items())
-        write_whole(path / MANIFEST, [f"{{\n{lines}\n}}\n".encode()])
+        seal(path, self.manifests.of(origin, files, written), self.manifests.schema)
         if origin.step in self._good:
             check_attempt()
             self._good.remove(origin.step)
@@ -352,6 +372,19 @@ class Writer:
 
     def close(self) -> None:
         self._thread.shutdown()
+
+
+def _raise(error: UsageError) -> None:
+    raise error
+
+
+def seal(path: Path, manifest: Manifest, schema: bytes) -> None:
+    """Write the schema and then the manifest of the checkpoint in `path`, whose other files are there."""
+    if schema:
+        write_whole(path / SCHEMA, [schema])
+    content = manifest | {"checksum": _checksum(manifest)}
+    lines = ",\n".join(f' "{name}": {json.dumps(value)}' for name, value in content.items())
+    write_whole(path / MANIFEST, [f"{{\n{lines}\n}}\n".encode()])
 
 
 def gather_written(world: World, own: Written) -> list[Written]:
@@ -792,7 +825,7 @@ def write_weights(path: Path, arrays: Mapping[str, Any], omitted: Omitted | None
     arrays = arrays.lazy() if isinstance(arrays, Weights) else arrays
     shapes = {name: tuple(array.shape) for name, array in arrays.items() if name not in omitted_names(omitted)}
     blocks = (block for name in shapes for block in blocks_of(arrays[name], np.float32))
-    _write_float32(path, shapes, blocks, {}, omitted)
+    write_whole(path, _in_float32(shapes, blocks, {}, omitted))
 
 
 def write_best(
@@ -801,6 +834,7 @@ def write_best(
     weights: Iterable[tuple[str, np.ndarray]],
     about: Mapping[str, Any],
     omitted: Omitted | None = None,
+    write: Callable[[Path, Iterable[bytes | memoryview]], None] = write_whole,
 ) -> None:
     """Write `weights`, whole or in blocks, in the order of `shapes`, with a note `about` their step and result.
 
@@ -808,18 +842,18 @@ def write_best(
     """
     shapes = {name: shape for name, shape in shapes.items() if name not in omitted_names(omitted)}
     blocks = (array.astype(np.float32, copy=False) for _, array in weights)
-    _write_float32(path, shapes, blocks, {BEST: json.dumps(about)}, omitted)
+    write(path, _in_float32(shapes, blocks, {BEST: json.dumps(about)}, omitted))
 
 
-def _write_float32(
-    path: Path,
+def _in_float32(
     shapes: Mapping[str, tuple[int, ...]],
     blocks: Iterable[np.ndarray],
     about: dict[str, str],
     omitted: Omitted | None,
-) -> None:
+) -> Iterator[bytes | memoryview]:
+    """Return the content of a file of weights."""
     kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
     if omitted is not None:
         kinds = {CHECKSUM: (omitted.checksum.dtype, omitted.checksum.shape)} | kinds
         blocks, about = chain([omitted.checksum], blocks), about | {FROZEN_FILES: json.dumps(omitted.files.sizes)}
-    write_whole(path, safetensors(kinds, blocks, about))
+    return safetensors(kinds, blocks, about)

@@ -1,81 +1,129 @@
-"""The lock that keeps two runs out of one folder, also from different nodes.
+"""The locks that keep two runs out of one folder, also from different nodes.
 
 NFS and Lustre pass a lock to their server only for a regular file that is open for writing; on a directory it holds for
-one node. So we lock a file, and the directory too, which is all that mpitrain 0.2.0 looks at. Where a file system has
-no locks, runs go on without.
+one node. GPFS passes on only the locks of fcntl(2), and older versions of mpitrain take only those of flock(2). So we
+lock a file in both ways, and the directory too, which is all that 0.2.0 looks at. Where a file system has no locks,
+runs go on without.
 
-Under `run --survive` the file names the job and its attempt. A later attempt replaces the file, since a frozen or
-cut-off rank may still hold its lock. Whatever writes into the folder first calls `check_attempt`, which ends that rank.
+Under `run --survive` the file names the job and its attempt. It is removed after each attempt: a frozen or cut-off
+rank may still hold its lock. Whatever writes into the folder first calls `check_attempt`, which ends that rank. `run`
+itself locks a second file, which keeps other jobs out between the attempts.
 """
 
 import errno
 import fcntl
+import json
 import os
 import signal
-from contextlib import suppress
+import struct
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
+from mpitrain.launch.machine_faults import FOLDER_GONE
 from mpitrain.training.store.damage import MISSING, REMEDIES
 
-LOCK = ".lock"
+LOCK, JOB_LOCK = ".lock", ".lock-job"
+
+F_OFD_SETLK = 37
+"""Linux's lock of fcntl(2) that belongs to an open file. Unlike the older kind, it outlives the `close` of another."""
+
+GLANCE = 0.1
+"""Seconds for which `is_locked` may hold a lock, so that a run has to try again."""
 
 _WATCHED: set[Path] = set()
 """The files of the locks that this process must find unchanged before it writes."""
 
 
-class FolderLock:
-    """Held from its making until `release`, or until the process ends. `BlockingIOError` if another one holds it."""
+class LockFile:
+    """A file with a `text`, locked until `release` or the end of the process. `BlockingIOError` if another holds it."""
 
-    def __init__(self, folder: Path):
-        self._path, self._file = folder / LOCK, -1
-        self._folder = -1
-        attempt = current_attempt()
-        try:
-            with suppress(*[BlockingIOError] * (attempt is not None and attempt.number > 1)):
-                self._folder = _locked(folder, os.O_RDONLY | os.O_DIRECTORY, fcntl.LOCK_EX)
-            if attempt is not None and (holder := _attempt_in(self._path)) and holder != attempt.number:
-                _end_if(holder > attempt.number)
-                self._path.unlink()
-            while not self._holds_file():  # whoever held it may have removed it meanwhile
-                self._close_file()
-                self._file = _locked(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, fcntl.LOCK_EX)
-            if attempt is not None or os.fstat(self._file).st_size:
-                os.ftruncate(self._file, 0)
-                os.write(self._file, b"" if attempt is None else f"{attempt.job} {attempt.number}\n".encode())
-                os.fsync(self._file)
-        except OSError as error:
-            self._close_file()
-            if self._folder >= 0:
-                os.close(self._folder)
-            if isinstance(error, BlockingIOError) or (self._folder < 0 and isinstance(error, MISSING)):
-                raise
-            reason = "it is a link" if error.errno == errno.ELOOP else error.strerror
-            remedy = f"{REMEDIES.get(error.errno or 0, 'check the file system')}, then try again"
-            if error.errno in (errno.ELOOP, errno.EACCES, errno.EPERM, errno.EROFS, errno.EISDIR):
-                remedy = "expected a run's folder of your own"
-            raise UsageError(f"cannot write {self._path}: {reason}; {remedy}") from None
+    def __init__(self, path: Path, text: str):
+        self._path = path
+        while True:
+            with ExitStack() as if_in_vain:
+                self._file = _take(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW)
+                if_in_vain.callback(os.close, self._file)
+                if self._is_there():  # whoever held it may have removed it meanwhile
+                    if text or os.fstat(self._file).st_size:
+                        if_in_vain.callback(path.unlink)
+                        os.ftruncate(self._file, 0)
+                        os.write(self._file, text.encode())
+                        os.fsync(self._file)
+                    if_in_vain.pop_all()
+                    return
 
     def release(self) -> None:
         """Remove the file, and let others in."""
         with suppress(OSError):
-            if self._holds_file():
+            if self._is_there():
                 self._path.unlink()
-        self._close_file()
-        if self._folder >= 0:
-            os.close(self._folder)
+        with suppress(OSError):
+            os.close(self._file)
 
-    def _holds_file(self) -> bool:
+    def _is_there(self) -> bool:
         try:
-            return self._file >= 0 and os.path.samestat(os.fstat(self._file), self._path.lstat())
+            return os.path.samestat(os.fstat(self._file), self._path.lstat())
         except FileNotFoundError:
             return False
 
-    def _close_file(self) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-        self._file = -1
+
+class FolderLock:
+    """A run's hold on its `folder`, until `release` or the end of the process. `BlockingIOError` if another has it."""
+
+    def __init__(self, folder: Path):
+        self._folder = folder.absolute()
+        try:
+            with ExitStack() as held:
+                self._lock(held)
+                self._held = held.pop_all()
+        except (BlockingIOError, FileNotFoundError, NotADirectoryError):
+            raise
+        except OSError as error:
+            reason = "it is a link" if error.errno == errno.ELOOP else error.strerror
+            remedy = f"{REMEDIES.get(error.errno or 0, 'check the file system')}, then try again"
+            if error.errno in (errno.ELOOP, errno.EACCES, errno.EPERM, errno.EROFS, errno.EISDIR):
+                remedy = "expected a run's folder of your own"
+            raise UsageError(f"cannot write {folder / LOCK}: {reason}; {remedy}") from None
+        tell_of_folder("opened", folder)
+
+    def _lock(self, held: ExitStack) -> None:
+        folder, attempt = self._folder, current_attempt()
+        if _is_held(folder / JOB_LOCK) and (attempt is None or _words_in(folder / JOB_LOCK) not in ([], [attempt.job])):
+            raise BlockingIOError
+        with suppress(*[BlockingIOError] * (attempt is not None and attempt.number > 1)):
+            held.callback(os.close, _take(folder, os.O_RDONLY | os.O_DIRECTORY))
+        if attempt is not None and (holder := _attempt_in(folder / LOCK)) and holder != attempt.number:
+            _end_if(holder > attempt.number)
+            (folder / LOCK).unlink(missing_ok=True)
+        held.callback(LockFile(folder / LOCK, "" if attempt is None else f"{attempt.job} {attempt.number}\n").release)
+
+    def release(self, is_interrupted: bool) -> None:
+        """Let others in. If the run `is_interrupted`, `run --survive` keeps the folder for its next attempt."""
+        attempt = current_attempt()
+        with suppress(OSError):
+            if attempt is None or (not is_interrupted and _attempt_in(self._folder / LOCK) == attempt.number):
+                (self._folder / JOB_LOCK).unlink()  # at once, since the program may go on to use the folder
+        if not is_interrupted:
+            tell_of_folder("closed", self._folder)
+        self._held.close()
+
+
+def tell_of_folder(word: str, folder: Path) -> None:
+    """Send `run --survive` a word of launch/lifeline.py about a folder."""
+    if current_attempt() is not None:
+        tell(f"{word} {json.dumps(os.path.abspath(folder))}")
+
+
+def take_from_ranks(folder: Path, job: str) -> None:
+    """Remove the lock of a folder if a rank of this `job` has taken it. The ranks then write there no more."""
+    with suppress(OSError):
+        if _words_in(folder / LOCK)[:1] == [job]:
+            (folder / LOCK).unlink()
 
 
 def watch_lock(folder: Path) -> None:
@@ -91,19 +139,35 @@ def unwatch_lock(folder: Path) -> None:
 
 
 def check_attempt() -> None:
-    """Kill this process if its attempt no longer has the folders that it trains in. Without --survive, do nothing."""
+    """Kill this process if its attempt no longer has the folders that it trains in. Without --survive, do nothing.
+
+    Raise `UsageError` if a folder is gone: a write would make a new one, in the place where its disk belongs.
+    """
     for path in list(_WATCHED):
         attempt = current_attempt()
         with suppress(OSError):  # the write that follows meets the same fault, and reports it
-            _end_if(attempt is not None and _attempt_in(path) != attempt.number)
+            if attempt is not None and _attempt_in(path) != attempt.number:
+                _end_if(not is_gone(path.parent) and _attempt_in(path) != attempt.number)
+                raise UsageError(f"cannot write {path.parent}: {FOLDER_GONE}; check the file system")
+
+
+def is_gone(folder: Path) -> bool:
+    """Return whether a folder that had files is missing, or is as empty as a mount point without its disk."""
+    with suppress(*MISSING):
+        return not os.listdir(folder)
+    return True
+
+
+def _words_in(path: Path) -> list[str]:
+    with suppress(*MISSING), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        return file.read(100).decode("ascii", "replace").split()
+    return []
 
 
 def _attempt_in(path: Path) -> int | None:
     """Return the number of the attempt in the file of a lock; None if there is none of this job."""
-    attempt, words = current_attempt(), []
-    with suppress(*MISSING), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        words = file.read(100).split()
-    is_ours = attempt is not None and len(words) == 2 and words[0] == attempt.job.encode() and words[1].isdigit()
+    attempt, words = current_attempt(), _words_in(path)
+    is_ours = attempt is not None and len(words) == 2 and words[0] == attempt.job and words[1].isdigit()
     return int(words[1]) if is_ours else None
 
 
@@ -114,24 +178,48 @@ def _end_if(is_replaced: bool) -> None:
 
 def is_locked(folder: Path) -> bool:
     """Return whether a run is in this folder. Writes nothing."""
-    for path in (folder, folder / LOCK):
-        try:
-            os.close(_locked(path, os.O_RDONLY | os.O_NONBLOCK, fcntl.LOCK_SH))
-        except BlockingIOError:
-            return True
-        except OSError:
-            continue  # no such file
+    return any(map(_is_held, (folder, folder / LOCK, folder / JOB_LOCK)))
+
+
+def is_restarting(folder: Path) -> bool:
+    """Return whether `run --survive` keeps this folder, and no rank is in it. Writes nothing."""
+    return _is_held(folder / JOB_LOCK) and not _is_held(folder / LOCK)
+
+
+def _is_held(path: Path) -> bool:
+    try:
+        os.close(_locked(path, os.O_RDONLY | os.O_NONBLOCK, is_exclusive=False))
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
     return False
 
 
-def _locked(path: Path, flags: int, kind: int) -> int:
+def _take(path: Path, flags: int) -> int:
+    """Open a file, lock it against all others, and return its descriptor."""
+    with suppress(BlockingIOError):
+        return _locked(path, flags, is_exclusive=True)
+    time.sleep(GLANCE)
+    return _locked(path, flags, is_exclusive=True)
+
+
+def _locked(path: Path, flags: int, is_exclusive: bool) -> int:
     """Open and lock a file, and return its descriptor."""
     descriptor = os.open(path, flags, 0o666)
+    whole_file = struct.pack("hhqqi4x", fcntl.F_WRLCK if is_exclusive else fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
+    if _is_granted(fcntl.flock, descriptor, (fcntl.LOCK_EX if is_exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB):
+        if _is_granted(fcntl.fcntl, descriptor, F_OFD_SETLK, whole_file):
+            return descriptor
+        _is_granted(fcntl.flock, descriptor, fcntl.LOCK_UN)  # where both kinds are one, it may have been in the way
+        if _is_granted(fcntl.fcntl, descriptor, F_OFD_SETLK, whole_file):
+            return descriptor
+    os.close(descriptor)
+    raise BlockingIOError(errno.EAGAIN, "another job holds its lock")
+
+
+def _is_granted(lock: Callable[..., object], *arguments: object) -> bool:
+    """Take a lock. Return False only if another one is in its way, and not on a file system without locks."""
     try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        raise
-    except OSError:
-        pass  # a file system without locks
-    return descriptor
+        lock(*arguments)
+    except OSError as error:
+        return error.errno not in (errno.EAGAIN, errno.EACCES)
+    return True

@@ -13,6 +13,7 @@
         summary.json          the run in numbers
         pretrained/           of a published model: its config.json, tokenizer and preprocessor, without weights
         .lock                 while the run is running, and after it was killed
+        .lock-job             while `run --survive` has the run, also between its attempts
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
 Files appear whole or not at all: they are written under another name and then renamed. A new kind of file needs
@@ -23,16 +24,18 @@ import errno
 import json
 import os
 import re
+import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, TextIO
 
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
+from mpitrain.launch.machine_faults import is_failure
 from mpitrain.log import logger
 from mpitrain.models.published.files import (
     ADAPTER_TRAINING,
@@ -45,8 +48,9 @@ from mpitrain.models.published.files import (
 )
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
+from mpitrain.training.store.backlog import LARGEST, Backlog
 from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
-from mpitrain.training.store.folder_lock import LOCK, FolderLock, check_attempt, unwatch_lock
+from mpitrain.training.store.folder_lock import JOB_LOCK, LOCK, FolderLock, check_attempt, is_restarting, unwatch_lock
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
 from mpitrain.training.store.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
@@ -120,6 +124,8 @@ class RunFolder:
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
         self._lock: FolderLock | None = None
+        self.backlog: Backlog | None = None  # on rank 0 of a run that outlives a failing disk
+        self.is_interrupted = False  # by a signal
 
     @classmethod
     def create(cls, config: Options) -> "RunFolder":
@@ -223,14 +229,25 @@ class RunFolder:
                 refuse_newer(json.loads(path.read_bytes()), path)
 
     def log(self, line: dict[str, Any]) -> None:
-        """Append to metrics.jsonl, and flush; without what is None."""
+        """Append to metrics.jsonl, and flush; without what is None. If that fails, a `backlog` keeps the line."""
         line = {name: value for name, value in line.items() if value is not None}
+        text, backlog = json.dumps(line, allow_nan=False) + "\n", self.backlog
+        if backlog is None:
+            return self._append(line, text)
+        backlog.lines += text.encode()
+        try:
+            if not backlog.is_behind:
+                self._append(line, text)
+        except UsageError:
+            backlog.is_behind = True
+
+    def _append(self, line: dict[str, Any], text: str) -> None:
         try:
             if self._metrics is None or self._scalars is not None:  # a later attempt replaces the file of metrics
                 check_attempt()
             if self._metrics is None:
                 self._metrics = self.metrics.open("a")
-            self._metrics.write(json.dumps(line, allow_nan=False) + "\n")
+            self._metrics.write(text)
             self._metrics.flush()
             if self._scalars is not None:
                 for name in line.keys() - {*TEXTS, "step", "epoch"}:
@@ -238,15 +255,50 @@ class RunFolder:
         except OSError as error:
             raise UsageError(f"cannot write {self.metrics}: {error.strerror}; free some space, then --resume") from None
 
+    def write_or_keep(self, path: Path, content: Iterable[bytes | memoryview]) -> None:
+        """Write a file of this folder as `write_whole` does. If that fails, a `backlog` keeps a small one."""
+        if (backlog := self.backlog) is None:
+            return write_whole(path, content)
+        head, rest = bytearray(), iter(content)
+        for part in rest:
+            if len(head) + memoryview(part).nbytes > LARGEST:
+                return write_whole(path, chain([bytes(head), part], rest))
+            head += memoryview(part)
+        backlog.files[path.name] = bytes(head)
+        try:
+            write_whole(path, [backlog.files[path.name]])
+            del backlog.files[path.name]
+        except UsageError:
+            backlog.is_behind = True
+
+    def write_backlog(self, backlog: Backlog | None) -> None:
+        """Wait until the disk has all of a `backlog`, if there is one. Raise `UsageError` if it does not take that."""
+        if backlog is None:
+            return
+        backlog.is_behind = True
+        check_attempt()
+        appended, self._metrics = self._metrics, None
+        with suppress(OSError):
+            if appended is not None:
+                appended.close()
+        try:
+            backlog.write(self.metrics)
+        except OSError as error:
+            raise cannot_write(self.metrics, error) from None
+
     def sync_metrics(self) -> None:
-        """Wait until the disk has the metrics so far. Raise `OSError` if it cannot take them."""
-        if self._metrics is not None:
-            os.fdatasync(self._metrics.fileno())
+        """Wait until the disk has the metrics so far; or note in the `backlog` that it has failed. For any thread."""
+        try:
+            if (file := self._metrics) is not None:
+                os.fdatasync(file.fileno())
+        except (OSError, ValueError):
+            if self.backlog is not None and file is self._metrics:  # else `write_backlog` has closed it
+                self.backlog.is_behind = True
 
     def events(self) -> list[dict[str, Any]]:
         """Return the lines of the metrics that tell of failures and of hosts."""
         with reading(self.metrics), self.metrics.open(errors="replace") as lines:
-            return [json.loads(line) for line in lines if line.startswith(EVENTS_BEGIN)]
+            return [json.loads(line) for line in lines if line.startswith(EVENTS_BEGIN) and line.endswith("\n")]
 
     def show_in_tensorboard(self) -> None:
         """Write the metrics from now on for TensorBoard, too."""
@@ -281,7 +333,7 @@ class RunFolder:
         except BlockingIOError:
             raise UsageError(
                 f"{self.path} is still running: wait until it ends, or stop it first; if its node has failed, remove "
-                f"{self.path / LOCK}"
+                f"{self.path / (JOB_LOCK if is_restarting(self.path) else LOCK)}"
             ) from None
 
     def write_config(self, config: Options) -> None:
@@ -295,7 +347,7 @@ class RunFolder:
                     file.close()
         unwatch_lock(self.path)
         if self._lock is not None:
-            self._lock.release()
+            self._lock.release(self.is_interrupted or is_failure(sys.exception()))
         self._metrics = self._scalars = self._lock = None
 
     def write_summary(self, summary: dict[str, Any]) -> None:

@@ -5,15 +5,19 @@
 
 Files, manifest and loader are those of checkpoint.py; constant frozen weights stay in the run's folder. A keeper drops
 a snapshot only when a later one has its manifest and yet another one begins. So it holds two.
+
+When a job ends, `run` lets the keepers write the newest snapshot to the disk, and adds the manifest.
 """
 
 import json
 import os
 import select
+import shutil
 import signal
 import socket
 import threading
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,10 +28,13 @@ import numpy as np
 from mpitrain.engines.agreement import TREE, first_text, from_rank_0, gathered_values, text_of
 from mpitrain.engines.watch.endings import say_last
 from mpitrain.errors import UsageError
-from mpitrain.launch.attempt import Address, Attempt
-from mpitrain.launch.hub import keepers_of, read_note, write_note
+from mpitrain.launch.attempt import Attempt
+from mpitrain.launch.handshake import Address
+from mpitrain.launch.hub import Hub, keepers_of, read_note, write_note
 from mpitrain.launch.keeper import KeeperConnection, Name
+from mpitrain.launch.machine_faults import FOLDER_GONE
 from mpitrain.log import logger
+from mpitrain.training.store.backlog import Backlog
 from mpitrain.training.store.checkpoint import (
     Checkpoint,
     Manifests,
@@ -37,9 +44,11 @@ from mpitrain.training.store.checkpoint import (
     file_content,
     gather_written,
     newest,
+    seal,
 )
 from mpitrain.training.store.damage import Damaged
-from mpitrain.training.store.rank_files import AHEAD, RankFile, RankFiles
+from mpitrain.training.store.folder_lock import is_gone
+from mpitrain.training.store.rank_files import AHEAD, RankFile, RankFiles, file_name
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import Work, World
 
@@ -141,21 +150,31 @@ def homes_of(hostnames: Sequence[str], keepers: Sequence[tuple[Address, bool]]) 
 
 
 class SnapshotWriter:
-    """Takes the snapshots of a `run`, one at a time. `manifests` describe them.
+    """Takes the snapshots of a `run` that goes on from a `step`, one at a time. `manifests` describe them.
 
     A snapshot that fails is no error: the earlier one stays, and `run` finds the host that was the cause.
     """
 
-    def __init__(self, world: World, attempt: Attempt, run: RunFolder, manifests: Manifests):
+    def __init__(self, world: World, attempt: Attempt, run: RunFolder, manifests: Manifests, step: int):
         self.world, self._attempt, self._run, self._manifests = world, attempt, run, manifests
-        self._kept = from_rank_0(world, lambda: (_newest_note(attempt, run) or {}).get("name", ""))
+        self._kept = from_rank_0(world, partial(self._name_in_use, step))
         self._count = 0
         self._keepers: list[Address] = []  # this and the next on rank 0
         self._homes: list[tuple[int, int]] = []
         self._own: list[Address] = []  # the keepers of this rank
         self._connection: KeeperConnection | None = None
         self._syncing: Work
+        self._logged = 0  # the size of the metrics when the latest snapshot began
         self._taking: tuple[Origin, Name, Written, str] | None = None  # the last is its fault
+
+    def _name_in_use(self, step: int) -> str:
+        """Return the name of the snapshot from which the run goes on; "" if none. No other may become a checkpoint."""
+        note = _newest_note(self._attempt, self._run)
+        if note is not None and note["manifest"]["step"] == step:
+            return str(note["name"])
+        with suppress(OSError):
+            write_note(self._attempt, NEWEST, None, name_of(self._run))
+        return ""
 
     @property
     def is_taking(self) -> bool:
@@ -181,7 +200,8 @@ class SnapshotWriter:
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
         """Give this rank's `state` to its keeper, which then sends the copy. Afterwards it may change. Collective."""
         self._count += 1
-        if self.world.rank == 0:  # else the loss of this host could take lines that no step will write again
+        if self._run.backlog is not None:  # else the loss of this host could take lines that no step will write again
+            self._logged = self._run.backlog.end
             self._syncing = self.world.background(self._run.sync_metrics)
         name = Name(name_of(self._run), f"{self._attempt.number}.{self._count}", str(self.world.rank))
         state, written, fault = self._manifests.without_frozen(state), Written(self.world.rank), ""
@@ -251,19 +271,29 @@ class SnapshotWriter:
         table = np.array([(0, one.rank, one.checksum, one.nbytes) for one in written], np.int64)
         keepers = Keepers(self._attempt, self._keepers)
         files = KeptRankFiles(name, keepers, np.array(self._homes), [self._run.checkpoints], table)
-        note = {
+        note: dict[str, Any] = {
             "name": name.snapshot,
             "keepers": [keeper[:2] for keeper in self._keepers],
             "homes": self._homes,
             "schema": self._manifests.schema.decode(),
-            "manifest": self._manifests.of(origin, files, written),
+            "backlog": self._backlog(),
         }
         try:
-            self._syncing.wait()
+            note["manifest"] = self._manifests.of(origin, files, written)
             write_note(self._attempt, NEWEST, note, name.run)
-        except OSError as error:
+        except (OSError, UsageError) as error:
             return str(error)
         return ""
+
+    def _backlog(self) -> list[Any] | None:
+        """Return what the disk lacks of the run's files up to this snapshot, if anything."""
+        backlog = self._run.backlog
+        assert backlog is not None
+        self._syncing.wait()
+        if backlog.is_behind:
+            return backlog.to_json(self._logged)
+        backlog.forget_until(self._logged)
+        return None
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -291,6 +321,7 @@ def newest_state(world: World, run: RunFolder, attempt: Attempt | None) -> Check
         if note is None or note["manifest"]["step"] <= max(run.saved_steps, default=-1):
             return None
         manifest.update(note.pop("manifest"))
+        _write_backlog(run, note.pop("backlog"))
         living = {address[:2]: address for address, _ in keepers_of(attempt)}
         return note | {"keepers": [living.get(tuple(one)) for one in note["keepers"]], "step": manifest["step"]}
 
@@ -306,3 +337,40 @@ def newest_state(world: World, run: RunFolder, attempt: Attempt | None) -> Check
             logger.warning("the snapshot of step %d is lost, so the last checkpoint serves: %s", note["step"], error)
         return newest(world, run)
     return found._replace(schema_json=note["schema"].encode(), is_snapshot=True)
+
+
+def _write_backlog(run: RunFolder, values: Sequence[Any] | None) -> None:
+    run.write_backlog(None if values is None else Backlog.from_json(*values))
+
+
+def save_as_checkpoint(
+    hub: Hub, run: RunFolder, note: Mapping[str, Any], is_over: Callable[[Collection[str]], bool]
+) -> None:
+    """Let the keepers write the snapshot of a hub's `note`, all at once, and seal it. Earlier checkpoints stay.
+
+    `is_over` is as for `Hub.ask`. Raise `UsageError` or `OSError` if a part is lost, or the disk does not take it.
+    """
+    manifest = note["manifest"]
+    path = run.checkpoints / str(manifest["step"])
+    if is_gone(run.path):
+        raise UsageError(FOLDER_GONE)
+    shutil.rmtree(path, ignore_errors=True)
+    _write_backlog(run, note["backlog"])
+    path.mkdir(parents=True, exist_ok=True)
+    left = dict(RankFiles.listed([path], manifest["files"]).table[:, 1:3].tolist())  # the checksums, by rank
+    fault = ""
+    for copy in (0, 1):
+        orders = defaultdict[str, list[tuple[Name, int, str]]](list)
+        for rank, checksum in left.items():
+            hostname = note["keepers"][note["homes"][rank][copy]][0]
+            name = Name(name_of(run), note["name"], str(rank))
+            orders[hostname].append((name, checksum, str(path / file_name(rank, checksum))))
+        for hostname, faults in hub.ask(orders, is_over).items():
+            for (name, _, _), text in zip(orders[hostname], faults or (), strict=False):
+                fault = text or fault
+                if not text:
+                    del left[int(name.part)]
+    if left:
+        shutil.rmtree(path, ignore_errors=True)
+        raise UsageError(fault or f"no host that answers has the part of rank {min(left)}")
+    seal(path, manifest, note["schema"].encode())

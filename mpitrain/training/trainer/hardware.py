@@ -11,6 +11,7 @@ allreduces. Else rank 0 gathers the hashes, and the majority is right.
 """
 
 import os
+import pickle
 import re
 import socket
 from collections import Counter, defaultdict
@@ -26,8 +27,9 @@ import numpy as np
 
 from mpitrain.array import Array, to_host
 from mpitrain.data.samples.batch import Batch, count_samples
-from mpitrain.engines.agreement import differs, from_rank_0, gathered_values
+from mpitrain.engines.agreement import differs, first_rank, from_rank_0, gathered_values, vector_from
 from mpitrain.engines.cores import blas_threads, instruction_set
+from mpitrain.generators import put_back
 from mpitrain.launch.environment import environment_rank
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
@@ -49,6 +51,9 @@ ROW = 1023
 PREDICTIONS, MOST_SAMPLES = 256, 4
 """The size of the microbatch that cores are compared on: about so many predictions, of at most so many samples."""
 
+REPEATS = 16
+"""How often a comparison of cores is repeated after a difference."""
+
 NAMED = 8
 """The most hosts that a line names."""
 
@@ -67,12 +72,14 @@ class Vote(NamedTuple):
 
 class Dissent(NamedTuple):
     """The `ranks` of the job that differ first, and their `hostnames`. Unless they are `outvoted`, none is known to be
-    right; `voters` are the most ranks that were compared with each other there."""
+    right; `voters` are the most ranks that were compared with each other there. It has come again in so many
+    `repeats`."""
 
     ranks: list[int]
     hostnames: list[str]
     outvoted: bool
     voters: int
+    repeats: int = 0
 
     def __str__(self) -> str:
         hosts = list(dict.fromkeys(self.hostnames))
@@ -168,22 +175,41 @@ class Comparisons:
         return trainer.mesh.sides["data"] > 1 and not trainer.description.own_step and trainer.held_out_count > 0
 
     def of_cores(self) -> tuple[Dissent | None, bool]:
-        """Compare what all replicas compute of one microbatch.
+        """Compare what all replicas compute of one microbatch. After a difference, repeat that `REPEATS` times.
 
-        Also return False if that shows nothing, since no two ranks agree, and none with itself when it is repeated.
+        Also return False if the program is at fault: three or more ranks have no majority; or ranks of the majority
+        cannot repeat their results; or neither of two can.
         """
-        hashes = self._compute()
-        if (found := self._vote(("data",), hashes)) is None or found.outvoted:
-            return found, True
-        is_steady = self._compute() == hashes and _rank_in_job(self.trainer) in found.ranks
-        return found, found.voters == 2 and bool(self.trainer.world.allreduce(np.array([int(is_steady)]), "max")[0])
+        world, hashes = self.trainer.world, self._compute()
+        if (found := self._vote(("data",), hashes)) is None:
+            return None, True
+        if not found.outvoted and found.voters > 2:
+            return found, False
+        repeats, is_steady = 0, True
+        for _ in range(REPEATS):
+            repeated = self._compute()
+            is_steady &= repeated == hashes
+            again = self._vote(("data",), repeated)
+            repeats += again is not None and not set(again.ranks).isdisjoint(found.ranks)
+        is_named = _rank_in_job(self.trainer) in found.ranks
+        if found.outvoted:  # the other ranks of its replica get the numbers of a wrong core
+            replica = self.trainer.mesh[tuple(side for side in SIDES if side != "data")]
+            is_spoiled = first_rank(replica, is_named) is not None
+            is_telling = first_rank(world, not is_steady and not is_spoiled) is None
+        else:
+            is_telling = first_rank(world, is_steady and is_named) is not None
+        return found._replace(repeats=repeats), is_telling
 
     @cached_property
     def _batch(self) -> Batch:
+        """The first replica's microbatch: a data set may give each reader other numbers. Collective."""
         trainer, batches = self.trainer, self.trainer.batches
         usual = batches.global_batch // (trainer.options.parts or batches.ranks * batches.microbatches)
         count = min(max(2, min(PREDICTIONS // trainer.positions, MOST_SAMPLES, usual)), trainer.held_out_count)
-        return batches.held_out(slice(0, count))
+        with put_back():  # the training draws what it would draw without --survive
+            batch = batches.held_out(slice(0, count))
+        sent = vector_from(trainer.mesh["data"], np.frombuffer(pickle.dumps(batch), np.uint8))
+        return pickle.loads(sent.tobytes())
 
     def _compute(self) -> dict[int, int]:
         """Pass the microbatch forward and backward, and return the hashes of the results by their places."""

@@ -1,0 +1,68 @@
+"""Errors that only a machine causes. Under --survive they count as a rank's death, though they come as exceptions."""
+
+import errno
+import os
+import re
+from collections.abc import Iterator
+
+from mpitrain.errors import UsageError
+from mpitrain.escaping import visible
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
+
+OF_THE_SYSTEM = {
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS), "disk"),
+    **dict.fromkeys((errno.ESTALE, errno.EIO), "here"),
+}
+"""The causes (roll.py) by the number of an error."""
+
+FOLDER_GONE = "the folder is gone"
+"""The reason in the line of a write that has found its disk absent."""
+
+OF_LIBRARIES = {
+    "here": (
+        r"cudaError(ECCUncorrectable|NvlinkUncorrectable|Contained|DevicesUnavailable|NoDevice|Unknown)\b"
+        r"|CUDA_ERROR_(ECC_UNCORRECTABLE|NVLINK_UNCORRECTABLE|CONTAINED|DEVICE_UNAVAILABLE|NO_DEVICE|UNKNOWN)\b"
+        r"|uncorrectable (ECC|NVLink) error|CUDA error: unknown error|GPU is lost"
+    ),
+    "elsewhere": r"NCCL_ERROR_(SYSTEM|REMOTE)_ERROR|nccl(System|Remote)Error",
+}
+"""What CuPy, PyTorch and NVML say, by cause. A bad address or a failed launch is missing: programs cause those, too."""
+
+
+def cause_of(error: BaseException | None) -> str:
+    """Return the cause (roll.py) if a machine has caused an `error`, or one that it was raised from; else ""."""
+    for one in _chain(error):
+        if isinstance(one, OSError) and one.errno in OF_THE_SYSTEM:
+            return OF_THE_SYSTEM[one.errno]
+        if isinstance(one, UsageError):  # of another rank's error, only the line is left
+            reasons = {os.strerror(number): cause for number, cause in OF_THE_SYSTEM.items()} | {FOLDER_GONE: "disk"}
+            for cause in (cause for reason, cause in reasons.items() if re.search(rf"[:(\]] ?{reason}", str(one))):
+                return "elsewhere" if one.agreed and cause == "here" else cause
+        elif isinstance(one, RuntimeError) or type(one).__name__.startswith("NVML"):
+            for cause in (cause for cause, pattern in OF_LIBRARIES.items() if re.search(pattern, str(one))):
+                return cause
+    return ""
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and those that led to it, as a traceback shows them."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ if error.__suppress_context__ else error.__context__
+
+
+def report_machine_fault(error: BaseException | None) -> bool:
+    """Tell `run --survive` if a machine has caused an `error` that ends this rank. Return whether that is so."""
+    if current_attempt() is None or not isinstance(error, Exception) or not (cause := cause_of(error)):
+        return False
+    text = str(error).partition(";")[0] if isinstance(error, UsageError) else f"{type(error).__name__}: {error}"
+    tell(f"broken {cause} {visible(text.splitlines()[0][:500])}")
+    return True
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether a restart may follow an `error`: one of a machine, or of MPI, whose peer may have died."""
+    return current_attempt() is not None and (bool(cause_of(error)) or type(error).__module__.startswith("mpi4py"))

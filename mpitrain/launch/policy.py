@@ -1,0 +1,417 @@
+"""What `mpitrain run --survive` does next: one state machine, from events to actions.
+
+              Ended              Called                 Answered              Answered, DiskTried, Tick
+    RUNNING --------> CALLING ----------> JUDGING ----------------> CHOOSING ---------------------------> RUNNING
+                      who else is gone?   log in to the doubtful    wait for spares, hosts and the disk
+
+Each phase may lead to ENDED. While ranks run, their roll (roll.py) finds the failure; pool.py keeps the account of the
+hosts. None of the three has a socket, a process or a clock: time is a `Tick` for each second in which `run` ran.
+So restarts.py and the simulation in the tests run the same policy.
+"""
+
+import json
+import math
+import os
+import signal
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from mpitrain.launch import events
+from mpitrain.launch.hosts import Host, ranks_of
+from mpitrain.launch.pool import HostPool
+from mpitrain.launch.roll import HOST_LOST, Cause, Expected, Failure, Roll, Verdict
+from mpitrain.launch.times import TIMES, pause_for_disk
+
+FRUITLESS, FRUITLESS_WITH_LOSSES = 2, 8
+"""How many restarts in a row may bring no progress: on the same hosts, and in all."""
+
+NAMED = 8
+"""The most hosts that a line names."""
+
+REGROUP = Verdict(os.EX_TEMPFAIL, "more hosts are ready")
+"""Ends an attempt at a snapshot, so that the next one can have more ranks."""
+
+
+class Terms(NamedTuple):
+    """What a job has, and what it needs.
+
+    Attributes:
+        hosts: Those that it begins with. If only the launcher knows them, they count as one, whose name is "".
+        spares: The others.
+        fits: Says whether its training can run on so many ranks. None for a program, whose `fit` tells.
+        wait_for_hosts: The seconds of that option.
+        between_logins: Seconds between two tries of a host that is away.
+        spares_option: The option that would give it spares.
+        home: The names of the host of `run`.
+    """
+
+    hosts: Sequence[Host]
+    spares: Sequence[Host] = ()
+    fits: Callable[[int], bool] | None = None
+    wait_for_hosts: int = TIMES.wait_for_hosts
+    between_logins: int = TIMES.next_login
+    spares_option: str = "--spare-hosts"
+    home: Collection[str] = ()
+
+
+class Phase(Enum):
+    RUNNING = auto()
+    CALLING = auto()
+    JUDGING = auto()
+    CHOOSING = auto()
+    ENDED = auto()
+
+
+class Policy:
+    """The decisions of one job. Give `handle` each event, first `Begun`, and carry out its actions."""
+
+    def __init__(self, terms: Terms):
+        self.terms = terms
+        self.pool = HostPool(terms.hosts, terms.spares, self._can_run_on)
+        self.phase = Phase.RUNNING
+        self.now = 0
+        self._actions: list[events.Action] = []
+        self._multiple = 0  # of ranks, as a program's trainings need it; 0 before the first
+        self._signal = 0
+        self._fruitless = Counter[bool]()  # restarts since the last progress, by whether the hosts changed since
+        self._cuts: dict[tuple[str, str], int] = {}  # the tick of each link's latest report
+        self._parted: set[str] = set()  # the hosts that are away for a cut link
+        self._probed: set[str] = set()  # the hosts whose logins are under way
+        self._folders: set[str] = set()  # all that ranks have opened
+        self._open: set[str] = set()
+        self._has_trained = False
+        self._disk_since: int | None = None  # the tick since which the disk has failed
+        self._broken: set[str] = set()  # the hosts with a broken part that have not trained since
+        # The attempt
+        self._number = 0
+        self._working = terms.hosts
+        self._roll = Roll(Expected(0))
+        self._verdict = Verdict(0)
+        self._interrupted: set[str] = set()  # the folders that it has yet to continue
+        self._has_progressed = self._has_strayed = False
+        # The restart
+        self._reason = ("", "")  # its kind and its line
+        self._awaited: set[str] = set()  # the hosts whose logins it waits for
+        self._gone: list[str] = []
+        self._sound: set[str] = set()
+        self._deadline: int | None = None  # of the wait for hosts
+        self._not_before: float = 0
+        self._is_waiting = self._has_disk = False
+
+    def handle(self, event: events.Event) -> list[events.Action]:
+        """Take in an event, and return what is to be done, in order."""
+        if self.phase is Phase.ENDED:
+            return []
+        while self._roll.news:
+            self._hear(*self._roll.news.popleft())
+        match event:
+            case events.Begun():
+                self._probe((host.name for host in self.terms.spares), is_awaited=False)
+                self._start(self._working)
+            case events.Started(roll):
+                self._roll = roll
+                roll.restarts = self._restarts
+            case events.Tick():
+                self._tick()
+            case events.Signalled(number):
+                self._signal = self._signal or number
+            case events.LinkCut(first, second):
+                self._cuts[first, second] = self.now
+            case events.Ended(verdict):
+                self._attempt_ended(verdict)
+            case events.Called(ended, silent):
+                self._doubt(ended, silent)
+            case events.Answered():
+                self._take_answer(event)
+            case events.DiskTried(fault):
+                self._has_disk = not fault
+                self._not_before = self._wait_for_disk(fault) if fault else 0
+        self._advance()
+        actions, self._actions = self._actions, []
+        return actions
+
+    @property
+    def _restarts(self) -> bool:
+        return bool(self.terms.fits or self._multiple)
+
+    def _can_run_on(self, ranks: int) -> bool:
+        return self.terms.fits(ranks) if self.terms.fits else ranks % (self._multiple or 1) == 0
+
+    def _advance(self) -> None:
+        """Go on to the next phase, if nothing is awaited."""
+        if self._signal and self.phase not in (Phase.RUNNING, Phase.ENDED):
+            code = os.EX_TEMPFAIL if self._signal == signal.SIGUSR1 else 128 + self._signal
+            self._end(code, "interrupted in a restart")
+        if self.phase is Phase.JUDGING and not self._awaited:
+            self._judge()
+        if self.phase is Phase.CHOOSING and not self._awaited and self.now >= self._not_before:
+            self._choose()
+
+    def _end(self, code: int, line: str) -> None:
+        self.phase = Phase.ENDED
+        self._actions += [events.Save(), events.End(Verdict(code, line))]
+
+    # While ranks run
+
+    def _start(self, hosts: Sequence[Host]) -> None:
+        self.phase = Phase.RUNNING
+        self._number += 1
+        self._working = hosts
+        self._roll = Roll(Expected(0))
+        self._interrupted = set(self._open)
+        self._has_progressed = self._has_strayed = False
+        self._actions.append(events.Start(self._number, hosts, self.pool.compares_cores))
+
+    def _hear(self, word: str, rest: str) -> None:
+        """Take in a line of the roll's news."""
+        if word == "fit":
+            self._multiple = math.lcm(self._multiple or 1, int(rest))
+        elif word == "opened":
+            self._open_folder(json.loads(rest))
+        elif word == "trains":
+            self._has_trained = True
+            self._broken -= dict(self._working).keys()
+            self._actions.append(events.KeepOptions(json.loads(rest)))
+        elif word == "closed":
+            self._open.discard(json.loads(rest))
+            self._actions.append(events.Unlock(json.loads(rest)))
+        elif word == "acquitted":
+            self.pool.acquit()
+        else:
+            self._has_progressed = True
+            self.pool.confirm(self._working)
+            could_grow = self.pool.fitting(self.pool.ready.total()) > ranks_of(self._working)
+            if word == "snapshot" and could_grow and not (self._signal or self._has_strayed or self._roll.is_doomed):
+                self._roll.verdict = REGROUP
+
+    def _open_folder(self, folder: str) -> None:
+        if folder in self._interrupted:
+            self._interrupted.clear()
+            self._has_strayed = False
+        elif self._interrupted and folder not in self._folders and not self._has_strayed:
+            self._has_strayed = True
+            left = sorted(self._interrupted)
+            line = (
+                f"the program has begun the new folder {folder}, and does not continue {left[0]}: expected the same "
+                f"folder in each start, without a date or a random part in its name"
+            )
+            self._actions += [events.Say(line), events.Save(), *map(events.Unlock, left)]
+            self._open -= self._interrupted
+        self._folders.add(folder)
+        self._open.add(folder)
+        self._actions.append(events.Lock(folder))
+
+    def _tick(self) -> None:
+        self.now += 1
+        self._cuts = {link: tick for link, tick in self._cuts.items() if self.now - tick <= TIMES.cut_report}
+        self._parted &= {one for link in self._cuts if any(end in self.pool.ready for end in link) for one in link}
+        if self.now % self.terms.between_logins == 0:
+            self._probe((name for name in self.pool.away if name not in self._parted), is_awaited=False)
+        if self._cuts and self.phase is Phase.RUNNING and self._restarts:
+            self._check_links()
+
+    def _check_links(self) -> None:
+        """Fail over a cut link if ranks wait at both of its ends. Else MPI may have another way, or no need of it."""
+        working = dict(self._working)
+        for link in self._cuts:
+            if all((one in working or "" in working) and self._roll.is_stalled(one) for one in link):
+                line = "the link between the hosts {} and {} is cut".format(*sorted(link))
+                return self._roll.fail(Failure(Cause.CUT, line, link))
+
+    # Logins
+
+    def _probe(self, names: Iterable[str], is_awaited: bool) -> None:
+        names = list(names)
+        if is_awaited:
+            self._awaited.update(names)
+        if new := [name for name in names if is_awaited or name not in self._probed]:
+            self._probed.update(new)
+            self._actions.append(events.Probe(new, is_awaited))
+
+    def _take_answer(self, answer: events.Answered) -> None:
+        name, pool = answer.host, self.pool
+        is_doubted = self.phase is Phase.JUDGING and name in self._awaited
+        self._probed.discard(name)
+        self._awaited.discard(name)
+        if not answer.fault:
+            self._sound.add(name)
+            if name in pool.away and name not in self._parted:
+                pool.take_back(name)
+                self._actions.append(events.Say(f"host {name} answers again, and is a spare", "host"))
+        elif is_doubted:
+            self._gone.append(name)
+        elif name in pool.ready and (self.phase is Phase.CHOOSING or name not in dict(self._working)):
+            pool.lose(name, is_alone=False)
+            reason = answer.fault.removeprefix(f"host {name}: ")
+            self._actions.append(events.Say(f"the spare {name} does not answer, or is unfit: {reason}", "host"))
+        if answer.is_final and name in pool.away:
+            pool.leave_out(name)
+
+    # After an attempt
+
+    def _attempt_ended(self, verdict: Verdict) -> None:
+        self._verdict = verdict
+        if self._has_progressed and not self._has_strayed:
+            self._fruitless.clear()
+            self._disk_since = None
+        self._sound = {host.name for host in self._working}
+        self._deadline = None
+        self._not_before = 0
+        self._has_disk = False
+        self._actions.append(events.Fence())
+        if verdict is REGROUP:
+            self.phase = Phase.CHOOSING
+            self._reason = "host", "the job takes hosts back after a snapshot"
+        elif verdict.code in (0, os.EX_TEMPFAIL) or self._signal or not self._restarts:
+            self._end(*verdict)
+        else:
+            self.phase = Phase.CALLING
+            self._actions.append(events.CallKeepers(but=self._hosts_of(Cause.LOST, Cause.UNSTARTED)))
+
+    def _hosts_of(self, *causes: Cause) -> Sequence[str]:
+        """Return the hosts of the attempt's failure, if it has one of these causes."""
+        failure = self._roll.failure
+        return failure.hosts if failure is not None and failure.cause in causes else ()
+
+    def _doubt(self, ended: Collection[str], silent: Collection[str]) -> None:
+        """Take hosts whose keepers are `silent` for lost, and log in to those that may be.
+
+        A keeper may also have `ended` with its login, and a launcher may fail to start for any reason.
+        """
+        roll, known = self._roll, {"", *self._hosts_of(Cause.LOST), *self.terms.home}
+        doubtful = {*ended, *self._hosts_of(Cause.UNSTARTED), *roll.awaited_hosts, *roll.expected.unwatched}
+        others = [name for name in self.pool.ready if name not in known]
+        self.phase = Phase.JUDGING
+        self._gone = [name for name in others if name in silent and name not in doubtful]
+        self._probe((name for name in others if name in doubtful), is_awaited=True)
+
+    def _failure(self) -> Failure | None:
+        """Return the failure of the machine that has ended the attempt; None for an error of the program."""
+        roll, code = self._roll, self._verdict.code
+        if roll.failure is not None:
+            return roll.failure
+        if roll.has_unseen_death(code) and (self._open or roll.expected.unwatched):
+            return Failure(Cause.DIED, f"a rank has died, and the launcher has ended with code {code}")
+        if broken := sorted(self._broken & dict(self._working).keys()):  # the error may be that it has no GPU
+            return Failure(Cause.BROKEN, f"the ranks cannot begin since the error on host {broken[0]}", broken[:1])
+        return None
+
+    def _judge(self) -> None:
+        """Deal with the hosts of a failure, and decide whether another attempt is to follow."""
+        pool, failure, gone = self.pool, self._failure(), sorted(self._gone)
+        has_lost_ranks = not dict(self._working).keys().isdisjoint(gone)
+        if failure is None or (failure.cause is Cause.DISK and not self._has_trained):
+            if not has_lost_ranks:
+                return self._end(*self._verdict)
+            failure = None
+        elif has_lost_ranks and failure.cause in (Cause.DIED, Cause.UNSTARTED, Cause.CUT):
+            failure = None  # it has followed from the loss
+        cause, before = failure and failure.cause, pool.ready.total()
+        is_alone = len(gone) + (cause is Cause.LOST) == 1
+        lines = [f"host {name} was lost: it does not answer{pool.lose(name, is_alone)}" for name in gone]
+        lines[NAMED:] = [f"so were {len(gone) - NAMED} more"] * (len(gone) > NAMED)
+        if failure is not None:
+            lines.insert(0, failure.line + self._blame(failure, is_alone))
+        what, has_left_out = "; ".join(lines), pool.ready.total() < before
+        self._broken.update(self._hosts_of(Cause.BROKEN))
+        self._sound &= pool.ready.keys()
+        self._reason = "failure", what
+        self.phase = Phase.CHOOSING
+        if cause is Cause.DISK:
+            self._not_before = self._wait_for_disk(what)
+        elif cause is Cause.WRONG_CORE and not has_left_out and pool.compares_cores:
+            self._end(HOST_LOST, f"{what}; expected --hosts or a SLURM job, so that it can be left out")
+        else:
+            self._count_restart(cause, has_left_out)
+
+    def _count_restart(self, cause: Cause | None, has_left_out: bool) -> None:
+        """End the job if too many restarts in a row have brought no progress."""
+        has_changed_hosts = has_left_out or dict(self.pool.chosen()).keys() != dict(self._working).keys()
+        self._fruitless[False] += 1
+        if (has_changed_hosts and cause is not Cause.UNSTARTED) or cause is Cause.OTHER_RESULTS:
+            self._fruitless = Counter({True: self._fruitless.total()})
+        if self._fruitless[False] > FRUITLESS or self._fruitless.total() > FRUITLESS_WITH_LOSSES:
+            line = f"{self._reason[1]}; the job ends, since {self._fruitless.total() - 1} restarts made no progress"
+            self._end(HOST_LOST if has_left_out else self._verdict.code, line)
+
+    def _blame(self, failure: Failure, is_alone: bool) -> str:
+        """Deal with the hosts of a failure. Return what its line is to add."""
+        pool = self.pool
+        hosts = [name for name in failure.hosts if name in pool.ready]
+        if failure.cause is Cause.LOST or (failure.cause is Cause.UNSTARTED and len(hosts) == 1):
+            return "".join(pool.lose(name, is_alone) for name in hosts)
+        if failure.cause is Cause.CUT and hosts:
+            return f"; the job does without {_named(self._part(failure.hosts))} until it is back"
+        return pool.blame(failure._replace(hosts=hosts), ranks_of(self._working), self._fruitless[False] >= FRUITLESS)
+
+    def _part(self, found: Sequence[str]) -> list[str]:
+        """Send one end of each cut link away, that with the most cuts, and return them. `found` has stalled ranks."""
+        working, ready = dict(self._working), self.pool.ready
+        links = sorted({tuple(sorted(link)) for link in (found, *self._cuts) if all(one in working for one in link)})
+        cuts, parted = Counter(one for link in links for one in link), []
+        for link in links:
+            if all(one in ready for one in link):
+                parted.append(max(link, key=lambda one: (cuts[one], -ready[one], one not in self.terms.home, one)))
+                self.pool.lose(parted[-1], is_alone=False)
+        self._parted.update(parted)
+        return parted
+
+    def _choose(self) -> None:
+        """Start the next attempt once enough hosts and the disk have answered."""
+        hosts = self.pool.chosen()
+        if not hosts:
+            self._wait_for_hosts()
+        elif new := [host.name for host in hosts if host.name not in self._sound]:
+            self._probe(new, is_awaited=True)
+        elif self._is_waiting:
+            self._is_waiting = False
+            self._not_before = self.now + TIMES.settle
+        elif not self._has_disk:
+            self._not_before = math.inf
+            self._actions.append(events.TryDisk())
+        else:
+            kind, what = self._reason
+            self._actions.append(events.Say(f"{what}; {self._going_on(hosts)}", kind))
+            self._start(hosts)
+
+    def _wait_for_hosts(self) -> None:
+        pool, seconds = self.pool, self.terms.wait_for_hosts
+        pool.recall()
+        left = pool.ready.total()
+        needed = f"{pool.least} rank{'s' * (pool.least > 1)}"
+        line = f"{self._reason[1]}; the job needs {needed}, and the hosts that are left have {left}"
+        deadline = self.now + seconds if self._deadline is None else self._deadline
+        if self.now >= deadline or not pool.fitting(left + pool.away.total()):
+            return self._end(HOST_LOST, f"{line}: give it more, or {self.terms.spares_option}")
+        if self._deadline is None:
+            self._probe(pool.away, is_awaited=False)
+            self._actions += [
+                events.Say(f"{line}; it waits up to {seconds} s for more (--wait-for-hosts)"),
+                events.Save(),
+            ]
+        self._deadline = deadline
+        self._is_waiting = True
+        self._not_before = self.now + 1
+
+    def _wait_for_disk(self, fault: str) -> float:
+        """Return the tick at which to try the disk again; or end the job, if it has failed for too long."""
+        if self._disk_since is None:
+            self._disk_since = self.now
+            self._actions.append(events.Say(f"{fault}; the job waits up to {TIMES.disk} s for the disk"))
+        seconds = self.now - self._disk_since
+        if seconds >= TIMES.disk:
+            self._end(2, f"{fault}; the job ends, since the disk has failed for {seconds} s")
+        return self.now + pause_for_disk(seconds)
+
+    def _going_on(self, hosts: Sequence[Host]) -> str:
+        ranks, wanted, before = ranks_of(hosts), self.pool.wanted, dict(self._working)
+        new = [host.name for host in hosts if host.name not in before]
+        of_all = f" of {wanted}" * (ranks < wanted)
+        return f"it goes on with {ranks}{of_all} rank{'s' * (wanted > 1)}" + f", also on {_named(new)}" * bool(new)
+
+
+def _named(hosts: Sequence[str]) -> str:
+    more = f" and {len(hosts) - NAMED} more" * (len(hosts) > NAMED)
+    return f"host{'s' * (len(hosts) > 1)} {', '.join(hosts[:NAMED])}{more}"

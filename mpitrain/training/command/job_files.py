@@ -1,0 +1,147 @@
+"""The files of a job, as `run --survive` keeps them from one attempt to the next: options, and runs' folders."""
+
+import os
+import secrets
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from mpitrain.errors import UsageError
+from mpitrain.files import private_name, write_at_once
+from mpitrain.launch.hub import Hub
+from mpitrain.launch.machine_faults import FOLDER_GONE
+from mpitrain.launch.supervisor import say
+from mpitrain.launch.times import TIMES
+from mpitrain.training.command.config_file import read_options
+from mpitrain.training.store.folder_lock import JOB_LOCK, LockFile, is_gone, is_locked, take_from_ranks
+from mpitrain.training.store.run_folder import SWEEP, RunFolder
+from mpitrain.training.store.snapshots import NEWEST, save_as_checkpoint
+
+NAMED = 3
+"""The most runs that the last line names."""
+
+
+class JobFiles:
+    """The files of one job. Its methods carry out the actions of launch/events.py.
+
+    Args:
+        command: "train", "sweep" or "exec".
+        option_files: The files from which the job takes options.
+        programs: The files of the user's code that it names.
+        has_folder: Whether its command line names the folder of its run.
+
+    Attributes:
+        job: A random name.
+        options: What the `option_files` had at the start, or what the run itself has stored since; by path.
+    """
+
+    def __init__(self, command: str, option_files: Iterable[Path], programs: Iterable[str], has_folder: bool):
+        self.job = secrets.token_hex(8)
+        self._command = command
+        self._has_folder = has_folder
+        self.options: dict[str, dict[str, Any]] = {}
+        for path in option_files:
+            self._read_options(path)
+        self._programs = {name: _content(name) for name in programs}
+        self._locks: dict[str, LockFile] = {}
+        self._folders: dict[str, None] = {}  # all that ranks have opened, in order
+
+    def lock(self, folder: str) -> None:
+        """Keep other jobs out of a folder, if this host sees it."""
+        self._folders[folder] = None
+        if folder not in self._locks:
+            with suppress(OSError):
+                self._locks[folder] = LockFile(Path(folder, JOB_LOCK), f"{self.job}\n")
+
+    def unlock(self, folder: str) -> None:
+        """Let other jobs into a folder."""
+        if folder in self._locks:
+            self._locks.pop(folder).release()
+
+    def close(self) -> None:
+        """Let other jobs into all folders."""
+        for folder in list(self._locks):
+            self.unlock(folder)
+
+    def fence(self) -> None:
+        """Take the folders from the ranks of the last attempt."""
+        for folder in self._locks:
+            take_from_ranks(Path(folder), self.job)
+
+    def keep_options(self, folder: str) -> None:
+        """Read the options that a training of the command line has stored."""
+        if self._command == "train":
+            self._read_options(RunFolder(Path(folder)).config)
+
+    def _read_options(self, path: Path) -> None:
+        with suppress(UsageError):  # there is none yet; or the ranks report it
+            if os.path.isfile(path):
+                self.options[os.path.abspath(path)] = read_options(path, "")
+
+    def command_again(self, command: Sequence[str]) -> Sequence[str]:
+        """Return the ranks' `command` for a later attempt, and say which of its programs have changed."""
+        for name, before in self._programs.items():
+            if (content := _content(name)) != before:
+                self._programs[name] = content
+                say(f"{name} has changed since the job began; the ranks start again with the file as it is now")
+        if self._command == "exec":
+            return command
+        words = [word for word in command if word != "--preflight"]
+        folder = None if self._has_folder else next(iter(self._folders), None)
+        return words if folder is None else [*words, f"--folder={_shown(folder)}"]
+
+    def disk_fault(self) -> str:
+        """Write a little into each folder that is locked. Return what has gone wrong, if anything."""
+        for folder in self._locks:
+            trial = private_name(Path(folder, JOB_LOCK))
+            try:
+                if is_gone(Path(folder)):
+                    return f"cannot write {_shown(folder)}: {FOLDER_GONE}"
+                write_at_once(trial, [b"\n"])
+                trial.unlink()
+            except OSError as error:
+                return f"cannot write {_shown(folder)}: {error.strerror}"
+        return ""
+
+    def save(self, hub: Hub, is_over: Callable[[Collection[str]], bool]) -> None:
+        """Make a checkpoint of each snapshot that is newer than its run's last one. `is_over` is as for `Hub.ask`."""
+        if notes := hub.notes(NEWEST):
+            hub.roll_call(TIMES.ending)  # so that no write waits for a host that is lost
+        for folder, note in notes.items():
+            run, step, was_locked = RunFolder(Path(folder)), note["manifest"]["step"], folder in self._locks
+            try:
+                if not was_locked and (not run.metrics.exists() or is_locked(run.path)):
+                    continue  # the program has removed it, or another job has it now
+                self.lock(folder)
+                if step > max(run.saved_steps, default=-1) and not run.summary.exists():
+                    save_as_checkpoint(hub, run, note, is_over)
+            except (UsageError, OSError) as error:
+                say(f"the snapshot of step {step} of {_shown(folder)} is not saved: {error}")
+            if not was_locked:
+                self.unlock(folder)
+
+    def resume_line(self) -> str:
+        """Return from which steps the runs that have not ended would go on; "" if there are none."""
+        found = []
+        for run in (RunFolder(Path(_shown(folder))) for folder in self._folders):
+            with suppress(UsageError, OSError):
+                if run.metrics.exists() and not run.summary.exists() and not (run.path / SWEEP).exists():
+                    found.append((run.path, max(run.saved_steps, default=0)))
+        if self._command == "train" and found and found[0][1]:
+            return "--resume {} continues from step {}".format(*found[0])
+        named = ", ".join(f"{path} from step {step}" for path, step in found[-NAMED:])
+        return named and f"a new start continues {named}" + f", and {len(found) - NAMED} more" * (len(found) > NAMED)
+
+
+def _content(name: str) -> bytes | None:
+    with suppress(OSError):
+        return Path(name).read_bytes() if os.path.isfile(name) else None
+    return None
+
+
+def _shown(folder: str) -> str:
+    """Return the path of a folder from the working directory, if it is below that."""
+    with suppress(ValueError, OSError):
+        return str(Path(folder).relative_to(Path.cwd()))
+    return folder
