@@ -1,4 +1,10 @@
-"""One-sided access to the memory of real ranks: MPI's windows, open to all as long as they live."""
+"""One-sided access to the memory of real ranks: MPI's windows, open to all as long as they live.
+
+Open MPI's component for UCX ends each atomic operation with a fence, which waits for all pending accesses of the window
+and serves no incoming ones meanwhile. Where UCX works in software, as over TCP, a rank then waits for itself, or two
+wait for each other. So there nothing may be pending at that fence. The setting `osc_ucx_acc_single_intrinsic` is not
+enough: it covers only single integers, and their updates are then not atomic beside those of arrays.
+"""
 
 import os
 import shutil
@@ -67,6 +73,8 @@ class MPIWindow(Window):
                 "windows between nodes, which asynchronous strategies need: this MPI library has none for this "
                 "interconnect with its settings: use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm"
             ) from None
+        self._is_ucx = self._win.Get_name().startswith("ucx window")
+        self._pending: set[int] = set()  # the peers accessed since their last flush
         self.local = np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype)
         self.local[...] = 0
         self._numbers = np.empty(1, dtype), np.empty(1, dtype)  # before and added
@@ -82,15 +90,20 @@ class MPIWindow(Window):
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
         array = self._checked("put", data, peer, offset, written=False)
+        self._pending.add(peer)
         self._win.Put(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
         array = self._checked("get", buffer, peer, offset)
+        self._pending.add(peer)
         self._win.Get(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
         array, how = self._checked("accumulate", data, peer, offset, written=False), operation(op, self._dtype)
         kind, each = MPI._typedict[array.dtype.char], messages.MOST_BYTES // array.itemsize
+        if self._is_ucx:
+            self.flush()
+        self._pending.add(peer)
         for start in range(0, array.size, each):
             piece, at = array[start : start + each], (offset + start) * array.itemsize
             if not may_saturate(how.name, array.dtype):
@@ -106,19 +119,29 @@ class MPIWindow(Window):
         before, added = self._numbers
         added[0] = number
         check_access(self._comm.size, self.local, peer, offset, added)
-        self._win.Fetch_and_op(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
+        if self._is_ucx:  # Fetch_and_op would reach the fence with its addition still pending
+            self.flush()
+            self._win.Get_accumulate(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
+        else:
+            self._win.Fetch_and_op(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
         self.flush(peer)
         return before[0].item()
 
     def flush(self, peer: int | None = None) -> None:
         with WORKS.blocked():  # the peer may wait for a work of ours
-            if peer is None:
-                self._win.Flush_all()
-            else:
+            if peer is not None:
+                self._pending.discard(peer)
                 self._win.Flush(peer)
+            else:
+                # After Flush_all alone, closing a connection of UCX waits for the peer, which may be closing, too.
+                for each in self._pending.copy() if self._is_ucx else ():
+                    self._pending.discard(each)
+                    self._win.Flush(each)
+                self._win.Flush_all()
         self._win.Sync()
 
     def free(self) -> None:
+        self.flush()
         self.local, self._reached = np.empty(0, self._dtype), []
         with WORKS.blocked():
             self._win.Unlock_all()
