@@ -54,3 +54,14 @@ def test_every_call_takes_more_than_2_gib(launch):
     job = launch(2, Path(__file__).parent / "support/any_size.py")
     _, err = job.communicate(timeout=600)
     assert job.returncode == 0, err
+
+
+@pytest.mark.jobs
+@pytest.mark.parametrize("has_extension", [True, False])
+def test_collectives_on_arm_need_no_shared_window(launch, has_extension):
+    """Open MPI's component rdma makes none. The ranks only believe that they are on ARM."""
+    program = "import platform, sys; platform.machine = lambda: 'aarch64'"
+    program += "" if has_extension else "; sys.modules['mpitrain.kernels._native'] = None"
+    job = launch(3, "-c", program + SUMS, OMPI_MCA_osc="rdma", MPITRAIN_KERNELS="auto")
+    out, err = job.communicate(timeout=60)
+    assert (job.returncode, out) == (0, "shared\n"), err
