@@ -121,6 +121,8 @@ def plan(
     needs = {**launch.environment, "MPITRAIN_TERMINAL": terminal}
     unset = {name: value for name, value in needs.items() if name not in environment}
     command = (*slurm.without_task(environment), *launch.command, *program)
+    if nodes and "SLURM_GPUS" in environment and "SLURM_GPUS_PER_NODE" in environment:
+        command = ("env", "-u", "SLURM_GPUS", *command)  # with both, SLURM may reject nodes that have enough GPUs
     return replace(launch, command=command, environment=unset, ranks=ranks, per_node=per_node)
 
 

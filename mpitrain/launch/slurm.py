@@ -2,7 +2,9 @@
 
 import re
 import shutil
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 
 from mpitrain.allowance import (
     hardware_threads,
@@ -17,6 +19,9 @@ from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
 """What srun tells one task, and the tasks of another step must not inherit from a shell of `srun --pty`."""
+
+_OF_GPUS = r"SLURM_(GPUS|GPUS_PER_\w+|\w+_PER_(GPU|TRES)|(GPU|TRES|GRES)_\w+)"
+"""The variables from which srun takes the job's options for GPUs."""
 
 
 def kinds() -> frozenset[str]:
@@ -57,14 +62,18 @@ def srun(
         options.append(f"--cpus-per-task={max(1, min(each, sum(cpus) // ranks)) if cpus else each}")
     elif per_node is not None and cpus:  # the ranks of a node share its CPUs
         options.append(f"--cpus-per-task={max(1, min(cpus) // per_node)}")
-    if per_node is not None:
+    if per_node is not None and not _tasks_per_gpu(environment):  # srun refuses the two together
         options.append(f"--ntasks-per-node={per_node}")
     if cpus and (ranks > sum(cpus) or (per_node or 0) > min(cpus)):
         options.append("--overcommit")
     if environment.get("SLURM_EXPORT_ENV", "ALL") != "ALL":  # srun would inherit `sbatch --export=NONE`
         options.append("--export=ALL")
-    if nodes or "SLURM_STEP_ID" in environment:  # a step that has failed, or that of `srun --pty`, holds the cores
-        options.append("--overlap")
+    # SLURM 22.05 miscounts the GPUs of an overlapping step that gives only their total, and refuses it.
+    has_only_total = "SLURM_GPUS" in environment and "SLURM_GPUS_PER_NODE" not in environment
+    if (nodes and not has_only_total) or "SLURM_STEP_ID" in environment:
+        options.append("--overlap")  # a step that has failed, or that of `srun --pty`, holds the cores
+    if nodes and environment.get("SLURM_DISTRIBUTION", "").startswith("arbitrary"):  # it wants a name for each task
+        options.append("--distribution=block")
     if nodes:
         options += [f"--nodes={len(nodes)}", f"--nodelist={','.join(nodes)}"]
     return ("srun", *options, "-n", str(ranks))
@@ -74,8 +83,9 @@ def beside_ranks(environment: Mapping[str, str], nodes: Sequence[str]) -> tuple[
     """Return the command that starts one process on each of some `nodes`. They outlive each other, and hold nothing."""
     count = len(nodes)
     return (
-        *without_task(environment), "srun", "--overlap", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none",
-        "--export=ALL", "--cpu-bind=none", "--mem=0", "--job-name=keeper", "--ntasks-per-node=1",
+        *without_task(environment), *_without([name for name in environment if re.fullmatch(_OF_GPUS, name)]),
+        "srun", "--overlap", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none",
+        "--export=ALL", "--cpu-bind=none", "--mem=0", "--gres=none", "--job-name=keeper", "--ntasks-per-node=1",
         f"--nodes={count}", f"--ntasks={count}", f"--nodelist={','.join(nodes)}",
     )  # fmt: skip
 
@@ -101,7 +111,48 @@ def narrowed(environment: Mapping[str, str], nodes: Sequence[Host], cpus: Mappin
         "SLURM_TASKS_PER_NODE": ",".join(str(node.ranks) for node in nodes),
         "SLURM_JOB_CPUS_PER_NODE": ",".join(str(cpus.get(node.name, node.ranks)) for node in nodes),
     }  # fmt: skip
-    return {name: str(value) for name, value in values.items() if name in environment}
+    gpus = _narrowed_gpus(environment, nodes) if "SLURM_GPUS" in environment else {}
+    return {name: str(value) for name, value in values.items() if name in environment} | gpus
+
+
+def _narrowed_gpus(environment: Mapping[str, str], nodes: Sequence[Host]) -> dict[str, str]:
+    """Return the variables that ask for the GPUs of some `nodes`, in a job of `--gpus=[type:]number,...`.
+
+    To unset SLURM_GPUS would not help: a step that names no GPUs gets the job's total from the controller.
+    """
+    held, counts = _gpus_of_nodes(environment), {}
+    for prefix, total in re.findall(r"([^,]+:)?(\d+)(?:,|$)", environment["SLURM_GPUS"]):
+        share = max(1, int(total) // int(environment.get("SLURM_JOB_NUM_NODES", len(nodes))))
+        each = [held[node.name][prefix] if node.name in held else share for node in nodes]
+        if tasks := _tasks_per_gpu(environment):  # srun would start further tasks for further GPUs
+            each = [min(count, -(-node.ranks // tasks)) for count, node in zip(each, nodes, strict=True)]
+        if any(each):
+            counts[prefix] = each
+    variables = {"SLURM_GPUS": ",".join(f"{prefix}{sum(each)}" for prefix, each in counts.items())}
+    if all(len(set(each)) == 1 for each in counts.values()):
+        variables["SLURM_GPUS_PER_NODE"] = ",".join(f"{prefix}{each[0]}" for prefix, each in counts.items())
+    return variables if counts else {}
+
+
+def _gpus_of_nodes(environment: Mapping[str, str]) -> dict[str, Counter[str]]:
+    """Count this job's GPUs on each node: all under "", and by "type:". Return nothing if SLURM does not answer."""
+    job, lists = environment.get("SLURM_JOB_ID", ""), defaultdict(list)
+    held: dict[str, Counter[str]] = {}
+    with suppress(UsageError):
+        records = answer("scontrol", "--details", "show", "job", job)[1]  # an array lists other tasks, too
+        record = f"\n{records}".partition(f"\nJobId={job} ")[2].partition("\nJobId=")[0]
+        for listed, resources in re.findall(r"\bNodes=(\S+) CPU_IDs=.* GRES=(\S*)", record):
+            for prefix, count in re.findall(r"\bgpu:([^:,(]+:)?(\d+)\(", resources):
+                lists[prefix, int(count)].append(listed)
+        for (prefix, count), parts in lists.items():
+            for name in nodes_of_job({"SLURM_JOB_NODELIST": ",".join(parts)}):
+                held.setdefault(name, Counter()).update({"": count, prefix: count})
+    return held
+
+
+def _tasks_per_gpu(environment: Mapping[str, str]) -> int:
+    """Return the job's --ntasks-per-gpu; 0 if it has none."""
+    return int(environment.get("SLURM_NTASKS_PER_GPU") or environment.get("SLURM_NTASKS_PER_TRES") or 0)
 
 
 def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:
@@ -143,4 +194,9 @@ def limits_memory(partitions: str) -> bool:
 def without_task(environment: Collection[str]) -> tuple[str, ...]:
     """Return what to put before a command, so that it does not pass for a task of the step that we are in."""
     inherited = [name for name in environment if name.startswith(OF_A_TASK)] if "SLURM_STEP_ID" in environment else []
-    return ("env", *(word for name in sorted(inherited) for word in ("-u", name))) if inherited else ()
+    return _without(inherited)
+
+
+def _without(variables: Collection[str]) -> tuple[str, ...]:
+    """Return what to put before a command, so that it does not inherit these variables."""
+    return ("env", *(word for name in sorted(variables) for word in ("-u", name))) if variables else ()

@@ -53,19 +53,24 @@ PartitionName=capped Nodes=ALL MaxMemPerNode=1900 MaxTime=INFINITE State=UP
 
 
 class Cluster:
-    """`environment` is that of a user on its login node."""
+    """`environment` is that of a user on its login node. Each node has so many `gpus`, which are links to /dev/null."""
 
-    def __init__(self, folder: Path, nodes: int = 4, cores: int = 4, threads: int = 1):
+    def __init__(self, folder: Path, nodes: int = 4, cores: int = 4, threads: int = 1, gpus: int = 0):
         self.folder, self.nodes, port = folder, nodes, free_ports(nodes + 1)
         for name in ("state", *(f"n{n}/{part}" for n in range(1, nodes + 1) for part in ("spool", "tmp"))):
             (folder / name).mkdir(parents=True)
         (folder / "plugstack.conf").touch()
         names = "".join(f"127.0.0.1 n{n}\n" for n in range(1, nodes + 1))
         (folder / "hosts").write_text(Path("/etc/hosts").read_text() + names)
+        devices = [folder / f"gpu{number}" for number in range(gpus)]
+        for device in devices:
+            device.symlink_to(os.devnull)
+        (folder / "gres.conf").write_text("".join(f"Name=gpu Type=a100 File={device}\n" for device in devices))
+        gres = f" Gres=gpu:a100:{gpus}" if gpus else ""
         (folder / "slurm.conf").write_text(CONFIGURATION.format(
             host=socket.gethostname().partition(".")[0], port=port, first=port + 1, last=port + nodes, nodes=nodes,
-            cores=f"Sockets=1 CoresPerSocket={cores} ThreadsPerCore={threads}", folder=folder,
-        ))  # fmt: skip
+            cores=f"Sockets=1 CoresPerSocket={cores} ThreadsPerCore={threads}{gres}", folder=folder,
+        ) + "GresTypes=gpu\n" * bool(gpus))  # fmt: skip
         key = folder / "munge.key"
         key.touch(mode=0o600)
         key.write_bytes(os.urandom(128))
