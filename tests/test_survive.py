@@ -37,7 +37,7 @@ def ends_undisturbed(job, digest, failures):
     told = [line for line in job.metrics() if line["kind"] == "failure"]
     assert job.summary["parameters_sha256"] == digest and job.has_each_step_once()
     assert [line["event"] for line in told] == job.summary["failures"] and len(told) == failures, job.output
-    assert {*told[0]} == {field.name for field in FIELDS if "failure" in field.kinds} >= {*told[-1]}
+    assert set().union(*told) == {field.name for field in FIELDS if "failure" in field.kinds}
     assert all(job.lines.count(line["event"]) for line in told) and 0 < job.summary["useful_share"] <= 1
     return told
 
@@ -45,7 +45,7 @@ def ends_undisturbed(job, digest, failures):
 def resumes_undisturbed(job, digest):
     """Continue a run that has ended, from the step that its last line names."""
     step = int(re.search(r"--resume run continues from step (\d+)$", job.output)[1])
-    command = [sys.executable, "-m", "mpitrain", "--resume", "run"]
+    command = [sys.executable, "-m", "mpitrain", "--resume", "run", "--mesh", "data=1"]
     subprocess.run(command, cwd=job.folder, check=True, capture_output=True)
     assert (job.summary["resumed_at"], job.summary["parameters_sha256"]) == (step, digest) and job.has_each_step_once()
 

@@ -137,18 +137,21 @@ def test_a_model_with_random_numbers_of_its_own_blames_no_core(ranks):
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_cores_get_the_same_numbers_from_a_data_set_with_noise(ranks):
     class Noisy:
+        def __init__(self):
+            self.noise = np.random.default_rng(1)
+
         def __len__(self):
             return len(POINTS)
 
         def __getitem__(self, at):
-            return POINTS[at] + noise.random(2, np.float32), INSIDE[at]
+            return POINTS[at] + self.noise.random(2, np.float32), INSIDE[at]
 
     def program(world):
-        samples = mpitrain.data.from_dataset(Noisy())
+        samples = mpitrain.data.from_dataset(items := Noisy())
         with mpitrain.Trainer(world, nn.Linear(2, 2), CLASSES, samples, lr=0.01, global_batch=24) as trainer:
+            items.noise.random(world.rank)  # as after ranks have read different numbers of items
             return Comparisons(trainer).of_cores()
 
-    noise = np.random.default_rng(1)
     assert set(virtual.run(program, ranks).results) == {(None, True)}
 
 
