@@ -1,20 +1,25 @@
 """What `run --survive` costs, on four hosts of this machine with one rank each: the table of docs/failures.md.
 
-python benchmarks/failures.py cost --model cnn      with and without --survive, in turns
+python benchmarks/failures.py cost --model cnn      CPU time with and without --survive, in turns
 python benchmarks/failures.py replicas --model cnn  the comparison of replicas, without --survive
 python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
 """
 
 import argparse
+import ctypes
 import json
+import os
 import statistics
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 from failing_hosts import SurvivingJob
+
+from mpitrain.launch.supervisor import PR_SET_CHILD_SUBREAPER
 
 HOSTS = (1, 1, 1, 1)
 
@@ -34,31 +39,82 @@ with mpitrain.init() as world:
     mpitrain.fit(trainer, "run")
 """
 
-MODELS = {"cnn": ("--model", "cnn", "--epochs", "20", "--folder", "run"), "gpt": ("gpt.py",)}
+CNN = ("--model", "cnn", "--epochs", "4", "--global-batch", "4", "--folder", "run")
+MODELS = {"cnn": CNN, "gpt": ("gpt.py",)}
+"""Their epochs are long: checkpoints that come often would take the place of snapshots."""
+
+METERED = """
+import os, sys
+
+if "OMPI_COMM_WORLD_RANK" in os.environ and sys.orig_argv[1:3] == ["-m", "mpitrain"]:
+    import atexit, time
+    from pathlib import Path
+    from mpitrain.training.loop.checks import HardwareChecks
+    from mpitrain.training.loop.recovery import Recovery
+
+    seconds, calls, depth = [0.0], [], []
+
+    def meter(owner, name):
+        method = getattr(owner, name)
+
+        def metered(*given, **named):
+            calls.append(name)
+            depth.append(time.process_time())
+            method(*given, **named)
+            began = depth.pop()
+            seconds[0] += 0 if depth else time.process_time() - began
+
+        setattr(owner, name, metered)
+
+    for name in ("__init__", "start", "meet", "_finish", "note_kept", "close"):
+        meter(Recovery, name)
+    meter(HardwareChecks, "_check_cores")
+    file = Path(f"rank-{os.getpid()}")
+    atexit.register(lambda: file.write_text(str([time.process_time(), *seconds, calls.count("_finish")])))
+"""
 
 
-def seconds_of(words: tuple[str, ...], survive: bool) -> tuple[float, dict]:
-    """Return the seconds of a whole job, and its summary."""
+def seconds_of(words: tuple[str, ...], survive: bool) -> tuple[float, float, float, dict]:
+    """Return the CPU time of all processes of a job, and of its ranks; the time of their snapshots; and its summary.
+
+    The kernel adds a process's time to the one that reaps it, and keepers and sentries are adopted.
+    """
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "gpt.py").write_text(GPT)
-        began = time.monotonic()
-        with SurvivingJob(folder, *words, hosts=HOSTS, faults=False, survive=survive) as job:
+        Path(folder, "sitecustomize.py").write_text(METERED)
+        before = sum(os.times()[2:4])
+        with SurvivingJob(folder, *words, hosts=HOSTS, faults=False, survive=survive, PYTHONPATH=folder) as job:
             assert job.process.wait() == 0, job.output
-            return time.monotonic() - began, job.summary
+            while job.processes():
+                time.sleep(0.1)
+            with suppress(ChildProcessError):
+                while True:
+                    os.wait()
+            ranks = [json.loads(file.read_text()) for file in Path(folder).glob("rank-*")]
+            in_ranks, inside, snapshots = map(sum, zip(*ranks, strict=True))
+            summary = job.summary | {"snapshots": snapshots // len(ranks)}
+            return sum(os.times()[2:4]) - before, in_ranks, inside, summary
 
 
 def cost(model: str, rounds: int) -> None:
-    """Print the ratio of the times of whole jobs, and what the run itself has counted."""
-    ratios = []
+    """Print the ratio of the CPU times of whole jobs; and, since a machine's speed drifts, the parts of each job."""
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+    ratios, shares = [], []
     for number in range(rounds):
         found = {survive: seconds_of(MODELS[model], survive) for survive in (True, False)[:: 1 if number % 2 else -1]}
-        (plain, _), (seconds, summary) = found[False], found[True]
-        ratios.append(seconds / plain)
+        (plain, plain_ranks, _, _), (total, ranks, inside, summary) = found[False], found[True]
+        assert summary["snapshots"], "this job has taken no snapshot"
+        beside = total - ranks - (plain - plain_ranks)
+        ratios.append(total / plain)
+        shares.append((inside + beside) / (total - inside - beside))
         print(
-            f"{plain:.1f} s, with --survive {seconds:.1f} s; useful {summary['useful_share']:.3f}, a snapshot "
-            f"{summary['snapshot_seconds'] or 0:.3f} s; {summary['parameters']:,} parameters", flush=True,
-        )  # fmt: skip
-    print(f"{model}: the median ratio is {statistics.median(ratios):.3f}")
+            f"{plain:.1f} s of CPU time, with --survive {total:.1f} s: {inside:.1f} s in the ranks for "
+            f"{summary['snapshots']} snapshots and the comparisons, and {beside:.1f} s more beside the ranks",
+            flush=True,
+        )
+    print(
+        f"{model}: medians: the ratio is {statistics.median(ratios):.3f}; the parts add {statistics.median(shares):.1%}"
+    )
 
 
 TIMED = """

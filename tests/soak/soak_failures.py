@@ -179,7 +179,8 @@ class Crops:
 
 with mpitrain.init() as world:
     model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1), nn.Linear(8, 2))
-    trainer = mpitrain.Trainer(world, model, models.CLASSES, data.from_dataset(Crops()), lr=0.1, global_batch=17, epochs=5)
+    samples = data.from_dataset(Crops())
+    trainer = mpitrain.Trainer(world, model, models.CLASSES, samples, lr=0.1, global_batch=17, epochs=5)
     mpitrain.fit(trainer, "run", progress="none")
 """
 
