@@ -4,6 +4,7 @@ import os
 import queue
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -38,7 +39,7 @@ def test_the_key_is_not_sent_and_a_recorded_handshake_opens_nothing(listener, mo
         with listener.admitted.get(timeout=60) as other_end:
             other_end.setblocking(True)
             assert other_end.recv(99) == b"hello"
-    nonce, answer, proof, _ = arrived
+    nonce, answer, proof, _, _ = arrived
     assert KEY.encode() not in nonce + answer + proof
     for is_mirrored in (False, True):
         with call(listener) as stranger:
@@ -92,6 +93,16 @@ def test_strangers_get_no_thread_and_a_limited_time(listener, monkeypatch, count
         with suppress(ConnectionResetError):
             assert first.recv(1) == b""
         assert not listener.strangers
+
+
+def test_a_caller_that_was_too_late_does_not_believe_that_it_is_connected(listener):
+    with ThreadPoolExecutor() as threads:
+        connected = threads.submit(connect, listener.address, KEY)
+        while not any(one.exchanged for one in listener.strangers.values()):
+            listener.serve(0.1)
+        for _ in range(TIMES.stranger + 1):
+            listener.tick()
+        assert isinstance(connected.exception(), ConnectionError)
 
 
 def test_a_site_sets_the_range_of_ports(monkeypatch):

@@ -275,6 +275,20 @@ def test_a_run_outlives_its_disk(tmp_path, digest, disk, until):
         assert about_best(job.run / "best.safetensors")["value"] == max(evaluations.values())
 
 
+def test_a_spare_replaces_a_host_whose_mount_is_stale(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, "--shard", "optimiser", "--save-every", "50", hosts=(1, 1), spares=(1,)) as job:
+        job.plant("mount", "h2")
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert re.fullmatch(r"rank 1 on host 127.0.0.2 .*Stale file handle.* also on host 127.0.0.3", told["event"])
+
+
+def test_the_snapshot_before_a_divergence_is_not_saved(tmp_path):
+    with SurvivingJob(tmp_path, "-n", "1", *RUN) as job:
+        job.await_snapshot()
+        job.plant("nan", "h1")
+        assert job.outcome() == 1 and not RunFolder(job.run).saved_steps, job.output
+
+
 def test_a_run_gives_up_on_its_disk(tmp_path, digest):
     """The disk is full for the ranks alone, so the keeper can write the snapshot, and `run` the metrics."""
     with SurvivingJob(tmp_path, "-n", "1", *RUN, MPITRAIN_TIME_SCALE="0.05") as job:
@@ -312,7 +326,7 @@ KILLED = [137, 9, 14, 255]
 """The exit codes of launchers for a rank that was killed. 14: another one has aborted over its closed socket."""
 
 PROGRAM = """
-import os, signal, sys, time
+import os, shutil, signal, sys, time
 import numpy as np
 import mpitrain
 from mpitrain import nn
@@ -364,6 +378,8 @@ with mpitrain.init() as world:
     lr = 1e38 if how == "diverges" else 0.1
     trainer = mpitrain.Trainer(world, model, CLASSES, samples, lr=lr, global_batch=8, reproducible=True, mesh=mesh)
     folder = f"runs/{time.time()}" if how == "is dated" else "run"
+    if how == "clears its folder":
+        shutil.rmtree(folder, ignore_errors=True)
     mpitrain.fit(trainer, folder, callbacks=[Fault()], keep=-1 if how == "is refused" else 2, progress="none")
 """
 
@@ -415,7 +431,29 @@ def test_a_program_that_has_changed_and_begins_a_new_folder_is_told_so(tmp_path)
         os.kill(job.ranks()[0][0], signal.SIGKILL)
         assert job.outcome() == 0 and job.output.count("program.py has changed since the job began") == 1, job.output
         first, second = sorted(tmp_path.glob("runs/*"))
-        assert f"the new folder {second}, and does not continue {first}" in job.output and RunFolder(first).saved_steps
+        assert f"the new folder {second}, and has not continued {first}" in job.output and RunFolder(first).saved_steps
+
+
+def test_a_folder_that_was_cleared_gets_no_snapshot_of_the_run_before(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with SurvivingJob(tmp_path, "-n", "1", "program.py", "clears its folder") as job:
+        job.await_snapshot()
+        os.kill(job.ranks()[0][0], signal.SIGKILL)
+        assert job.outcome() == 0 and "is not used: the metrics up to its step are gone" in job.output, job.output
+        assert job.summary["resumed_at"] == 0 and job.has_each_step_once()
+
+
+def test_a_wrong_core_that_cannot_be_left_out_ends_a_program_of_built_in_layers(tmp_path):
+    core = """
+forward = nn.Linear.forward
+is_wrong = lambda: world.rank == 1 and os.path.exists("wrong")
+nn.Linear.forward = lambda self, x, call: forward(self, x + np.float32(is_wrong()), call)
+"""
+    (tmp_path / "program.py").write_text(PROGRAM.replace("\nwith mpitrain", f"{core}\nwith mpitrain"))
+    with SurvivingJob(tmp_path, "-n", "3", "program.py", "ends") as job:
+        job.wait(job.metrics)
+        (tmp_path / "wrong").touch()
+        assert job.outcome() == 69 and "the results of rank 1 " in job.lines[-1], job.output
 
 
 def test_snapshots_go_on_without_a_keeper_that_was_killed(tmp_path, digest):

@@ -30,6 +30,7 @@ class Attempt(NamedTuple):
         directory: The working directory of `run`.
         options: What the job's files of options had when it began, by their absolute paths.
         compares_cores: False once it is known that the program's results depend on the rank.
+        names_hosts: Whether `run` chooses the hosts, and not the launcher.
     """
 
     job: str
@@ -43,6 +44,7 @@ class Attempt(NamedTuple):
     directory: str = ""
     options: Mapping[str, dict[str, Any]] = {}
     compares_cores: bool = True
+    names_hosts: bool = False
 
     @property
     def journal(self) -> str:

@@ -91,13 +91,13 @@ class DiskTried(NamedTuple):
 
 
 class Lock(NamedTuple):
-    """Keep other jobs out of a `folder`, also between attempts."""
+    """Keep other jobs out of a `folder`, also between attempts. `DiskTried` follows if its disk is absent."""
 
     folder: str
 
 
 class Unlock(NamedTuple):
-    """Undo `Lock`."""
+    """Let other jobs into a `folder` again."""
 
     folder: str
 

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 
 from mpitrain.errors import UsageError
@@ -24,12 +23,12 @@ from mpitrain.launch.times import TIMES
 BEAT, END = b".\n", b"!\n"
 
 
-class Guards:
-    """A guard of this node on each of some other `nodes`, until `close`."""
+class Guard:
+    """A guard of this node on another `node`, until `close`."""
 
-    def __init__(self, nodes: Sequence[str]):
+    def __init__(self, node: str):
         command = (
-            *slurm.beside_ranks(os.environ, nodes),
+            *slurm.beside_ranks(os.environ, [node]),
             sys.executable,
             "-m",
             __name__,
@@ -43,15 +42,15 @@ class Guards:
         threading.Thread(target=self._beat, name="mpitrain heartbeat", daemon=True).start()
 
     def close(self) -> None:
-        """Let the guards end."""
+        """Let the guard end."""
         self._is_closed.set()
 
     def _beat(self) -> None:
         assert self._step.stdin is not None
-        with suppress(OSError), self._step.stdin as guards:
+        with suppress(OSError), self._step.stdin as guard:
             while not self._is_closed.wait(TIMES.heartbeat):
-                guards.write(BEAT)
-            guards.write(END)
+                guard.write(BEAT)
+            guard.write(END)
 
 
 def _listen() -> bytes | None:
@@ -73,22 +72,33 @@ def _answers(node: str) -> bool:
 
 
 def _requeue() -> bool:
-    """Requeue this start of the job, or else end it. Return False if SLURM does not answer."""
+    """Requeue this start of the job, or else end it, if nobody has. Return False if SLURM does not answer."""
     job = os.environ["SLURM_JOB_ID"]
     if task := os.environ.get("SLURM_ARRAY_TASK_ID"):  # the last task has the number of the whole array
         job = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{task}"
     code, text = answer("scontrol", "show", "job", job)
     facts = set(text.split())
-    is_this_start = {"JobState=RUNNING", f"Restarts={os.environ.get('SLURM_RESTART_COUNT', 0)}"} <= facts
-    if is_this_start and "BatchFlag=0" not in facts:
+    is_this_start = f"Restarts={os.environ.get('SLURM_RESTART_COUNT', 0)}" in facts and "BatchFlag=0" not in facts
+    was_killed = "ExitCode=0:9" in facts and not facts.isdisjoint(("JobState=FAILED", "JobState=COMPLETING"))
+    if is_this_start and ("JobState=RUNNING" in facts or was_killed):
         code, _ = answer("scontrol", "requeue", job) if "Requeue=1" in facts else answer("scancel", job)
     return not code
+
+
+def _end_with_job(node: str) -> None:
+    """Exit with the job. If a node is set down while it lives, SLURM kills the script, and the job just fails."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    with suppress(UsageError):
+        if slurm.has_lost(os.environ, node):
+            _requeue()
+    sys.exit()
 
 
 def main(node: str) -> None:
     """Watch a node until `run` there has ended."""
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):  # SLURM signals all processes of a job
         signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, lambda number, frame: _end_with_job(node))
     while END not in ((heard := _listen()) or b""):
         if heard:
             continue

@@ -3,6 +3,7 @@
     caller      a random nonce
     listener    another nonce, and HMAC(key; "listener", identity, address, port, both nonces)
     caller      HMAC(key; "caller", the same)
+    listener    one byte: the caller was not too late
 
 A proof holds for one listener, at the address and port that the caller has dialled. So nobody who listens elsewhere can
 pass it on. Addresses such as 127.0.0.1 exist on each host: a caller uses an address of its own host only if the
@@ -110,17 +111,20 @@ class _Call:
             if is_local and not self._listener.identity.startswith(network_stack()):
                 raise ConnectionRefusedError("the listener runs on another host")
             return False
-        if not (arrived := line.recv(2 * NONCE + PROOF - len(self._exchanged))):
+        missing = 2 * NONCE + PROOF - len(self._exchanged)
+        if not (arrived := line.recv(missing or 1)):
             raise ConnectionError("the connection was closed")
+        if not missing:
+            line.setblocking(True)
+            return True
         self._exchanged += arrived
         if len(given := self._exchanged[2 * NONCE :]) < PROOF:
             return False
         if not compare_digest(given, self._proof("listener")):
             raise ConnectionRefusedError("another listener has answered")
-        line.setblocking(True)
         line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         line.sendall(self._proof("caller"), socket.MSG_NOSIGNAL)
-        return True
+        return False
 
     def _proof(self, role: str) -> bytes:
         return proof(self._key, role, self._listener, self._dialled, self._exchanged[: 2 * NONCE])

@@ -43,6 +43,8 @@ class HostKeeper(Keeper):
         super().__init__(attempt.key, len(attempt.hub.addresses) > 1, os.environ.get(INTERFACE, ""))
         self._job = attempt
         self._watched: set[str] = set()  # the identities of neighbours
+        self._cut: dict[int, str] = {}  # the hostname at the end of each cut link, by the thread that watches it
+        threading.Thread(target=self._report_cuts, daemon=True).start()
 
     def serve_hub(self, hub: KeeperConnection) -> None:
         """Join the hub and follow its orders, and do so again after each cut. Return once it is gone."""
@@ -93,7 +95,7 @@ class HostKeeper(Keeper):
         return ""
 
     def _watch_link(self, far_end: Address) -> None:
-        """Report a link to the hub for as long as it is cut. Return if it never answers, or the neighbour has ended."""
+        """Note a link for as long as it is cut. Return if it never answers, or the neighbour has ended."""
         with suppress(ConnectionError):
             link = connect(far_end, self.key)
             while True:
@@ -101,8 +103,16 @@ class HostKeeper(Keeper):
                     end_if_cut_off(link, self._job.silence)
                     link.recv(1)
                 while (found := self._redial(far_end)) is None:
-                    _tell_hub(self._job, ["cut", self.address.hostname, far_end.hostname])
+                    self._cut[threading.get_ident()] = far_end.hostname
+                self._cut.pop(threading.get_ident(), None)
                 link = found
+        self._cut.pop(threading.get_ident(), None)
+
+    def _report_cuts(self) -> None:
+        while True:
+            time.sleep(TIMES.keepalive)
+            if hostnames := sorted(set(self._cut.copy().values())):
+                _tell_hub(self._job, ["cut", self.address.hostname, hostnames])
 
 
 def _tell_hub(attempt: Attempt, request: list[Any]) -> None:

@@ -4,7 +4,7 @@ Notes are small values of JSON: the job's events, and for each run the manifest 
 requests of keeper.py the hub takes these:
 
     join ADDRESS NODE      from a keeper, which gets the addresses of its neighbours, and then waits for orders
-    cut HOST HOST          from a keeper, again and again while its link to a neighbour is cut
+    cut HOST HOSTS         from a keeper, again and again while its links to these neighbours are cut
     warn LINE              from a keeper that cannot listen
     keepers                the address of each keeper, and whether its host has ranks now
 """
@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from mpitrain.launch.attempt import Attempt
-from mpitrain.launch.handshake import Address
+from mpitrain.launch.handshake import Address, end_if_cut_off
 from mpitrain.launch.keeper import Keeper, KeeperConnection, KeptFile, Name
 from mpitrain.launch.lifeline import is_unwatched
 from mpitrain.launch.times import TIMES
@@ -75,27 +75,31 @@ class Hub(Keeper):
         Return the hostnames of those that have ended, and of those that are silent. It does not wait for the hosts
         `but`, which are known to be lost.
         """
-        asked, deadline = list(self._keepers), time.monotonic() + seconds
-
-        def is_over(awaited: Collection[str]) -> bool:
-            return time.monotonic() > deadline or all(hostname in but for hostname in awaited)
-
-        answers = self.ask(dict.fromkeys(asked, ()), is_over)
+        asked = list(self._keepers)
+        answers = self.ask(dict.fromkeys(asked, ()), seconds, lambda awaited: all(one in but for one in awaited))
         return [one for one in answers if answers[one] is None], [one for one in asked if one not in answers]
 
-    def ask(self, orders: Mapping[str, Sequence[Any]], is_over: Callable[[Collection[str]], bool]) -> dict[str, Any]:
+    def ask(
+        self, orders: Mapping[str, Sequence[Any]], seconds: float, is_over: Callable[[Collection[str]], bool]
+    ) -> dict[str, Any]:
         """Give keepers their `orders` (host_keeper.py), and return their answers by hostname; None if one has ended.
 
-        `is_over` gets the hostnames that are still awaited. The hub hangs up on these, and they join again if they can.
+        It waits for so many `seconds`, or until `is_over` says so of the hostnames that are still awaited. The hub then
+        hangs up on these, and they join again if they can.
         """
         keepers = {hostname: self._keepers[hostname][1] for hostname in orders if hostname in self}
         poll, awaited, answers = select.poll(), dict[int, str](), dict[str, Any]()
         for hostname, keeper in keepers.items():
             with suppress(OSError):  # reading tells what became of it
+                if orders[hostname]:
+                    end_if_cut_off(keeper.socket, TIMES.silence)
                 keeper.send(orders[hostname])
             awaited[keeper.socket.fileno()] = hostname
             poll.register(keeper.socket, select.POLLIN)
-        while awaited and ((ready := poll.poll(100)) or not is_over(awaited.values())):
+        deadline = time.monotonic() + seconds
+        while awaited:
+            if not (ready := poll.poll(100)) and (time.monotonic() > deadline or is_over(awaited.values())):
+                break
             for descriptor, _ in ready:
                 poll.unregister(descriptor)
                 answers[hostname := awaited.pop(descriptor)] = None
@@ -138,8 +142,9 @@ class Hub(Keeper):
                 working = self.has_ranks()
                 living = sorted(address for address, one in self._keepers.copy().values() if not _has_hung_up(one))
                 caller.send([(address, address.hostname in working) for address in living])
-            case ["cut", first, second]:
-                self.hear_cut(first, second)
+            case ["cut", first, others]:
+                for second in others:
+                    self.hear_cut(first, second)
             case ["warn", line]:
                 self.warn(line)
             case _:

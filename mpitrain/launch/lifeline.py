@@ -19,7 +19,7 @@ Under --survive there are more:
 
     rank      fit RANKS                      a training begins, which can run on any multiple of so many ranks
               opened, trains, closed PATH    it has locked a folder; takes steps there; is done with it. PATH is JSON
-              progress, snapshot             it has kept a later state than it began with; one that has more to follow
+              progress, snapshot PATH,STEP   it has kept a later state than it began with; one that has more to follow
               wrong CAUSE RANKS LINE         these ranks, with commas between them, have computed wrong numbers
               acquitted                      the program is the cause of such numbers
               broken CAUSE LINE              it has an error that only a machine causes (machine_faults.py)
@@ -33,6 +33,7 @@ Needs nothing but Python. In a process that `run` has not started, all of this d
 """
 
 import atexit
+import json
 import os
 import signal
 import socket
@@ -88,7 +89,7 @@ def tell(line: str) -> bool:
     if _journals and (line.startswith(IN_JOURNAL) or (line.startswith("exit") and line != "exit 0")):
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
         with suppress(OSError), open(os.open(_journals[0], flags, 0o600), "ab", buffering=0) as journal:
-            journal.write(f"{line}\n".encode())
+            journal.write(f"{json.dumps(line)}\n".encode())  # so that a torn line shows
     try:
         _connections[0].sendall(f"{line}\n".encode(), socket.MSG_NOSIGNAL)
     except (IndexError, OSError):

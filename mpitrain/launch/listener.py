@@ -181,6 +181,7 @@ class Listener:
                 return
             if not hmac.compare_digest(given, proof(self._key, "caller", self.address, dialled, nonces)):
                 raise ConnectionError("the proof is wrong")
+            connection.sendall(b"+", socket.MSG_NOSIGNAL)
         except BlockingIOError:
             return
         except OSError:

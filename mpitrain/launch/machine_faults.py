@@ -11,7 +11,7 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 
 OF_THE_SYSTEM = {
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS), "disk"),
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), "disk"),
     **dict.fromkeys((errno.ESTALE, errno.EIO), "here"),
 }
 """The causes (roll.py) by the number of an error."""
@@ -35,8 +35,11 @@ def cause_of(error: BaseException | None) -> str:
     for one in _chain(error):
         if isinstance(one, OSError) and one.errno in OF_THE_SYSTEM:
             return OF_THE_SYSTEM[one.errno]
+        if isinstance(one, OSError) and re.search(r"\d+ requested and \d+ written", str(one)):  # by NumPy
+            return "disk"
         if isinstance(one, UsageError):  # of another rank's error, only the line is left
-            reasons = {os.strerror(number): cause for number, cause in OF_THE_SYSTEM.items()} | {FOLDER_GONE: "disk"}
+            reasons = {os.strerror(number): cause for number, cause in OF_THE_SYSTEM.items()}
+            reasons |= dict.fromkeys((FOLDER_GONE, os.strerror(errno.EROFS)), "disk")  # we have written there before
             for cause in (cause for reason, cause in reasons.items() if re.search(rf"[:(\]] ?{reason}", str(one))):
                 return "elsewhere" if one.agreed and cause == "here" else cause
         elif isinstance(one, RuntimeError) or type(one).__name__.startswith("NVML"):
@@ -46,20 +49,25 @@ def cause_of(error: BaseException | None) -> str:
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error and those that led to it, as a traceback shows them."""
+    """Yield an error and those that it wraps. A `NameError` or the like in a handler wraps nothing."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
-        error = error.__cause__ if error.__suppress_context__ else error.__context__
+        wraps = not error.__suppress_context__ and isinstance(error, RuntimeError | OSError | UsageError)
+        error = error.__context__ if wraps else error.__cause__
 
 
 def report_machine_fault(error: BaseException | None) -> bool:
     """Tell `run --survive` if a machine has caused an `error` that ends this rank. Return whether that is so."""
     if current_attempt() is None or not isinstance(error, Exception) or not (cause := cause_of(error)):
         return False
-    text = str(error).partition(";")[0] if isinstance(error, UsageError) else f"{type(error).__name__}: {error}"
-    tell(f"broken {cause} {visible(text.splitlines()[0][:500])}")
+    text, trace = str(error).partition("\n")[0][:500], error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    place = "" if trace is None else f" at {trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
+    text = text.partition(";")[0] if isinstance(error, UsageError) else f"{type(error).__name__}{place}: {text}"
+    tell(f"broken {cause} {visible(text)}")
     return True
 
 

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from mpitrain.launch import events
 from mpitrain.launch.hosts import Host, ranks_of
 from mpitrain.launch.pool import HostPool
+from mpitrain.launch.progress import JobProgress
 from mpitrain.launch.roll import HOST_LOST, Cause, Expected, Failure, Roll, Verdict
 from mpitrain.launch.times import TIMES, pause_for_disk
 
@@ -39,7 +40,7 @@ class Terms(NamedTuple):
 
     Attributes:
         hosts: Those that it begins with. If only the launcher knows them, they count as one, whose name is "".
-        spares: The others.
+        spares: The hosts that wait to take their places.
         fits: Says whether its training can run on so many ranks. None for a program, whose `fit` tells.
         wait_for_hosts: The seconds of that option.
         between_logins: Seconds between two tries of a host that is away.
@@ -75,22 +76,21 @@ class Policy:
         self._actions: list[events.Action] = []
         self._multiple = 0  # of ranks, as a program's trainings need it; 0 before the first
         self._signal = 0
-        self._fruitless = Counter[bool]()  # restarts since the last progress, by whether the hosts changed since
+        self._fruitless = 0  # restarts since the last progress
+        self._fruitless_here = 0  # those of them on the present hosts
         self._cuts: dict[tuple[str, str], int] = {}  # the tick of each link's latest report
         self._parted: set[str] = set()  # the hosts that are away for a cut link
         self._probed: set[str] = set()  # the hosts whose logins are under way
-        self._folders: set[str] = set()  # all that ranks have opened
-        self._open: set[str] = set()
+        self._runs = JobProgress()
         self._has_trained = False
         self._disk_since: int | None = None  # the tick since which the disk has failed
         self._broken: set[str] = set()  # the hosts with a broken part that have not trained since
         # The attempt
         self._number = 0
         self._working = terms.hosts
+        self._names: set[str] = set()  # of these
         self._roll = Roll(Expected(0))
         self._verdict = Verdict(0)
-        self._interrupted: set[str] = set()  # the folders that it has yet to continue
-        self._has_progressed = self._has_strayed = False
         # The restart
         self._reason = ("", "")  # its kind and its line
         self._awaited: set[str] = set()  # the hosts whose logins it waits for
@@ -99,6 +99,7 @@ class Policy:
         self._deadline: int | None = None  # of the wait for hosts
         self._not_before: float = 0
         self._is_waiting = self._has_disk = False
+        self._is_cut_off = False  # all other hosts are silent, and most of the snapshot is with them
 
     def handle(self, event: events.Event) -> list[events.Action]:
         """Take in an event, and return what is to be done, in order."""
@@ -125,6 +126,8 @@ class Policy:
                 self._doubt(ended, silent)
             case events.Answered():
                 self._take_answer(event)
+            case events.DiskTried(fault) if self.phase is Phase.RUNNING:
+                self._roll.fail(Failure(Cause.DISK, fault))
             case events.DiskTried(fault):
                 self._has_disk = not fault
                 self._not_before = self._wait_for_disk(fault) if fault else 0
@@ -160,8 +163,8 @@ class Policy:
         self._number += 1
         self._working = hosts
         self._roll = Roll(Expected(0))
-        self._interrupted = set(self._open)
-        self._has_progressed = self._has_strayed = False
+        self._names = {host.name for host in hosts}
+        self._actions += map(events.Unlock, self._runs.begin_attempt())
         self._actions.append(events.Start(self._number, hosts, self.pool.compares_cores))
 
     def _hear(self, word: str, rest: str) -> None:
@@ -172,36 +175,27 @@ class Policy:
             self._open_folder(json.loads(rest))
         elif word == "trains":
             self._has_trained = True
-            self._broken -= dict(self._working).keys()
+            self._broken -= self._names
             self._actions.append(events.KeepOptions(json.loads(rest)))
         elif word == "closed":
-            self._open.discard(json.loads(rest))
+            self._runs.open.discard(json.loads(rest))
             self._actions.append(events.Unlock(json.loads(rest)))
         elif word == "acquitted":
             self.pool.acquit()
-        else:
-            self._has_progressed = True
+        elif self._runs.note_kept(*json.loads(rest)):
             self.pool.confirm(self._working)
             could_grow = self.pool.fitting(self.pool.ready.total()) > ranks_of(self._working)
-            if word == "snapshot" and could_grow and not (self._signal or self._has_strayed or self._roll.is_doomed):
+            if word == "snapshot" and could_grow and not (self._signal or self._roll.is_doomed):
                 self._roll.verdict = REGROUP
 
     def _open_folder(self, folder: str) -> None:
-        if folder in self._interrupted:
-            self._interrupted.clear()
-            self._has_strayed = False
-        elif self._interrupted and folder not in self._folders and not self._has_strayed:
-            self._has_strayed = True
-            left = sorted(self._interrupted)
-            line = (
-                f"the program has begun the new folder {folder}, and does not continue {left[0]}: expected the same "
-                f"folder in each start, without a date or a random part in its name"
-            )
-            self._actions += [events.Say(line), events.Save(), *map(events.Unlock, left)]
-            self._open -= self._interrupted
-        self._folders.add(folder)
-        self._open.add(folder)
         self._actions.append(events.Lock(folder))
+        if (interrupted := self._runs.note_opened(folder)) is not None:
+            line = (
+                f"the program has begun the new folder {folder}, and has not continued {interrupted} so far; if the "
+                f"name has a date or a random part, each restart begins at step 0, and counts as one without progress"
+            )
+            self._actions += [events.Say(line), events.Save()]
 
     def _tick(self) -> None:
         self.now += 1
@@ -213,10 +207,13 @@ class Policy:
             self._check_links()
 
     def _check_links(self) -> None:
-        """Fail over a cut link if ranks wait at both of its ends. Else MPI may have another way, or no need of it."""
-        working = dict(self._working)
+        """Fail over a cut link if no rank works any more. Else MPI may have another way, or no need of it.
+
+        Among several runs, as in a sweep, it is enough that ranks wait at both of its ends.
+        """
         for link in self._cuts:
-            if all((one in working or "" in working) and self._roll.is_stalled(one) for one in link):
+            is_used = all(one in self._names or "" in self._names for one in link)
+            if is_used and self._roll.is_stalled(link, wholly=len(self._runs.open) < 2):
                 line = "the link between the hosts {} and {} is cut".format(*sorted(link))
                 return self._roll.fail(Failure(Cause.CUT, line, link))
 
@@ -239,10 +236,11 @@ class Policy:
             self._sound.add(name)
             if name in pool.away and name not in self._parted:
                 pool.take_back(name)
+                self._is_waiting |= self.phase is Phase.CHOOSING and self._deadline is not None  # more may follow
                 self._actions.append(events.Say(f"host {name} answers again, and is a spare", "host"))
         elif is_doubted:
             self._gone.append(name)
-        elif name in pool.ready and (self.phase is Phase.CHOOSING or name not in dict(self._working)):
+        elif name in pool.ready and (self.phase is Phase.CHOOSING or name not in self._names):
             pool.lose(name, is_alone=False)
             reason = answer.fault.removeprefix(f"host {name}: ")
             self._actions.append(events.Say(f"the spare {name} does not answer, or is unfit: {reason}", "host"))
@@ -252,12 +250,15 @@ class Policy:
     # After an attempt
 
     def _attempt_ended(self, verdict: Verdict) -> None:
+        if verdict.code == 0 and self._runs.is_training and self._roll.lacks_ranks:  # Open MPI has lost a host
+            verdict = Verdict(HOST_LOST, "the launcher has ended before the end of the training")
         self._verdict = verdict
-        if self._has_progressed and not self._has_strayed:
-            self._fruitless.clear()
+        if self._runs.has_progressed:
+            self._fruitless = self._fruitless_here = 0
             self._disk_since = None
-        self._sound = {host.name for host in self._working}
+        self._sound = set(self._names)
         self._deadline = None
+        self._is_waiting = False
         self._not_before = 0
         self._has_disk = False
         self._actions.append(events.Fence())
@@ -283,6 +284,8 @@ class Policy:
         roll, known = self._roll, {"", *self._hosts_of(Cause.LOST), *self.terms.home}
         doubtful = {*ended, *self._hosts_of(Cause.UNSTARTED), *roll.awaited_hosts, *roll.expected.unwatched}
         others = [name for name in self.pool.ready if name not in known]
+        far = self._names - {*self.terms.home}
+        self._is_cut_off = len(far) > 1 and far <= {*silent} and self.terms.wait_for_hosts > 0
         self.phase = Phase.JUDGING
         self._gone = [name for name in others if name in silent and name not in doubtful]
         self._probe((name for name in others if name in doubtful), is_awaited=True)
@@ -292,16 +295,16 @@ class Policy:
         roll, code = self._roll, self._verdict.code
         if roll.failure is not None:
             return roll.failure
-        if roll.has_unseen_death(code) and (self._open or roll.expected.unwatched):
-            return Failure(Cause.DIED, f"a rank has died, and the launcher has ended with code {code}")
-        if broken := sorted(self._broken & dict(self._working).keys()):  # the error may be that it has no GPU
+        if roll.has_unseen_death(code) and (self._runs.open or roll.expected.unwatched):
+            return Failure(Cause.DIED, self._verdict.line or f"the launcher has ended with code {code}")
+        if broken := sorted(self._broken & self._names):  # the error may be that it has no GPU
             return Failure(Cause.BROKEN, f"the ranks cannot begin since the error on host {broken[0]}", broken[:1])
         return None
 
     def _judge(self) -> None:
         """Deal with the hosts of a failure, and decide whether another attempt is to follow."""
         pool, failure, gone = self.pool, self._failure(), sorted(self._gone)
-        has_lost_ranks = not dict(self._working).keys().isdisjoint(gone)
+        has_lost_ranks = not self._names.isdisjoint(gone)
         if failure is None or (failure.cause is Cause.DISK and not self._has_trained):
             if not has_lost_ranks:
                 return self._end(*self._verdict)
@@ -328,13 +331,13 @@ class Policy:
 
     def _count_restart(self, cause: Cause | None, has_left_out: bool) -> None:
         """End the job if too many restarts in a row have brought no progress."""
-        has_changed_hosts = has_left_out or dict(self.pool.chosen()).keys() != dict(self._working).keys()
-        self._fruitless[False] += 1
-        if (has_changed_hosts and cause is not Cause.UNSTARTED) or cause is Cause.OTHER_RESULTS:
-            self._fruitless = Counter({True: self._fruitless.total()})
-        if self._fruitless[False] > FRUITLESS or self._fruitless.total() > FRUITLESS_WITH_LOSSES:
-            line = f"{self._reason[1]}; the job ends, since {self._fruitless.total() - 1} restarts made no progress"
+        has_changed_hosts = has_left_out or dict(self.pool.chosen()).keys() != self._names
+        is_new_try = (has_changed_hosts and cause is not Cause.UNSTARTED) or cause is Cause.OTHER_RESULTS
+        if self._fruitless >= FRUITLESS_WITH_LOSSES or (self._fruitless_here >= FRUITLESS and not is_new_try):
+            line = f"{self._reason[1]}; the job ends, since {self._fruitless} restarts made no progress"
             self._end(HOST_LOST if has_left_out else self._verdict.code, line)
+        self._fruitless += 1
+        self._fruitless_here = 0 if is_new_try else self._fruitless_here + 1
 
     def _blame(self, failure: Failure, is_alone: bool) -> str:
         """Deal with the hosts of a failure. Return what its line is to add."""
@@ -344,11 +347,11 @@ class Policy:
             return "".join(pool.lose(name, is_alone) for name in hosts)
         if failure.cause is Cause.CUT and hosts:
             return f"; the job does without {_named(self._part(failure.hosts))} until it is back"
-        return pool.blame(failure._replace(hosts=hosts), ranks_of(self._working), self._fruitless[False] >= FRUITLESS)
+        return pool.blame(failure._replace(hosts=hosts), ranks_of(self._working), self._fruitless_here >= FRUITLESS)
 
     def _part(self, found: Sequence[str]) -> list[str]:
         """Send one end of each cut link away, that with the most cuts, and return them. `found` has stalled ranks."""
-        working, ready = dict(self._working), self.pool.ready
+        working, ready = self._names, self.pool.ready
         links = sorted({tuple(sorted(link)) for link in (found, *self._cuts) if all(one in working for one in link)})
         cuts, parted = Counter(one for link in links for one in link), []
         for link in links:
@@ -361,7 +364,9 @@ class Policy:
     def _choose(self) -> None:
         """Start the next attempt once enough hosts and the disk have answered."""
         hosts = self.pool.chosen()
-        if not hosts:
+        is_overdue = self._deadline is not None and self.now >= self._deadline
+        self._is_cut_off &= self.pool.ready.keys() <= {*self.terms.home} and bool(self.pool.away) and not is_overdue
+        if not hosts or self._is_cut_off:
             self._wait_for_hosts()
         elif new := [host.name for host in hosts if host.name not in self._sound]:
             self._probe(new, is_awaited=True)
@@ -382,6 +387,7 @@ class Policy:
         left = pool.ready.total()
         needed = f"{pool.least} rank{'s' * (pool.least > 1)}"
         line = f"{self._reason[1]}; the job needs {needed}, and the hosts that are left have {left}"
+        line = f"{self._reason[1]}; the link of this host may be cut" if pool.fitting(left) else line
         deadline = self.now + seconds if self._deadline is None else self._deadline
         if self.now >= deadline or not pool.fitting(left + pool.away.total()):
             return self._end(HOST_LOST, f"{line}: give it more, or {self.terms.spares_option}")
@@ -406,7 +412,7 @@ class Policy:
         return self.now + pause_for_disk(seconds)
 
     def _going_on(self, hosts: Sequence[Host]) -> str:
-        ranks, wanted, before = ranks_of(hosts), self.pool.wanted, dict(self._working)
+        ranks, wanted, before = ranks_of(hosts), self.pool.wanted, self._names
         new = [host.name for host in hosts if host.name not in before]
         of_all = f" of {wanted}" * (ranks < wanted)
         return f"it goes on with {ranks}{of_all} rank{'s' * (wanted > 1)}" + f", also on {_named(new)}" * bool(new)

@@ -39,10 +39,11 @@ class HostPool:
         self.compares_cores = True
         self._on_trial: set[str] = set()
         self._crashes = Counter[str]()
-        self._crashed_at: dict[object, str] = {}  # since the last progress: where each rank has first failed
+        self._last_crash: Failure | None = None
+        self._faulty_ranks: set[int] = set()  # whose crashes have followed them to another host
         self._dissents: dict[str, tuple[Sequence[int], int]] = {}  # by host: the ranks that differed, and of how many
         self._last_dissent: Failure | None = None
-        self._has_progressed = False  # since then
+        self._has_progressed = False  # since the last crash or dissent
 
     def chosen(self) -> tuple[Host, ...]:
         """Return the hosts of the next attempt, with as many ranks as fit; none if no number fits."""
@@ -68,7 +69,7 @@ class HostPool:
         Unless it `is_alone` in that, the cause may be a switch, or the link of `run`.
         """
         if is_alone and name in self._on_trial and self._set_aside([name]):
-            return f"; {name} has failed again before a snapshot, and is left out for good"
+            return f"; {name} has failed again before a snapshot, and is left out for good, unless the job needs it"
         if name in self.ready:
             self.away[name] = self.ready.pop(name)
         return ""
@@ -100,14 +101,16 @@ class HostPool:
         """Take note that ranks on these hosts have completed a snapshot."""
         self._on_trial.difference_update(host.name for host in hosts)
         self._has_progressed = True
-        self._crashed_at.clear()
 
     def acquit(self) -> None:
         """Take note that the program is the cause of other results, and clear the hosts that were suspected."""
         self.compares_cores = False
-        for name in sorted(self._dissents.keys() & self.aside.keys()):
-            self.ready[name] = self.aside.pop(name)
+        self._clear(self._dissents)
         self._dissents.clear()
+
+    def _clear(self, names: Iterable[str]) -> None:
+        """Make those of some hosts spares that were set aside for a fault of the program."""
+        self.ready.update({name: self.aside.pop(name) for name in names if name in self.aside})
 
     def blame(self, failure: Failure, ranks: int, is_last_try: bool) -> str:
         """Deal with the hosts of a crash, or of wrong numbers, among so many `ranks`. Return what a line is to add.
@@ -116,18 +119,24 @@ class HostPool:
         """
         if failure.cause in (Cause.DIED, Cause.BROKEN) and failure.hosts:
             return self._blame_crash(failure, is_last_try)
-        if failure.cause in (Cause.WRONG_BITS, Cause.WRONG_CORE, Cause.OTHER_RESULTS):
+        if failure.cause in (Cause.WRONG_BITS, Cause.WRONG_CORE, Cause.OTHER_RESULTS) and failure.hosts:
             return self._blame_numbers(failure, ranks)
         return ""
 
     def _blame_crash(self, failure: Failure, is_last_try: bool) -> str:
         """Move a host at its second crash, and do without it at the third; unless the crashes follow a rank."""
         name = failure.hosts[0]
-        if not self._crashed_at:  # after progress, only crashes in a row add up
-            self._crashes = Counter({name: self._crashes[name]})
-        self._crashes[name] += 1
-        if self._crashed_at.setdefault((failure.cause, *failure.ranks), name) != name and failure.cause is Cause.DIED:
+        last, self._last_crash = self._last_crash or failure, failure
+        has_moved = last.hosts[0] != name and self._crashes[last.hosts[0]] > 1
+        if has_moved and failure.ranks and (last.cause, last.ranks) == (failure.cause, failure.ranks):
+            self._faulty_ranks.update(failure.ranks)
+            self._clear(last.hosts)
+        if not self._faulty_ranks.isdisjoint(failure.ranks):
             return ""
+        if self._has_progressed:  # then only crashes in a row add up
+            self._crashes = Counter({name: self._crashes[name]})
+        self._has_progressed = False
+        self._crashes[name] += 1
         worst = max((one for one in self._crashes if one in self.ready), key=self._crashes.__getitem__)
         if self._crashes[worst] >= CRASHES - is_last_try and self._set_aside([worst]):
             return f"; {worst} is left out, since ranks have failed there {self._crashes[worst]} times"
@@ -148,7 +157,7 @@ class HostPool:
         self._dissents |= dict.fromkeys(hosts, (differing, ranks))
         follows = all(one is not None and one[1] == ranks and set(one[0]).isdisjoint(differing) for one in earlier)
         is_pair_again = cause is Cause.WRONG_BITS and len(hosts) > 1 and all(earlier)
-        if hosts and (cause is Cause.WRONG_CORE or follows or is_pair_again):
+        if cause is Cause.WRONG_CORE or follows or is_pair_again:
             self._last_dissent = None
             for name in hosts:
                 self.leave_out(name)
@@ -157,7 +166,7 @@ class HostPool:
             for name in hosts:
                 self.move(name)
             return ""
-        if hosts and self._set_aside(hosts):  # the launcher has given them the same ranks
+        if self._set_aside(hosts):  # the launcher has given them the same ranks
             return f"; {', '.join(hosts)} is left out, unless the difference comes again without it"
         return self._acquit_aloud() if cause is Cause.OTHER_RESULTS else ""
 

@@ -6,6 +6,7 @@ This is the part with the sockets and the processes; it decides nothing. The ran
 (training/loop/recovery.py), and `run` never sees a tensor.
 """
 
+import json
 import os
 import secrets
 import signal
@@ -16,7 +17,6 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
@@ -40,7 +40,7 @@ class JobFiles(Protocol):
     job: str
     options: dict[str, dict[str, Any]]
 
-    def lock(self, folder: str) -> None: ...
+    def lock(self, folder: str) -> str: ...
     def unlock(self, folder: str) -> None: ...
     def fence(self) -> None: ...
     def keep_options(self, folder: str) -> None: ...
@@ -75,6 +75,7 @@ class Restarts:
             for threads in self._logins.values():
                 at_the_end.callback(threads.shutdown, wait=False, cancel_futures=True)
             self._open()
+            at_the_end.push(lambda kind, error, trace: None if kind is None else self._save())
             self._inbox.put(events.Begun())
             next_tick = time.monotonic() + 1
             while self._verdict is None:
@@ -102,6 +103,7 @@ class Restarts:
             ranks_start_keepers=site.ranks_start_keepers,
             wait_for_hosts=self._terms.wait_for_hosts,
             directory=os.getcwd(),
+            names_hosts=bool(site.hosts[0].name),
         )
         site.open(hub, self._attempt)
         self._policy = Policy(self._terms._replace(home=self._named({socket.gethostname()})))
@@ -132,7 +134,8 @@ class Restarts:
             case events.TryDisk():
                 self._inbox.put(events.DiskTried(self._files.disk_fault()))
             case events.Lock(folder):
-                self._files.lock(folder)
+                if fault := self._files.lock(folder):
+                    self._inbox.put(events.DiskTried(fault))
             case events.Unlock(folder):
                 self._files.unlock(folder)
             case events.Fence():
@@ -155,6 +158,7 @@ class Restarts:
             number=start.number, options=self._files.options, compares_cores=start.compares_cores
         )
         self._hub.attempt = start.number
+        self._journal = Journal(attempt.journal)
         self._names.update((hostname, name) for name, hostname in site.hostnames.items())
         try:
             if start.number > 1:
@@ -166,12 +170,17 @@ class Restarts:
             verdict = job.run(Switchboard(self._roll, job.has_other_hosts, self._report), attempt.variables)
         except UsageError as error:
             return Verdict(2, str(error))
-        self._roll.hear_journal(_take_journal(Path(attempt.journal)))
+        if self._roll.lacks_ranks:
+            self._roll.hear_journal(self._journal.new_lines())
+        self._journal.remove()
         return verdict
 
     def _report(self, has_ticked: bool) -> None:
         """Handle the events that come while ranks run, and leave those for the metrics at the hub."""
-        if has_ticked or self._roll.news:
+        roll = self._roll
+        if has_ticked and roll.lacks_ranks and (roll.expected.unwatched or roll.now > TIMES.start):
+            roll.hear_journal(self._journal.new_lines())
+        if has_ticked or roll.news:
             self._handle(events.Tick() if has_ticked else events.Heard())
         while not self._inbox.empty():
             self._handle(self._inbox.get())
@@ -190,17 +199,29 @@ class Restarts:
     def _save(self) -> None:
         """Save the snapshots. A further Ctrl-C ends the wait for that."""
         heard = self._job.relay.heard
-        before, deadline = heard.count(signal.SIGINT), time.monotonic() + TIMES.disk
-        self._files.save(
-            self._hub, lambda _: heard.count(signal.SIGINT) > max(1, before) or time.monotonic() > deadline
-        )
+        before = max(1, heard.count(signal.SIGINT))
+        self._files.save(self._hub, lambda _: heard.count(signal.SIGINT) > before)
 
 
-def _take_journal(path: Path) -> list[str]:
-    """Remove a journal (lifeline.py), and return its whole lines; none if it is missing, or of another user."""
-    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as journal:
-        if os.fstat(journal.fileno()).st_uid == os.getuid():
-            lines = journal.read().decode(errors="replace").split("\n")[:-1]
-            path.unlink()
-            return lines
-    return []
+class Journal:
+    """The reader of the file through which ranks behind a firewall speak (lifeline.py)."""
+
+    def __init__(self, path: str):
+        self._path = path
+        self._position = 0
+
+    def new_lines(self) -> list[str]:
+        """Return the whole lines since the last call. Make the file: NFS would remember that there is none."""
+        lines, flags = [], os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+        with suppress(OSError), open(os.open(self._path, flags, 0o600), "rb") as file:
+            file.seek(self._position)
+            for line in file.read().split(b"\n")[:-1] if os.fstat(file.fileno()).st_uid == os.getuid() else ():
+                self._position += len(line) + 1
+                with suppress(ValueError):  # NFS may mix the lines of two hosts
+                    lines.append(str(json.loads(line)))
+        return lines
+
+    def remove(self) -> None:
+        """Remove the file, if there is one."""
+        with suppress(OSError):
+            os.unlink(self._path)

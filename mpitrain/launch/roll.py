@@ -165,6 +165,7 @@ class Roll:
         self.restarts = self._has_error = self._was_ended = False
         self.news = deque[tuple[str, str]]()
         self._waiting = Counter[str]()  # the ranks that wait for long, by the name of their host
+        self._all_waiting = 0
         self._still: dict[int, int] = {}  # the tick since which a rank has had no time on a CPU; the oldest first
         self.now = 0
         self.silence = 0  # the longest that the latest tick has seen, in seconds
@@ -243,6 +244,7 @@ class Roll:
             self._still.pop(member.rank, None)
         elif word in ("waits", "works"):
             self._waiting[self._names(member.node)[0]] += 1 if word == "waits" else -1
+            self._all_waiting += 1 if word == "waits" else -1
         elif word == "wrong":
             cause, numbers, line = rest.split(" ", 2)
             ranks = [*map(int, numbers.split(","))]
@@ -261,7 +263,7 @@ class Roll:
             self.news.append((word, rest))
 
     def hear_journal(self, lines: Iterable[str]) -> None:
-        """Note what ranks without a connection have written, once their launcher has ended."""
+        """Note what ranks without a connection have written."""
         for word, _, rest in (line.partition(" ") for line in lines):
             if word == "broken" and not self._has_error:
                 cause, _, line = rest.partition(" ")
@@ -274,13 +276,18 @@ class Roll:
 
     def has_unseen_death(self, code: int) -> bool:
         """Return whether a launcher's exit `code` must stand for the death of a rank that had no connection."""
-        is_watched = len(self.members) == self.expected.ranks
-        return not is_watched and not self._has_error and code not in (0, 1, 2, os.EX_TEMPFAIL)
+        return self.lacks_ranks and not self._has_error and code not in (0, 1, 2, os.EX_TEMPFAIL)
 
-    def is_stalled(self, host: str) -> bool:
-        """Return whether a rank on a host has long waited for others: in a call, or for MPI to start."""
-        is_starting = bool(self.members) and not self._started and self.now - self._joined > self._start_seconds
-        return self._waiting[host] > 0 or is_starting
+    def is_stalled(self, hosts: Iterable[str], wholly: bool) -> bool:
+        """Return whether ranks on all these `hosts` have long waited for others; if `wholly`, all ranks of the job."""
+        if not self._started:
+            return bool(self.members) and self.now - self._joined > self._start_seconds
+        return all(self._waiting[host] for host in hosts) and (not wholly or self._all_waiting >= len(self.members))
+
+    @property
+    def lacks_ranks(self) -> bool:
+        """Whether some ranks have not called, as behind a firewall."""
+        return len(self.members) < self.expected.ranks
 
     def fail(self, failure: Failure) -> None:
         """End the ranks over a `failure`, unless they are ending already."""
@@ -300,7 +307,8 @@ class Roll:
     def _note_death(self, member: Member, what: str, cause: Cause = Cause.DIED) -> None:
         """Note what became of a rank as the failure, unless it follows from an earlier one, or from an error."""
         if self.failure is None and self.verdict is None and not self._has_error:
-            named = f"rank {member.rank} on host {self._name(member.node)} {what}"
+            is_here = cause in (Cause.DIED, Cause.BROKEN)
+            named = f"rank {member.rank} on host {self._name(member.node)} {what}" if is_here else f"a rank {what}"
             self.failure = Failure(cause, named, self._names(member.node)[:1], [member.rank])
 
     def _note_end(self, member: Member) -> None:

@@ -1,12 +1,10 @@
 """The hosts of a job that heals itself, as `run` reaches them: by ssh, through SLURM, or not at all."""
 
 import os
-import re
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
 from mpitrain.allowance import slurm_cpus_of_nodes, slurm_runs
@@ -14,11 +12,10 @@ from mpitrain.errors import UsageError
 from mpitrain.launch import host_keeper, slurm
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.environment import extra_start_seconds
-from mpitrain.launch.first_node import Guards
+from mpitrain.launch.first_node import Guard
 from mpitrain.launch.hosts import Host, ranks_of
 from mpitrain.launch.hub import Hub
 from mpitrain.launch.job import AskedJob
-from mpitrain.launch.library import answer
 from mpitrain.launch.supervisor import LOOK, say
 from mpitrain.launch.times import TIMES
 
@@ -95,7 +92,7 @@ class SlurmSite(Site):
             (self.hosts if left > 0 else self.spares).append(Host(name, min(count, left) if left > 0 else count))
             left -= count
         self._steps: list[subprocess.Popen[bytes]] = []  # of the keepers; they end with the hub
-        self._guards: Guards | None = None
+        self._guards: list[Guard] = []
 
     def job_on(self, hosts: Sequence[Host]) -> AskedJob:
         is_even = len({host.ranks for host in hosts}) == 1
@@ -114,15 +111,13 @@ class SlurmSite(Site):
     def guard(self, hosts: Sequence[Host]) -> None:
         if (here := os.environ.get("SLURMD_NODENAME")) is None:  # after `salloc`
             return
-        others = [name for name, _ in hosts if name != here] or [name for name, _ in self.spares if name != here]
-        nodes = sorted({*others[:1], *others[-1:]})  # far apart, since neighbours may fail together
-        if nodes:
-            self.close()
-            self._guards = Guards(nodes)
+        working, spares = ([name for name, _ in some if name != here] for some in (hosts, self.spares))
+        self.close()
+        self._guards = [*map(Guard, {*working[:1], *working[-1:], *spares[-1:]})]  # neighbours may fail together
 
     def close(self) -> None:
-        if self._guards is not None:
-            self._guards.close()
+        for guard in self._guards:
+            guard.close()
 
     @property
     def hostnames(self) -> Mapping[str, str]:
@@ -133,13 +128,7 @@ class SlurmSite(Site):
             raise UsageError("srun starts no step there")
 
     def has_given_up(self, name: str) -> bool:
-        """SLURM takes a node that is down out of the job."""
-        job = os.environ["SLURM_JOB_ID"]
-        with suppress(UsageError):
-            listed = answer("squeue", "--noheader", f"--jobs={job}", "--format=%A %N")[1]
-            for nodes in re.findall(rf"^{job} (\S+)$", listed, re.MULTILINE):
-                return name not in slurm.nodes_of_job({"SLURM_JOB_NODELIST": nodes})
-        return False
+        return slurm.has_lost(os.environ, name)
 
     def _has_keeper(self, name: str) -> bool:
         return self._hub.hostnames.get(name) in self._hub

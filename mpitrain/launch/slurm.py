@@ -177,6 +177,16 @@ def is_suspended(environment: Mapping[str, str]) -> bool:
     return not {f"{job} SUSPENDED", f"{job} STOPPED"}.isdisjoint(states.splitlines())  # an array lists other tasks, too
 
 
+def has_lost(environment: Mapping[str, str], node: str) -> bool:
+    """Return whether SLURM has taken a node that is down out of this job; False if it does not answer."""
+    job = environment.get("SLURM_JOB_ID")
+    with suppress(UsageError):
+        records = answer("scontrol", "--oneliner", "show", "job", str(job))[1]  # an array lists other tasks, too
+        for nodes in re.findall(rf"^JobId={job} .* NodeList=([^\s(]+)", records, re.MULTILINE):
+            return node not in nodes_of_job({"SLURM_JOB_NODELIST": nodes})
+    return False
+
+
 def limits_memory(partitions: str) -> bool:
     """Return whether the site limits a job's memory on a node of these partitions, or of the default one for "".
 

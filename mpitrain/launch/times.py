@@ -31,7 +31,7 @@ class Times(NamedTuple):
     silence_under_srun: int = 330  # the same without --survive; SLURM's default is 300, and it requeues the job
     ending: int = 5  # the same once a rank has failed
     frozen: int = 60  # without time on a CPU, until a rank is frozen
-    stalled: int = 10  # in one call, until a rank says that it waits
+    stalled: int = 25  # in one call, until a rank says that it waits
     survey: int = 3  # for the watch of another rank to answer
     echo: int = 5  # after a signal, in which another one only repeats it
     rank_exit: int = 2  # for a rank or its daemon to end by itself
@@ -47,7 +47,7 @@ class Times(NamedTuple):
     cut_report: int = 15  # for which the report of a cut link holds
     disk: int = 600  # without a disk, until the job gives up
     disk_retry: int = 5  # between two tries to write
-    last_save: int = 25  # that a keeper lives after SIGTERM; SLURM's default is to kill after 30
+    last_save: int = 25  # for a save after a signal; SLURM's default is to kill after 30
 
     # The first node of a SLURM job
     heartbeat: int = 5  # between two signs of life from `run`
@@ -69,7 +69,7 @@ ORDER = (
     ("verdict", ("launcher_exit", "ending"), "ranks that are about to be killed raise no error"),
     ("wait_for_hosts", ("next_step", "login"), "a host that is awaited is tried more than once"),
     ("settle", ("keepalive", "redial"), "keepers are back before ranks look for their snapshot"),
-    ("cut_report", ("handshake", "redial"), "a link stays cut from one report to the next"),
+    ("cut_report", ("keepalive", "keepalive"), "a link stays cut from one report to the next"),
     ("last_save", ("launcher_exit", "launcher_exit", "ending"), "keepers outlive the ranks"),
     ("first_node", ("silence", "heartbeat"), "a job that can heal itself is not requeued first"),
 )

@@ -200,13 +200,10 @@ def test_a_job_that_survives_goes_on_within_its_nodes_with_any_library(cluster, 
 def test_a_job_that_survives_is_requeued_if_its_first_node_is_lost(cluster, submit):
     job, run, log = submit("--nodes", "2", "--survive", "--no-preflight", *LONG[:-1], "99")
     cluster.wait(lambda: steps(run) > 100, 90, log)
-    marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURMD_NODENAME=n1"}
-    send(victims := processes_with(marks), signal.SIGSTOP)  # so that the script cannot end
     try:
         cluster("scontrol", "update", "nodename=n1", "state=down", "reason=test")
-        cluster.wait(lambda: "Restarts=1" in cluster("scontrol", "show", "job", job), 240, log)
+        cluster.wait(lambda: "Restarts=1" in cluster("scontrol", "show", "job", job), 60, log)
     finally:
-        send(victims, signal.SIGKILL)
         cluster("scancel", job)
         cluster("scontrol", "update", "nodename=n1", "state=resume", code=None)
 

@@ -66,9 +66,17 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
             if (job / f"stale-{host}").exists():
                 (job / f"stale-{host}").unlink()
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            if (job / f"nan-{host}").exists():
+                self.strategy.masters[:] = np.nan
             if (job / f"bug-{host}").exists():
                 raise ValueError("a bug")
             return step(self, *asked)
+
+        def refuse_writes(event, given):
+            if event == "open" and str(given[0]).endswith(".unfinished") and (job / f"mount-{host}").exists():
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+        sys.addaudithook(refuse_writes)
 
         def fill_disk():
             while True:
@@ -276,7 +284,7 @@ class SurvivingJob:
         self._were_down.add(host)
 
     def plant(self, fault, host):
-        """Switch one of `INSIDE` on: wrong, flip, hold, crash, stale or bug."""
+        """Switch one of `INSIDE` on: wrong, flip, hold, crash, stale, mount, nan or bug."""
         (self.folder / f"{fault}-{host}").touch()
 
     def kill_in_snapshot(self, host):

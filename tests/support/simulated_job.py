@@ -43,7 +43,7 @@ class Fault(NamedTuple):
 class History:
     """One job. Without a number of `hosts` it has a few; `faults`, `program` and `multiple` replace the seeded ones."""
 
-    def __init__(self, seed, hosts=None, spares=None, faults=None, program=None, multiple=None):
+    def __init__(self, seed, hosts=None, spares=None, faults=None, program=None, multiple=None, home=()):
         self.seed, self.random = seed, random.Random(seed)
         choice = self.random.choice
         self.count = hosts or choice((1, 2, 3, 3, 5, 8))
@@ -58,11 +58,12 @@ class History:
         self.faults = [self._draw(first) for _ in range(choice((0, 1, 1, 2, 3, 5)))] if faults is None else faults
         every = [Host(name, self.each) for name in self.names]
         fits = (lambda ranks: ranks % self.multiple == 0) if self.is_command else None
-        self.policy = Policy(Terms(every[: self.count], every[self.count :], fits))
+        self.policy = Policy(Terms(every[: self.count], every[self.count :], fits, home=home))
         self.now, self.due, self.inbox = 0, defaultdict(list), deque()
         self.log, self.lines, self.starts, self.struck = [], [], [], []
         self.roll = self.verdict = self.interrupted = self.waits_since = None
         self.keepers, self.locked = set(), set()
+        self.highest = self.setbacks = 0  # the step, and the attempts that have ended since it was kept
         self.crashed = defaultdict(set)  # the hosts of each rank
         self.snapshots, self.checkpoints = {}, Counter()  # by folder
         self.is_fenced, self.has_fit, self.has_raised = True, self.is_command, False
@@ -186,7 +187,7 @@ class History:
         self.has_fit, left, self.interrupted = True, self.interrupted, self.folder
         self._pump(events.Heard())
         if left not in (None, self.folder):
-            assert f"does not continue {left}" in self.lines[-1], "no warning of the new folder"
+            assert f"has not continued {left}" in self.lines[-1], "no warning of the new folder"
             self._check_saved(left)
         for step in range(max(self.checkpoints[self.folder], self._whole(self.folder)) + 1, STEPS + 1):
             yield from self._wait()
@@ -200,7 +201,7 @@ class History:
 
     def _wait(self):
         """Yield for the seconds of one step."""
-        is_frozen = False
+        is_frozen, was_slow = False, set()
         for waited in range(10**9):
             yield
             if fault := self._striking("kill", "power"):
@@ -210,12 +211,16 @@ class History:
             if fault := self._striking("frozen rank"):
                 self.roll.hear(self.on.index(fault.host), "still")
                 is_frozen = True
-            slow = [one.host for one in self.active["slow rank"] if one.host in self.working]
+            slow = {one.host for one in self.active["slow rank"] if one.host in self.working}
             is_cut = any(len({one.host, one.other} & self.working.keys()) == 2 for one in self.active["cut"])
-            if waited == 10:
-                self._say("waits")
+            if waited >= 25 and (waited == 25 or slow != was_slow):
+                for host in was_slow if waited > 25 else [None]:
+                    self._say("waits", host)
+                for host in slow:
+                    self._say("works", host)
+                was_slow = slow
             if not (is_frozen or slow or is_cut or self.dead or any(one in self.working for one in self.down)):
-                return self._say("works") if waited >= 10 else None
+                return self._say("works") if waited >= 25 else None
 
     def _step(self, step, compares_cores):
         hear, odd = self.roll.hear, self.odd_rank % len(self.on)
@@ -241,10 +246,12 @@ class History:
         if step == STEPS and self.active["disk"]:
             hear(0, "broken disk full")
             return 2
+        if step > self.highest and self.folder in ("run", "run1"):
+            self.highest, self.setbacks = step, 0
         self.snapshots[self.folder] = step, [*self.working], self.keepers & self.working.keys()
         if (step % CHECKPOINTS == 0 or step == STEPS) and not self.active["disk"]:
             self.checkpoints[self.folder] = step
-        hear(0, "snapshot" if step < STEPS else "progress")
+        hear(0, f"{'snapshot' if step < STEPS else 'progress'} {json.dumps([self.folder, step])}")
         return None
 
     def _second_of_attempt(self):
@@ -261,6 +268,7 @@ class History:
             self._say("ended")
         self.inbox.append(events.Ended(Verdict(130) if self.is_signalled else roll.conclude(code)))
         self.roll, self.waits_since = None, self.now
+        self.setbacks += 1
 
     def _pump(self, event):
         self.inbox.append(event)
@@ -304,7 +312,7 @@ class History:
         faults = [one for one in self.faults if one.start <= self.now]
         kinds = {one.kind for one in faults}
         harmful = [one for one in faults if one.kind not in HARMLESS]
-        if not harmful and not {"slow rank", "idle link"} <= kinds and self.program in ("sound", "dated", "raises"):
+        if not harmful and self.program in ("sound", "dated", "raises"):
             assert len(self.starts) == 1, "a healthy job was started again"
             assert not self.lines or "dead spare" in kinds, "a healthy job has seen an event"
         banned = {*self.names} - {*pool.ready, *pool.away, *pool.aside}
@@ -313,7 +321,10 @@ class History:
             assert {*pool.aside} <= {one.host for one in faults} or "own link" in kinds, "a sound host is left out"
         self._check_saved(self.folder)
         if self.verdict.code == 0:
-            assert self.checkpoints[self.folder] == STEPS and not self.locked, "it is not finished"
+            assert self.checkpoints[self.folder] == STEPS and self.folder not in self.locked, "it is not finished"
+            found = {one.host for one in self.struck if one.kind == "wrong core"}
+            is_hidden = len(found) > 1 or self.program == "uses the rank" or len(self.on) // self.multiple < 3
+            assert is_hidden or found.isdisjoint(self.on), "it has finished on a wrong core"
         else:
             assert self._reason_to_end(harmful, banned), "it could have gone on"
 
@@ -331,7 +342,11 @@ class History:
         unfit = bad | {one.host for one in self.faults if one.kind in (*OF_HOSTS, "dead spare", "cut", "idle link")}
         is_needed = bad and len({*self.names} - unfit) * self.each < self.multiple
         looks_like_a_bug = any(len(hosts) > 1 for hosts in self.crashed.values())
-        return "no progress" in self.verdict.line and (is_needed or looks_like_a_bug or len(harmful) >= 3)
+        return (
+            "no progress" in self.verdict.line
+            and self.setbacks >= 3
+            and (is_needed or looks_like_a_bug or len(harmful) >= 3)
+        )
 
 
 if __name__ == "__main__":

@@ -194,7 +194,7 @@ def test_a_run_does_not_lock_itself_out_where_both_kinds_of_locks_are_one(tmp_pa
 )
 def test_a_backlog_completes_whatever_the_disk_has_taken(tmp_path, found, expected):
     (tmp_path / "metrics").write_text(found)
-    backlog = Backlog(0, bytearray(b"a\nbb\nc\nd\n"), {"best": b"\xff"})
-    backlog.forget_until(2)
-    Backlog.from_json(*json.loads(json.dumps(backlog.to_json(7)))).write(tmp_path / "metrics")
+    backlog = Backlog("", ["a\n", "bb\n", "c\n"], {"best": b"\xff"})
+    backlog.forget(["a\n"])
+    Backlog.from_json(*json.loads(json.dumps(backlog.to_json()))).write(tmp_path / "metrics")
     assert ((tmp_path / "metrics").read_text(), (tmp_path / "best").read_bytes()) == (expected, b"\xff")

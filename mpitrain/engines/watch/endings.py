@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
-from mpitrain.launch.machine_faults import report_machine_fault
+from mpitrain.launch.machine_faults import is_failure, report_machine_fault
 from mpitrain.launch.times import TIMES
 
 if TYPE_CHECKING:
@@ -100,6 +100,8 @@ def end_job_on_failure(world: "World") -> None:
         world.abort(code)
 
     def end_from_thread(ending: threading.ExceptHookArgs) -> None:
+        if type(ending.thread).__module__.startswith("tensorboard.") and is_failure(ending.exc_value):
+            return  # its writer raises the error again at its next use, and the run outlives that
         if ending.exc_type is not SystemExit:  # which ends a thread in peace
             name = ending.thread.name if ending.thread else "?"
             end(ending.exc_type, ending.exc_value, ending.exc_traceback, f", thread {name},")

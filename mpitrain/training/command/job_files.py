@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.files import private_name, write_at_once
 from mpitrain.launch.hub import Hub
 from mpitrain.launch.machine_faults import FOLDER_GONE
 from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES
 from mpitrain.training.command.config_file import read_options
-from mpitrain.training.store.folder_lock import JOB_LOCK, LockFile, is_gone, is_locked, take_from_ranks
-from mpitrain.training.store.run_folder import SWEEP, RunFolder
+from mpitrain.training.store.folder_lock import JOB_LOCK, LockFile, is_locked, is_of_job, take_from_ranks
+from mpitrain.training.store.run_folder import SWEEP, RunFolder, try_disk
 from mpitrain.training.store.snapshots import NEWEST, save_as_checkpoint
 
 NAMED = 3
@@ -45,14 +44,20 @@ class JobFiles:
             self._read_options(path)
         self._programs = {name: _content(name) for name in programs}
         self._locks: dict[str, LockFile] = {}
-        self._folders: dict[str, None] = {}  # all that ranks have opened, in order
+        self._devices: dict[str, int | None] = {}  # of all folders that ranks have opened, in order
 
-    def lock(self, folder: str) -> None:
-        """Keep other jobs out of a folder, if this host sees it."""
-        self._folders[folder] = None
-        if folder not in self._locks:
-            with suppress(OSError):
-                self._locks[folder] = LockFile(Path(folder, JOB_LOCK), f"{self.job}\n")
+    def lock(self, folder: str) -> str:
+        """Keep other jobs out of a folder, if this host sees it. Return a fault if its disk has gone meanwhile."""
+        self._devices.setdefault(folder, None)
+        with suppress(OSError):
+            if folder in self._locks and is_of_job(Path(folder), self.job):
+                return ""
+            if folder in self._locks and self._is_absent(folder):
+                return _gone(folder)  # ranks have made it anew, below the mount point
+            self.unlock(folder)  # which the program has cleared
+            self._locks[folder] = LockFile(Path(folder, JOB_LOCK), f"{self.job}\n")
+            self._devices[folder] = os.stat(folder).st_dev
+        return ""
 
     def unlock(self, folder: str) -> None:
         """Let other jobs into a folder."""
@@ -88,21 +93,23 @@ class JobFiles:
         if self._command == "exec":
             return command
         words = [word for word in command if word != "--preflight"]
-        folder = None if self._has_folder else next(iter(self._folders), None)
+        folder = None if self._has_folder else next(iter(self._devices), None)
         return words if folder is None else [*words, f"--folder={_shown(folder)}"]
 
     def disk_fault(self) -> str:
         """Write a little into each folder that is locked. Return what has gone wrong, if anything."""
         for folder in self._locks:
-            trial = private_name(Path(folder, JOB_LOCK))
             try:
-                if is_gone(Path(folder)):
-                    return f"cannot write {_shown(folder)}: {FOLDER_GONE}"
-                write_at_once(trial, [b"\n"])
-                trial.unlink()
+                if not is_of_job(Path(folder), self.job) and self._is_absent(folder):
+                    return _gone(folder)
+                try_disk(Path(folder))
             except OSError as error:
                 return f"cannot write {_shown(folder)}: {error.strerror}"
         return ""
+
+    def _is_absent(self, folder: str) -> bool:
+        """Return whether a folder is missing or on another disk, and was not just cleared by the program."""
+        return not os.path.isdir(folder) or os.stat(folder).st_dev != self._devices[folder]
 
     def save(self, hub: Hub, is_over: Callable[[Collection[str]], bool]) -> None:
         """Make a checkpoint of each snapshot that is newer than its run's last one. `is_over` is as for `Hub.ask`."""
@@ -115,6 +122,7 @@ class JobFiles:
                     continue  # the program has removed it, or another job has it now
                 self.lock(folder)
                 if step > max(run.saved_steps, default=-1) and not run.summary.exists():
+                    say(f"saving the snapshot of step {step} in {_shown(folder)}")
                     save_as_checkpoint(hub, run, note, is_over)
             except (UsageError, OSError) as error:
                 say(f"the snapshot of step {step} of {_shown(folder)} is not saved: {error}")
@@ -124,7 +132,7 @@ class JobFiles:
     def resume_line(self) -> str:
         """Return from which steps the runs that have not ended would go on; "" if there are none."""
         found = []
-        for run in (RunFolder(Path(_shown(folder))) for folder in self._folders):
+        for run in (RunFolder(Path(_shown(folder))) for folder in self._devices):
             with suppress(UsageError, OSError):
                 if run.metrics.exists() and not run.summary.exists() and not (run.path / SWEEP).exists():
                     found.append((run.path, max(run.saved_steps, default=0)))
@@ -132,6 +140,10 @@ class JobFiles:
             return "--resume {} continues from step {}".format(*found[0])
         named = ", ".join(f"{path} from step {step}" for path, step in found[-NAMED:])
         return named and f"a new start continues {named}" + f", and {len(found) - NAMED} more" * (len(found) > NAMED)
+
+
+def _gone(folder: str) -> str:
+    return f"cannot write {_shown(folder)}: {FOLDER_GONE}"
 
 
 def _content(name: str) -> bytes | None:

@@ -58,6 +58,9 @@ class HardwareChecks:
         has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several
         is_asked = attempt is not None and attempt.compares_cores
         self._compares_cores = is_asked and has_one_model and self._comparisons.can_compare_cores
+        self._can_move_hosts = (
+            attempt is not None and attempt.names_hosts and trainer.world.node_size < trainer.world.size
+        )
         self._began_apart = False
         self._passed = -1  # the step
 
@@ -137,6 +140,7 @@ class HardwareChecks:
         """Compare the cores, and let `run` hear of a difference that lasts, unless the program is its cause.
 
         A program's model may depend on the rank. So `run` then first sees whether the difference follows the host.
+        Where it cannot, a model of built-in layers that has agreed at the start is taken to have a wrong core.
         """
         trainer, (found, is_telling) = self._trainer, self._comparisons.of_cores()
         if found is None:
@@ -146,11 +150,12 @@ class HardwareChecks:
             again = f"that came again in {found.repeats} of {REPEATS} repeats, so no host is blamed"
             return self._warn(f"{line}; {again}; if the model draws no random numbers, {CHECK_CORES}")
         if is_telling and len(found.ranks) <= MOST_BLAMED:
-            if trainer.description.caller != "program" or not (found.outvoted or at_start):
+            is_program = trainer.description.caller == "program"
+            if is_program and found.outvoted and self._can_move_hosts:
+                self._ask_for_restart("results", found, line)
+            if not at_start and not (is_program and found.outvoted and self._has_own_model):
                 doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
                 self._end("core", found, line + doubt, CHECK_CORES)
-            if found.outvoted and trainer.world.node_size < trainer.world.size:
-                self._ask_for_restart("results", found, line)
         self._compares_cores = False
         if trainer.world.rank == 0:
             tell("acquitted")

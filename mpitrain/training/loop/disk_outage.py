@@ -5,9 +5,10 @@ import math
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
 from mpitrain.launch.lifeline import tell
+from mpitrain.launch.machine_faults import cause_of, report_machine_fault
 from mpitrain.launch.times import TIMES, pause_for_disk
 from mpitrain.log import logger
-from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.run_folder import RunFolder, try_disk
 from mpitrain.world import World
 
 
@@ -34,6 +35,8 @@ class DiskOutage:
         world, fault = self._world, str(error).partition(";")[0]
         if not fault.startswith(("cannot write", "cannot read")):
             raise error
+        if self.error is not None and cause_of(error) == "elsewhere":
+            self._look_for_broken_hosts(error)
         if world.rank == 0 and self._since == math.inf:
             self._since = world.now()
             logger.warning("%s; the training goes on without checkpoints for up to %d s", fault, TIMES.disk)
@@ -43,6 +46,19 @@ class DiskOutage:
             raise UsageError(f"the disk has failed for {TIMES.disk} s: {error}", agreed=True) from None
         self.error = error
         self._next_try = world.now() + pause_for_disk(seconds)
+
+    def _look_for_broken_hosts(self, error: UsageError) -> None:
+        """Raise an `error` if only some hosts cannot write, as with a stale mount; these tell `run`. Collective."""
+        world, fault = self._world, None
+        try:
+            if world.node_rank == 0:
+                try_disk(self._files.path)
+        except OSError as found:
+            fault = found
+        sound = first_rank(world, world.node_rank == 0 and fault is None)
+        if sound is not None and first_rank(world, report_machine_fault(fault)) is not None:
+            world.sleep(TIMES.ending)  # so that `run` hears those first
+            raise error
 
     def note_success(self, step: int) -> None:
         """Take note, on rank 0, that the checkpoint of a `step` is complete."""

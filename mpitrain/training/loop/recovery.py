@@ -4,6 +4,7 @@ Rank 0 watches the clock, and asks the others to meet, as it does for a checkpoi
 and again when its copies have arrived. Meanwhile they take steps.
 """
 
+import json
 import math
 import time
 from collections import deque
@@ -15,13 +16,13 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.errors import Diverged
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.hub import EVENTS, read_note, write_note
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
 from mpitrain.training.loop.disk_outage import DiskOutage
 from mpitrain.training.loop.run import Run
-from mpitrain.training.store.backlog import Backlog
 from mpitrain.training.store.checkpoint import Manifests, Origin
 from mpitrain.training.store.folder_lock import tell_of_folder
 from mpitrain.training.store.snapshots import SnapshotWriter, name_of
@@ -77,10 +78,10 @@ class Recovery:
     ):
         self._run, self._attempt, self._confirmed_state = run, attempt, confirmed_state
         self.world, self._first, self._name = run.world, run.step, name_of(run.files)
-        self._writer = SnapshotWriter(run.world, attempt, run.files, manifests, run.step)
+        self._writer = SnapshotWriter(run.world, attempt, run.files, manifests)
         self.outage = DiskOutage(run.world, run.files)
         if run.world.rank == 0:
-            run.files.backlog = Backlog(run.files.metrics.stat().st_size)
+            run.files.begin_backlog()
         self._costs, self._cost, self._has_warned = deque[float](maxlen=3), 0.0, False
         self._step, self._has_asked = -1, False  # the step of the latest snapshot
         stored = self._note(ACCOUNT, self._name)
@@ -190,7 +191,8 @@ class Recovery:
         with self.not_useful():
             self._log_events()
         if step > self._first:
-            tell("snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress")
+            word = "snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress"
+            tell(f"{word} {json.dumps([self._name, step])}")
 
     def summary(self) -> dict[str, Any]:
         """Return the failures that the run has had, and the share of this job's time that was useful; on rank 0."""
@@ -204,6 +206,11 @@ class Recovery:
         """Close the account of a run that has ended, on rank 0. A program may train in its folder again."""
         with suppress(OSError):
             write_note(self._attempt, ACCOUNT, None, self._name)
+
+    def note_divergence(self, error: Diverged) -> None:
+        """Withdraw the snapshot of a run that has diverged: seconds before that, its weights were already spoiled."""
+        if self.world.rank == 0 or not error.agreed:
+            self._writer.withdraw()
 
     def close(self, is_saved: bool) -> None:
         """Hang up on the keepers. If the run's last step `is_saved`, they drop its snapshots."""

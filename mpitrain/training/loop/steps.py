@@ -24,6 +24,7 @@ from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.times import TIMES
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
@@ -208,6 +209,8 @@ class TrainingLoop(Run):
             saved = f", saved at step {steps[0]}; {self._opened.again}" if steps else ""
             raise KeyboardInterrupt(f"interrupted after step {trainer.done}{saved}") from None
         except Diverged as error:
+            if self._recovery is not None:
+                self._recovery.note_divergence(error)
             if error.agreed:
                 self._writer.finish()
             raise
@@ -524,15 +527,17 @@ class TrainingLoop(Run):
         self._recovery.outage.note_failure(error)
 
     def _wait_for_disk(self) -> None:
-        """Try the last checkpoint again until it is written, or a signal raises `EvaluationCutShort`. Collective."""
-        while self._recovery is not None and self._saved < 0:
-            self._recovery.take_now()
-            self.world.sleep(JUST_NOW)
-            asked = np.array([self._signals.ending, self._recovery.outage.asks_to_save()])
+        """Try a checkpoint that has failed until it is written; after a signal, only for a short time. Collective."""
+        recovery, seconds_since_signal = self._recovery, 0
+        while recovery is not None and recovery.outage.error is not None and self._saved < 0:
+            recovery.take_now()
+            self.world.sleep(1)
+            asked = np.array([self._signals.ending != 0, recovery.outage.asks_to_save()], int)
             is_ending, is_due = self.world.allreduce(asked, "max").tolist()
-            if is_ending:
-                raise EvaluationCutShort
-            if is_due:
+            seconds_since_signal += is_ending
+            if seconds_since_signal > TIMES.last_save:
+                raise recovery.outage.error
+            if is_due or is_ending:
                 self._save()
                 self._writer.finish()
 
@@ -543,8 +548,7 @@ class TrainingLoop(Run):
         if self._saved < self.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
             self._save(compares_cores=False)  # there may be no time for it
         self._writer.finish()
-        if self._saved < 0 and self._recovery is not None and self._recovery.outage.error is not None:
-            raise self._recovery.outage.error
+        self._wait_for_disk()
         if world.rank == 0:
             self._screen.close()
             self._signals.answer(f"mpitrain: saved at step {self._saved}; {self._opened.again}")

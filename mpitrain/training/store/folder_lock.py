@@ -35,8 +35,8 @@ F_OFD_SETLK = 37
 GLANCE = 0.1
 """Seconds for which `is_locked` may hold a lock, so that a run has to try again."""
 
-_WATCHED: set[Path] = set()
-"""The files of the locks that this process must find unchanged before it writes."""
+_WATCHED: dict[Path, os.stat_result] = {}
+"""The files of the locks that this process must find unchanged before it writes, each with its folder's status."""
 
 
 class LockFile:
@@ -119,6 +119,11 @@ def tell_of_folder(word: str, folder: Path) -> None:
         tell(f"{word} {json.dumps(os.path.abspath(folder))}")
 
 
+def is_of_job(folder: Path, job: str) -> bool:
+    """Return whether a folder still has the lock of this `job`'s `run`."""
+    return _words_in(folder / JOB_LOCK) == [job]
+
+
 def take_from_ranks(folder: Path, job: str) -> None:
     """Remove the lock of a folder if a rank of this `job` has taken it. The ranks then write there no more."""
     with suppress(OSError):
@@ -129,33 +134,27 @@ def take_from_ranks(folder: Path, job: str) -> None:
 def watch_lock(folder: Path) -> None:
     """Let `check_attempt` look at the lock of a folder, if a rank of this attempt holds it."""
     if (attempt := current_attempt()) is not None and _attempt_in(folder / LOCK) == attempt.number:
-        _WATCHED.add((folder / LOCK).absolute())
+        _WATCHED[(folder / LOCK).absolute()] = folder.stat()
 
 
 def unwatch_lock(folder: Path) -> None:
     """Undo `watch_lock`."""
     if _WATCHED:
-        _WATCHED.discard((folder / LOCK).absolute())
+        _WATCHED.pop((folder / LOCK).absolute(), None)
 
 
 def check_attempt() -> None:
     """Kill this process if its attempt no longer has the folders that it trains in. Without --survive, do nothing.
 
-    Raise `UsageError` if a folder is gone: a write would make a new one, in the place where its disk belongs.
+    Raise `UsageError` if a folder is gone, or another one is in its place, as below the mount point of an absent disk.
     """
-    for path in list(_WATCHED):
+    for path, folder in list(_WATCHED.items()):
         attempt = current_attempt()
         with suppress(OSError):  # the write that follows meets the same fault, and reports it
             if attempt is not None and _attempt_in(path) != attempt.number:
-                _end_if(not is_gone(path.parent) and _attempt_in(path) != attempt.number)
+                with suppress(*MISSING):  # the disk may have come back just now
+                    _end_if(os.path.samestat(path.parent.stat(), folder) and _attempt_in(path) != attempt.number)
                 raise UsageError(f"cannot write {path.parent}: {FOLDER_GONE}; check the file system")
-
-
-def is_gone(folder: Path) -> bool:
-    """Return whether a folder that had files is missing, or is as empty as a mount point without its disk."""
-    with suppress(*MISSING):
-        return not os.listdir(folder)
-    return True
 
 
 def _words_in(path: Path) -> list[str]:

@@ -26,6 +26,7 @@ import os
 import re
 import sys
 import time
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import chain, count
@@ -34,7 +35,7 @@ from typing import Any, TextIO
 
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing, read, write_at_once
+from mpitrain.files import FAULTS, parsing, private_name, read, write_at_once
 from mpitrain.launch.machine_faults import is_failure
 from mpitrain.log import logger
 from mpitrain.models.published.files import (
@@ -123,6 +124,7 @@ class RunFolder:
         self.format1, self.frozen = path / FORMAT1_FOLDER, path / FROZEN_FOLDER
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
+        self._has_tensorboard = False
         self._lock: FolderLock | None = None
         self.backlog: Backlog | None = None  # on rank 0 of a run that outlives a failing disk
         self.is_interrupted = False  # by a signal
@@ -234,7 +236,7 @@ class RunFolder:
         text, backlog = json.dumps(line, allow_nan=False) + "\n", self.backlog
         if backlog is None:
             return self._append(line, text)
-        backlog.lines += text.encode()
+        backlog.lines.append(text)
         try:
             if not backlog.is_behind:
                 self._append(line, text)
@@ -271,20 +273,34 @@ class RunFolder:
         except UsageError:
             backlog.is_behind = True
 
+    def begin_backlog(self) -> None:
+        """Keep a `backlog` from now on."""
+        with reading(self.metrics), self.metrics.open(errors="replace") as lines:
+            self.backlog = Backlog("".join(deque(lines, maxlen=1)))
+
     def write_backlog(self, backlog: Backlog | None) -> None:
         """Wait until the disk has all of a `backlog`, if there is one. Raise `UsageError` if it does not take that."""
         if backlog is None:
             return
-        backlog.is_behind = True
+        self.sync_metrics()
+        if not backlog.is_behind:
+            return backlog.forget(backlog.lines)
         check_attempt()
-        appended, self._metrics = self._metrics, None
-        with suppress(OSError):
-            if appended is not None:
-                appended.close()
+        self._close_metrics()
         try:
             backlog.write(self.metrics)
+            if self._has_tensorboard:
+                self.show_in_tensorboard()
         except OSError as error:
+            backlog.is_behind = True
             raise cannot_write(self.metrics, error) from None
+
+    def _close_metrics(self) -> None:
+        files, self._metrics, self._scalars = (self._metrics, self._scalars), None, None
+        for file in files:
+            if file is not None:
+                with suppress(OSError):  # `log` has flushed each line, or noted why it could not
+                    file.close()
 
     def sync_metrics(self) -> None:
         """Wait until the disk has the metrics so far; or note in the `backlog` that it has failed. For any thread."""
@@ -302,6 +318,7 @@ class RunFolder:
 
     def show_in_tensorboard(self) -> None:
         """Write the metrics from now on for TensorBoard, too."""
+        self._has_tensorboard = True
         self._scalars = tensorboard_writer()(str(self.path / "tensorboard"))
 
     def forget_after(self, step: int, evaluation_due: bool = False) -> None:
@@ -341,14 +358,11 @@ class RunFolder:
 
     def close(self) -> None:
         """Let go of the folder; a second call does nothing."""
-        for file in (self._metrics, self._scalars):
-            if file is not None:
-                with suppress(OSError):  # `log` has flushed each line, or said why it could not
-                    file.close()
+        self._close_metrics()
         unwatch_lock(self.path)
         if self._lock is not None:
             self._lock.release(self.is_interrupted or is_failure(sys.exception()))
-        self._metrics = self._scalars = self._lock = None
+        self._lock = None
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         write_whole(self.summary, [json.dumps(summary, indent=2, allow_nan=False).encode(), b"\n"])
@@ -387,3 +401,10 @@ def write_whole(path: Path, content: Iterable[bytes | memoryview]) -> None:
 def cannot_write(path: Path, error: OSError) -> UsageError:
     remedy = REMEDIES[errno.EMFILE] if error.errno == errno.EMFILE else "free some space, or use another --run-dir"
     return UsageError(f"cannot write {path}: {error.strerror or error}; {remedy}")
+
+
+def try_disk(folder: Path) -> None:
+    """Write and remove a file in a folder, larger than what a lock has freed. Raise `OSError` if that fails."""
+    trial = private_name(folder / LOCK)
+    write_at_once(trial, [bytes(1 << 16)])
+    trial.unlink()

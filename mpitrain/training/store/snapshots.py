@@ -19,6 +19,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,7 @@ from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.handshake import Address
 from mpitrain.launch.hub import Hub, keepers_of, read_note, write_note
 from mpitrain.launch.keeper import KeeperConnection, Name
-from mpitrain.launch.machine_faults import FOLDER_GONE
+from mpitrain.launch.times import TIMES
 from mpitrain.log import logger
 from mpitrain.training.store.backlog import Backlog
 from mpitrain.training.store.checkpoint import (
@@ -47,13 +48,14 @@ from mpitrain.training.store.checkpoint import (
     seal,
 )
 from mpitrain.training.store.damage import Damaged
-from mpitrain.training.store.folder_lock import is_gone
 from mpitrain.training.store.rank_files import AHEAD, RankFile, RankFiles, file_name
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import Work, World
 
 NEWEST = "snapshot"
 """The hub's note on a run that has the manifest of its newest snapshot."""
+
+NOT_ITS_FOLDER = "the metrics up to its step are gone; expected a folder that is not cleared while its job runs"
 
 CONNECTED = 8
 """The most keepers to which a reader stays connected."""
@@ -150,31 +152,22 @@ def homes_of(hostnames: Sequence[str], keepers: Sequence[tuple[Address, bool]]) 
 
 
 class SnapshotWriter:
-    """Takes the snapshots of a `run` that goes on from a `step`, one at a time. `manifests` describe them.
+    """Takes the snapshots of a `run`, one at a time. `manifests` describe them.
 
     A snapshot that fails is no error: the earlier one stays, and `run` finds the host that was the cause.
     """
 
-    def __init__(self, world: World, attempt: Attempt, run: RunFolder, manifests: Manifests, step: int):
+    def __init__(self, world: World, attempt: Attempt, run: RunFolder, manifests: Manifests):
         self.world, self._attempt, self._run, self._manifests = world, attempt, run, manifests
-        self._kept = from_rank_0(world, partial(self._name_in_use, step))
+        self._kept = from_rank_0(world, lambda: (_newest_note(attempt, run) or {}).get("name", ""))
         self._count = 0
         self._keepers: list[Address] = []  # this and the next on rank 0
         self._homes: list[tuple[int, int]] = []
         self._own: list[Address] = []  # the keepers of this rank
         self._connection: KeeperConnection | None = None
         self._syncing: Work
-        self._logged = 0  # the size of the metrics when the latest snapshot began
+        self._logged = Backlog()  # the run's, when the latest snapshot began
         self._taking: tuple[Origin, Name, Written, str] | None = None  # the last is its fault
-
-    def _name_in_use(self, step: int) -> str:
-        """Return the name of the snapshot from which the run goes on; "" if none. No other may become a checkpoint."""
-        note = _newest_note(self._attempt, self._run)
-        if note is not None and note["manifest"]["step"] == step:
-            return str(note["name"])
-        with suppress(OSError):
-            write_note(self._attempt, NEWEST, None, name_of(self._run))
-        return ""
 
     @property
     def is_taking(self) -> bool:
@@ -201,7 +194,7 @@ class SnapshotWriter:
         """Give this rank's `state` to its keeper, which then sends the copy. Afterwards it may change. Collective."""
         self._count += 1
         if self._run.backlog is not None:  # else the loss of this host could take lines that no step will write again
-            self._logged = self._run.backlog.end
+            self._logged = Backlog(self._run.backlog.anchor, self._run.backlog.lines.copy())
             self._syncing = self.world.background(self._run.sync_metrics)
         name = Name(name_of(self._run), f"{self._attempt.number}.{self._count}", str(self.world.rank))
         state, written, fault = self._manifests.without_frozen(state), Written(self.world.rank), ""
@@ -237,11 +230,16 @@ class SnapshotWriter:
         total, hosts = self.world.allreduce(np.array([seconds, self.world.node_rank == 0])).tolist()
         return max(total / hosts, float(self.world.allreduce(np.array([seconds]), "max")[0])), fault
 
+    def withdraw(self) -> None:
+        """Let no later attempt use the newest snapshot, and no checkpoint be made of it."""
+        with suppress(OSError):
+            write_note(self._attempt, NEWEST, None, name_of(self._run))
+
     def close(self, is_needed: bool) -> None:
         """Hang up. Unless the newest snapshot `is_needed` for another attempt, free the keepers' memory."""
         with suppress(OSError):
             if not is_needed and self.world.rank == 0:
-                write_note(self._attempt, NEWEST, None, name_of(self._run))
+                self.withdraw()
             if not is_needed and self._connection is not None:
                 if self._taking is not None and self._taking[2].nbytes:
                     self._connection.finish_put()
@@ -285,15 +283,15 @@ class SnapshotWriter:
             return str(error)
         return ""
 
-    def _backlog(self) -> list[Any] | None:
-        """Return what the disk lacks of the run's files up to this snapshot, if anything."""
-        backlog = self._run.backlog
-        assert backlog is not None
+    def _backlog(self) -> list[Any]:
+        """Return what the disk lacks of the run's files up to this snapshot."""
+        now, then = self._run.backlog, self._logged
+        assert now is not None
         self._syncing.wait()
-        if backlog.is_behind:
-            return backlog.to_json(self._logged)
-        backlog.forget_until(self._logged)
-        return None
+        if not now.is_behind:
+            now.forget(then.lines)
+            then.forget(then.lines)
+        return replace(then, files=now.files).to_json()
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -321,7 +319,10 @@ def newest_state(world: World, run: RunFolder, attempt: Attempt | None) -> Check
         if note is None or note["manifest"]["step"] <= max(run.saved_steps, default=-1):
             return None
         manifest.update(note.pop("manifest"))
-        _write_backlog(run, note.pop("backlog"))
+        if not (backlog := Backlog.from_json(*note.pop("backlog"))).belongs_to(run.metrics):
+            logger.warning("%s: the snapshot of step %d is not used: %s", run.path, manifest["step"], NOT_ITS_FOLDER)
+            return None
+        run.write_backlog(backlog)
         living = {address[:2]: address for address, _ in keepers_of(attempt)}
         return note | {"keepers": [living.get(tuple(one)) for one in note["keepers"]], "step": manifest["step"]}
 
@@ -339,10 +340,6 @@ def newest_state(world: World, run: RunFolder, attempt: Attempt | None) -> Check
     return found._replace(schema_json=note["schema"].encode(), is_snapshot=True)
 
 
-def _write_backlog(run: RunFolder, values: Sequence[Any] | None) -> None:
-    run.write_backlog(None if values is None else Backlog.from_json(*values))
-
-
 def save_as_checkpoint(
     hub: Hub, run: RunFolder, note: Mapping[str, Any], is_over: Callable[[Collection[str]], bool]
 ) -> None:
@@ -352,10 +349,10 @@ def save_as_checkpoint(
     """
     manifest = note["manifest"]
     path = run.checkpoints / str(manifest["step"])
-    if is_gone(run.path):
-        raise UsageError(FOLDER_GONE)
+    if not (backlog := Backlog.from_json(*note["backlog"])).belongs_to(run.metrics):
+        raise UsageError(NOT_ITS_FOLDER)
     shutil.rmtree(path, ignore_errors=True)
-    _write_backlog(run, note["backlog"])
+    run.write_backlog(backlog)
     path.mkdir(parents=True, exist_ok=True)
     left = dict(RankFiles.listed([path], manifest["files"]).table[:, 1:3].tolist())  # the checksums, by rank
     fault = ""
@@ -365,7 +362,7 @@ def save_as_checkpoint(
             hostname = note["keepers"][note["homes"][rank][copy]][0]
             name = Name(name_of(run), note["name"], str(rank))
             orders[hostname].append((name, checksum, str(path / file_name(rank, checksum))))
-        for hostname, faults in hub.ask(orders, is_over).items():
+        for hostname, faults in hub.ask(orders, TIMES.disk, is_over).items():
             for (name, _, _), text in zip(orders[hostname], faults or (), strict=False):
                 fault = text or fault
                 if not text:
