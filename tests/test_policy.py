@@ -83,7 +83,7 @@ def test_a_rank_that_leaks_memory_costs_no_host(keeps_order):
         def _step(self, *given):
             return super()._step(*given) if next(steps) % 6 else self.roll.hear(0, "ended") or 137
 
-    steps, history = count(1), Leaking(0, 4, 0, [], "sound", 1)
+    steps, history = count(1), Leaking(0, 4, 0, [], "leaks", 1)
     history.keeps_order = keeps_order
     assert history.play().verdict.code == 0 and len(history.on) == 4 and len(history.starts) > 9
 
