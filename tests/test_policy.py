@@ -20,8 +20,8 @@ NEVER = math.inf
 TWO_OUTAGES = [("disk", 9, 300, ""), ("crash", 12, 13, "h0"), ("disk", 345, 800, ""), ("crash", 346, 347, "h1")]
 
 
-@pytest.mark.thorough(except_for=["0"])
-@pytest.mark.parametrize("first", range(0, 3000, 300))
+@pytest.mark.thorough(except_for=["from 0"])
+@pytest.mark.parametrize("first", range(0, 3000, 300), ids="from {}".format)
 def test_seeded_histories_keep_the_four_rules_and_end(first):
     assert {History(seed).play().verdict.code for seed in range(first, first + 300)} >= {0, 1, 69, 130}
 
