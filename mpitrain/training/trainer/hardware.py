@@ -207,9 +207,9 @@ class Comparisons:
         usual = batches.global_batch // (trainer.options.parts or batches.ranks * batches.microbatches)
         count = min(max(2, min(PREDICTIONS // trainer.positions, MOST_SAMPLES, usual)), trainer.held_out_count)
         with put_back():  # the training draws what it would draw without --survive
-            batch = batches.held_out(slice(0, count))
-        sent = vector_from(trainer.mesh["data"], np.frombuffer(pickle.dumps(batch), np.uint8))
-        return pickle.loads(sent.tobytes())
+            arrays, nested = flattened(batches.held_out(slice(0, count)))  # of a split array, this rank's slab
+        sent = vector_from(trainer.mesh["data"], np.frombuffer(pickle.dumps(arrays), np.uint8))
+        return nested(pickle.loads(sent.tobytes()))
 
     def _compute(self) -> dict[int, int]:
         """Pass the microbatch forward and backward, and return the hashes of the results by their places."""
