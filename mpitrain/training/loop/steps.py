@@ -261,6 +261,7 @@ class TrainingLoop(Run):
         self._recovery = attempt and Recovery(self, attempt, self._writer.manifests, self._confirmed_state)
         if self._recovery is not None:
             self._writer.sealed = self._recovery.note_kept
+            self._writer.before = lambda: files.write_backlog(files.backlog)
             self._writer.failed = self._note_failed_save
             self._saved_at -= self._recovery.seconds_unsaved
 
@@ -514,7 +515,7 @@ class TrainingLoop(Run):
         origin, state = self._confirmed_state(compares_cores)
         self._writer.finish()  # the earlier one, whose failure is not that of this one
         self._saved = self.step
-        self._writer.begin(origin, state, lambda: self.files.write_backlog(self.files.backlog))
+        self._writer.begin(origin, state)
         if self._opened.network is not None or self.trainer.pace is not None:
             self._writer.finish()
         self._written = 0.0

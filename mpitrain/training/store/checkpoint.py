@@ -256,6 +256,7 @@ class Writer:
         text = schema.to_json() if schema is not None and world.rank == 0 else ""
         self.manifests = Manifests(text.encode(), self._frozen)
         self.sealed: Callable[[int], None] = lambda step: None
+        self.before: Callable[[], None] = lambda: None
         self.failed: Callable[[UsageError], None] = _raise
         sealed = agreed(world, lambda: sealed_in(folder) if world.rank == 0 else {})
         self._good = [step for step in sorted(sealed) if step <= since]
@@ -264,17 +265,17 @@ class Writer:
         self._writing: tuple[Origin, Future[tuple[Written, str]]] | None = None
         self._told = True
 
-    def begin(self, origin: Origin, state: Mapping[str, Any], first: Callable[[], None] = lambda: None) -> None:
+    def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
         """Start to write what this rank has. Afterwards the state may change. Collective.
 
-        A checkpoint of the same step stays whole until the new manifest replaces its own. Rank 0 calls `first` to
+        A checkpoint of the same step stays whole until the new manifest replaces its own. Rank 0 calls `before` to
         write what must be on the disk before this checkpoint.
         """
         self.finish()
         path = self.folder / str(origin.step)
 
         def prepare() -> None:
-            first()
+            self.before()
             if origin.step not in self._good:
                 _make(path)
 
