@@ -15,6 +15,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -65,6 +66,35 @@ class Phase(Enum):
     ENDED = auto()
 
 
+@dataclass
+class Restart:
+    """What is known between the end of one attempt and the start of the next. Times are ticks.
+
+    Attributes:
+        verdict: The outcome of the attempt that has ended.
+        reason: The line that says why it has ended.
+        awaited: The hosts whose logins the restart waits for.
+        gone: The hosts that have not answered.
+        sound: The hosts that need no further login.
+        deadline: The end of the wait for hosts, once that has begun.
+        not_before: When to look at the hosts and the disk again.
+        is_waiting: More hosts may be about to come back.
+        has_disk: The disk has taken a file.
+        is_cut_off: All other hosts are silent, and most of the snapshot is with them.
+    """
+
+    verdict: Verdict
+    reason: str = ""
+    awaited: set[str] = field(default_factory=set)
+    gone: list[str] = field(default_factory=list)
+    sound: set[str] = field(default_factory=set)
+    deadline: int | None = None
+    not_before: float = 0
+    is_waiting: bool = False
+    has_disk: bool = False
+    is_cut_off: bool = False
+
+
 class Policy:
     """The decisions of one job. Give `handle` each event, first `Begun`, and carry out its actions."""
 
@@ -85,21 +115,11 @@ class Policy:
         self._has_trained = False
         self._disk_since: int | None = None  # the tick since which the disk has failed
         self._broken: set[str] = set()  # the hosts with a broken part that have not trained since
-        # The attempt
-        self._number = 0
+        self._number = 0  # of the attempt
         self._working = terms.hosts
         self._names: set[str] = set()  # of these
         self._roll = Roll(Expected(0))
-        self._verdict = Verdict(0)
-        # The restart
-        self._reason = ("", "")  # its kind and its line
-        self._awaited: set[str] = set()  # the hosts whose logins it waits for
-        self._gone: list[str] = []
-        self._sound: set[str] = set()
-        self._deadline: int | None = None  # of the wait for hosts
-        self._not_before: float = 0
-        self._is_waiting = self._has_disk = False
-        self._is_cut_off = False  # all other hosts are silent, and most of the snapshot is with them
+        self._restart = Restart(Verdict(0))
 
     def handle(self, event: events.Event) -> list[events.Action]:
         """Take in an event, and return what is to be done, in order."""
@@ -129,8 +149,8 @@ class Policy:
             case events.DiskTried(fault) if self.phase is Phase.RUNNING:
                 self._roll.fail(Failure(Cause.DISK, fault))
             case events.DiskTried(fault):
-                self._has_disk = not fault
-                self._not_before = self._wait_for_disk(fault) if fault else 0
+                self._restart.has_disk = not fault
+                self._restart.not_before = self._wait_for_disk(fault) if fault else 0
         self._advance()
         actions, self._actions = self._actions, []
         return actions
@@ -147,9 +167,9 @@ class Policy:
         if self._signal and self.phase not in (Phase.RUNNING, Phase.ENDED):
             code = os.EX_TEMPFAIL if self._signal == signal.SIGUSR1 else 128 + self._signal
             self._end(code, "interrupted in a restart")
-        if self.phase is Phase.JUDGING and not self._awaited:
+        if self.phase is Phase.JUDGING and not self._restart.awaited:
             self._judge()
-        if self.phase is Phase.CHOOSING and not self._awaited and self.now >= self._not_before:
+        if self.phase is Phase.CHOOSING and not self._restart.awaited and self.now >= self._restart.not_before:
             self._choose()
 
     def _end(self, code: int, line: str) -> None:
@@ -222,24 +242,25 @@ class Policy:
     def _probe(self, names: Iterable[str], is_awaited: bool) -> None:
         names = list(names)
         if is_awaited:
-            self._awaited.update(names)
+            self._restart.awaited.update(names)
         if new := [name for name in names if is_awaited or name not in self._probed]:
             self._probed.update(new)
             self._actions.append(events.Probe(new, is_awaited))
 
     def _take_answer(self, answer: events.Answered) -> None:
+        restart = self._restart
         name, pool = answer.host, self.pool
-        is_doubted = self.phase is Phase.JUDGING and name in self._awaited
+        is_doubted = self.phase is Phase.JUDGING and name in restart.awaited
         self._probed.discard(name)
-        self._awaited.discard(name)
+        restart.awaited.discard(name)
         if not answer.fault:
-            self._sound.add(name)
+            restart.sound.add(name)
             if name in pool.away and name not in self._parted:
                 pool.take_back(name)
-                self._is_waiting |= self.phase is Phase.CHOOSING and self._deadline is not None  # more may follow
+                restart.is_waiting |= self.phase is Phase.CHOOSING and restart.deadline is not None  # more may follow
                 self._actions.append(events.Say(f"host {name} answers again, and is a spare", "host"))
         elif is_doubted:
-            self._gone.append(name)
+            restart.gone.append(name)
         elif name in pool.ready and (self.phase is Phase.CHOOSING or name not in self._names):
             pool.lose(name, is_alone=False)
             reason = answer.fault.removeprefix(f"host {name}: ")
@@ -252,19 +273,14 @@ class Policy:
     def _attempt_ended(self, verdict: Verdict) -> None:
         if verdict.code == 0 and self._runs.is_training and self._roll.lacks_ranks:  # Open MPI has lost a host
             verdict = Verdict(HOST_LOST, "the launcher has ended before the end of the training")
-        self._verdict = verdict
         if self._runs.has_progressed:
             self._fruitless = self._fruitless_here = 0
             self._disk_since = None
-        self._sound = set(self._names)
-        self._deadline = None
-        self._is_waiting = False
-        self._not_before = 0
-        self._has_disk = False
+        self._restart = Restart(verdict, sound=set(self._names))
         self._actions.append(events.Fence())
         if verdict is REGROUP:
             self.phase = Phase.CHOOSING
-            self._reason = "host", "the job takes hosts back after a snapshot"
+            self._restart.reason = "the job takes hosts back after a snapshot"
         elif verdict.code in (0, os.EX_TEMPFAIL) or self._signal or not self._restarts:
             self._end(*verdict)
         else:
@@ -285,29 +301,29 @@ class Policy:
         doubtful = {*ended, *self._hosts_of(Cause.UNSTARTED), *roll.awaited_hosts, *roll.expected.unwatched}
         others = [name for name in self.pool.ready if name not in known]
         far = self._names - {*self.terms.home}
-        self._is_cut_off = len(far) > 1 and far <= {*silent} and self.terms.wait_for_hosts > 0
+        self._restart.is_cut_off = len(far) > 1 and far <= {*silent} and self.terms.wait_for_hosts > 0
         self.phase = Phase.JUDGING
-        self._gone = [name for name in others if name in silent and name not in doubtful]
+        self._restart.gone = [name for name in others if name in silent and name not in doubtful]
         self._probe((name for name in others if name in doubtful), is_awaited=True)
 
     def _failure(self) -> Failure | None:
         """Return the failure of the machine that has ended the attempt; None for an error of the program."""
-        roll, code = self._roll, self._verdict.code
+        roll, code = self._roll, self._restart.verdict.code
         if roll.failure is not None:
             return roll.failure
         if roll.has_unseen_death(code) and (self._runs.open or roll.expected.unwatched):
-            return Failure(Cause.DIED, self._verdict.line or f"the launcher has ended with code {code}")
+            return Failure(Cause.DIED, self._restart.verdict.line or f"the launcher has ended with code {code}")
         if broken := sorted(self._broken & self._names):  # the error may be that it has no GPU
             return Failure(Cause.BROKEN, f"the ranks cannot begin since the error on host {broken[0]}", broken[:1])
         return None
 
     def _judge(self) -> None:
         """Deal with the hosts of a failure, and decide whether another attempt is to follow."""
-        pool, failure, gone = self.pool, self._failure(), sorted(self._gone)
+        pool, failure, gone = self.pool, self._failure(), sorted(self._restart.gone)
         has_lost_ranks = not self._names.isdisjoint(gone)
         if failure is None or (failure.cause is Cause.DISK and not self._has_trained):
             if not has_lost_ranks:
-                return self._end(*self._verdict)
+                return self._end(*self._restart.verdict)
             failure = None
         elif has_lost_ranks and failure.cause in (Cause.DIED, Cause.UNSTARTED, Cause.CUT):
             failure = None  # it has followed from the loss
@@ -319,11 +335,11 @@ class Policy:
             lines.insert(0, failure.line + self._blame(failure, is_alone))
         what, has_left_out = "; ".join(lines), pool.ready.total() < before
         self._broken.update(self._hosts_of(Cause.BROKEN))
-        self._sound &= pool.ready.keys()
-        self._reason = "failure", what
+        self._restart.sound &= pool.ready.keys()
+        self._restart.reason = what
         self.phase = Phase.CHOOSING
         if cause is Cause.DISK:
-            self._not_before = self._wait_for_disk(what)
+            self._restart.not_before = self._wait_for_disk(what)
         elif cause is Cause.WRONG_CORE and not has_left_out and pool.compares_cores:
             self._end(HOST_LOST, f"{what}; expected --hosts or a SLURM job, so that it can be left out")
         else:
@@ -334,8 +350,8 @@ class Policy:
         has_changed_hosts = has_left_out or dict(self.pool.chosen()).keys() != self._names
         is_new_try = (has_changed_hosts and cause is not Cause.UNSTARTED) or cause is Cause.OTHER_RESULTS
         if self._fruitless >= FRUITLESS_WITH_LOSSES or (self._fruitless_here >= FRUITLESS and not is_new_try):
-            line = f"{self._reason[1]}; the job ends, since {self._fruitless} restarts made no progress"
-            self._end(HOST_LOST if has_left_out else self._verdict.code, line)
+            line = f"{self._restart.reason}; the job ends, since {self._fruitless} restarts made no progress"
+            self._end(HOST_LOST if has_left_out else self._restart.verdict.code, line)
         self._fruitless += 1
         self._fruitless_here = 0 if is_new_try else self._fruitless_here + 1
 
@@ -363,43 +379,45 @@ class Policy:
 
     def _choose(self) -> None:
         """Start the next attempt once enough hosts and the disk have answered."""
+        restart = self._restart
         hosts = self.pool.chosen()
-        is_overdue = self._deadline is not None and self.now >= self._deadline
-        self._is_cut_off &= self.pool.ready.keys() <= {*self.terms.home} and bool(self.pool.away) and not is_overdue
-        if not hosts or self._is_cut_off:
+        is_overdue = restart.deadline is not None and self.now >= restart.deadline
+        restart.is_cut_off &= self.pool.ready.keys() <= {*self.terms.home} and bool(self.pool.away) and not is_overdue
+        if not hosts or restart.is_cut_off:
             self._wait_for_hosts()
-        elif new := [host.name for host in hosts if host.name not in self._sound]:
+        elif new := [host.name for host in hosts if host.name not in restart.sound]:
             self._probe(new, is_awaited=True)
-        elif self._is_waiting:
-            self._is_waiting = False
-            self._not_before = self.now + TIMES.settle
-        elif not self._has_disk:
-            self._not_before = math.inf
+        elif restart.is_waiting:
+            restart.is_waiting = False
+            restart.not_before = self.now + TIMES.settle
+        elif not restart.has_disk:
+            restart.not_before = math.inf
             self._actions.append(events.TryDisk())
         else:
-            kind, what = self._reason
-            self._actions.append(events.Say(f"{what}; {self._going_on(hosts)}", kind))
+            kind = "host" if restart.verdict is REGROUP else "failure"
+            self._actions.append(events.Say(f"{restart.reason}; {self._going_on(hosts)}", kind))
             self._start(hosts)
 
     def _wait_for_hosts(self) -> None:
+        restart = self._restart
         pool, seconds = self.pool, self.terms.wait_for_hosts
         pool.recall()
         left = pool.ready.total()
         needed = f"{pool.least} rank{'s' * (pool.least > 1)}"
-        line = f"{self._reason[1]}; the job needs {needed}, and the hosts that are left have {left}"
-        line = f"{self._reason[1]}; the link of this host may be cut" if pool.fitting(left) else line
-        deadline = self.now + seconds if self._deadline is None else self._deadline
+        line = f"{restart.reason}; the job needs {needed}, and the hosts that are left have {left}"
+        line = f"{restart.reason}; the link of this host may be cut" if pool.fitting(left) else line
+        deadline = self.now + seconds if restart.deadline is None else restart.deadline
         if self.now >= deadline or not pool.fitting(left + pool.away.total()):
             return self._end(HOST_LOST, f"{line}: give it more, or {self.terms.spares_option}")
-        if self._deadline is None:
+        if restart.deadline is None:
             self._probe(pool.away, is_awaited=False)
             self._actions += [
                 events.Say(f"{line}; it waits up to {seconds} s for more (--wait-for-hosts)"),
                 events.Save(),
             ]
-        self._deadline = deadline
-        self._is_waiting = True
-        self._not_before = self.now + 1
+        restart.deadline = deadline
+        restart.is_waiting = True
+        restart.not_before = self.now + 1
 
     def _wait_for_disk(self, fault: str) -> float:
         """Return the tick at which to try the disk again; or end the job, if it has failed for too long."""

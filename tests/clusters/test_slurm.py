@@ -206,6 +206,7 @@ def test_a_job_that_survives_is_requeued_if_its_first_node_is_lost(cluster, subm
     finally:
         cluster("scancel", job)
         cluster("scontrol", "update", "nodename=n1", "state=resume", code=None)
+        cluster.wait(cluster.idle, 90)
 
 
 def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit):
