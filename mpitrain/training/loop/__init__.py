@@ -1,10 +1,8 @@
 """`fit`: a run from its start to its summary. The command line calls it, too."""
 
 import logging
-import signal
-import threading
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,18 +20,12 @@ from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
+from mpitrain.training.loop.signals import Interrupted, Signals, listening_to
 from mpitrain.training.loop.start import OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
-from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.world import World
-
-
-class Interrupted(SystemExit):
-    """A signal has ended the run before it was finished. Its steps are saved."""
 
 
 def fit(
@@ -86,8 +78,8 @@ def fit(
         virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
         given = path.signals if isinstance(path, OpenFolder) else None
         signals = given or Signals()
-        if given is None and not virtual and threading.current_thread() is threading.main_thread():
-            at_the_end.enter_context(_listening(world, signals))
+        if given is None:
+            at_the_end.enter_context(listening_to(world, signals))
         folder = path if isinstance(path, OpenFolder) else open_folder(world, partial(RunFolder.at, Path(path)))
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
@@ -104,21 +96,6 @@ def fit(
     if summary is None:
         raise Interrupted(signals.code)
     return summary
-
-
-@contextmanager
-def _listening(world: World, signals: Signals) -> Iterator[None]:
-    """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within."""
-    with signals.heard():
-        try:
-            yield
-        except EndedOutsideSteps as ending:
-            if signals.ending == signal.SIGINT:
-                raise  # as everywhere in a program
-            if world.size > 1:
-                signals.abort(world, f"mpitrain: {ending}")
-            signals.answer(f"mpitrain: {ending}")
-            raise Interrupted(signals.code) from None
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:
@@ -148,16 +125,8 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
 
 def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tensorboard: bool) -> None:
     """Make the folder ready for the next step, at rank 0."""
-    trainer, files = run.trainer, folder.files
-    if folder.saved is not None:
-        for change in changes:
-            logger.warning("%s: %s; the run continues with that", folder.saved.path, change)
-        logger.info("%s continues at step %d of %d", files.path, trainer.done, trainer.batches.last)
-        files.keep_format1()
-        check_attempt()
-        files.summary.unlink(missing_ok=True)  # by which an ended run is known
-    else:
-        log_account(trainer.samples)
-    files.forget_after(trainer.done, run.evaluation_due)  # also of a run that died before it had saved itself
+    if folder.saved is None:
+        log_account(run.trainer.samples)
+    folder.prepare(run.step, run.trainer.batches.last, changes, run.evaluation_due)
     if tensorboard:
-        files.show_in_tensorboard()
+        folder.files.show_in_tensorboard()

@@ -152,7 +152,8 @@ class HardwareChecks:
         if is_telling and len(found.ranks) <= MOST_BLAMED:
             is_program = trainer.description.caller == "program"
             if is_program and found.outvoted and self._can_move_hosts:
-                self._ask_for_restart("results", found, line)
+                self._before_end()
+                _ask_for_restart(trainer.world, "results", found, line)
             if not at_start and not (is_program and found.outvoted and self._has_own_model):
                 doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
                 self._end("core", found, line + doubt, CHECK_CORES)
@@ -165,19 +166,23 @@ class HardwareChecks:
         if self._trainer.world.rank == 0:
             logger.warning("%s", line)
 
-    def _ask_for_restart(self, cause: str, found: Dissent, line: str) -> None:
-        """Let `run` start the ranks again. Return if it does not hear them, as behind a firewall. Collective."""
-        self._before_end()
-        report = f"wrong {cause} {','.join(map(str, found.ranks))} {line[:500]}"
-        if from_rank_0(self._trainer.world, lambda: tell(report)):
-            time.sleep(TIMES.verdict)
-
     def _end(self, cause: str, found: Dissent, line: str, remedy: str) -> NoReturn:
-        """Let `run` start the ranks again; or else raise `WrongBits`."""
         self._before_end()
-        if self._survives and (found.outvoted or found.voters == 2) and len(found.ranks) <= MOST_BLAMED:
-            self._ask_for_restart(cause, found, line)
-        raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {remedy}")
+        end_over(self._trainer.world, self._survives, cause, found, line, remedy)
+
+
+def end_over(world: World, survives: bool, cause: str, found: Dissent, line: str, remedy: str) -> NoReturn:
+    """Let `run` start the ranks again, if the job `survives`; or else raise `WrongBits`. Collective."""
+    if survives and (found.outvoted or found.voters == 2) and len(found.ranks) <= MOST_BLAMED:
+        _ask_for_restart(world, cause, found, line)
+    raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {remedy}")
+
+
+def _ask_for_restart(world: World, cause: str, found: Dissent, line: str) -> None:
+    """Let `run` start the ranks again. Return if it does not hear them, as behind a firewall. Collective."""
+    report = f"wrong {cause} {','.join(map(str, found.ranks))} {line[:500]}"
+    if from_rank_0(world, lambda: tell(report)):
+        time.sleep(TIMES.verdict)
 
 
 def _others(found: Dissent) -> str:

@@ -8,11 +8,11 @@ import json
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from statistics import median
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -22,10 +22,11 @@ from mpitrain.launch.hub import EVENTS, read_note, write_note
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
 from mpitrain.training.loop.disk_outage import DiskOutage
-from mpitrain.training.loop.run import Run
 from mpitrain.training.store.checkpoint import Manifests, Origin
 from mpitrain.training.store.folder_lock import tell_of_folder
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.snapshots import SnapshotWriter, name_of
+from mpitrain.world import World
 
 SHARE = 0.02
 """The share of the time that snapshots may take, with the comparisons of the hardware before them."""
@@ -59,24 +60,40 @@ class TimeAccount:
     spent: float = 0.0
 
 
+class Saveable(Protocol):
+    """What checkpoints and snapshots need of a run, whoever takes its steps."""
+
+    world: World
+    files: RunFolder
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are done."""
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the last step, from 1."""
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has neither taken its last step, nor been stopped."""
+
+    def state_bytes(self) -> int:
+        """Return about how many bytes `confirmed_state` reads."""
+
+    def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, Mapping[str, Any]]:
+        """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
+
+
 class Recovery:
     """The snapshots of a `run` in one `attempt`. Collective to make; only rank 0 keeps the account.
 
-    Args:
-        run: The run, which has loaded its state.
-        attempt: The start of the ranks that this is.
-        manifests: They describe its states.
-        confirmed_state: Compares the hardware, and returns the origin and this rank's share of the state. Collective.
+    The run has loaded its state. The `manifests` describe its states.
     """
 
-    def __init__(
-        self,
-        run: Run,
-        attempt: Attempt,
-        manifests: Manifests,
-        confirmed_state: Callable[[], tuple[Origin, Mapping[str, Any]]],
-    ):
-        self._run, self._attempt, self._confirmed_state = run, attempt, confirmed_state
+    def __init__(self, run: Saveable, attempt: Attempt, manifests: Manifests):
+        self._run = run
+        self._attempt = attempt
         self.world, self._first, self._name = run.world, run.step, name_of(run.files)
         self._writer = SnapshotWriter(run.world, attempt, run.files, manifests)
         self.outage = DiskOutage(run.world, run.files)
@@ -94,10 +111,8 @@ class Recovery:
 
     def start(self) -> None:
         """Begin the account of this attempt's steps, and plan its first snapshot."""
-        account, strategies = self._account, [one.strategy for one in self._run.trainer._learners.values()]
-        nbytes = sum(array.nbytes for one in strategies for array in one.state().values())
-        nbytes += sum(2 * 4 * one.layout.count for one in strategies)  # the comparison's forward and backward
-        self._interval = min(max(SHORTEST, nbytes / BYTES_A_SECOND / SHARE), LONGEST_GUESS)
+        account = self._account
+        self._interval = min(max(SHORTEST, self._run.state_bytes() / BYTES_A_SECOND / SHARE), LONGEST_GUESS)
         self._since = self.world.now()
         self._due = self._since + (self._interval if self._is_first else SHORTEST)  # after a failure, copies are gone
         failed = [at for _, at, _ in (self._note(EVENTS) or [])[account.events :]]  # before the first step
@@ -150,7 +165,7 @@ class Recovery:
         self.mark(self._step, is_checkpoint=False)
         self._writer.connect()
         connected = self.world.now()
-        self._writer.begin(*self._confirmed_state())
+        self._writer.begin(*self._run.confirmed_state())
         self._cost, self._connecting = self.world.now() - connected, connected - self._began
 
     def _finish(self) -> None:
@@ -191,7 +206,7 @@ class Recovery:
         with self.not_useful():
             self._log_events()
         if step > self._first:
-            word = "snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress"
+            word = "snapshot" if self._run.has_steps_left else "progress"
             tell(f"{word} {json.dumps([self._name, step])}")
 
     def summary(self) -> dict[str, Any]:

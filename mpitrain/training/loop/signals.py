@@ -55,11 +55,11 @@ class Questions:
     """What ranks ask of each other where no step brings them all together: summed while they go on, so that all get the
     same answer in the same step.
 
-    An answer is read when the next question sets out, about `PATIENCE` seconds later. Who asks more often waits more
+    An answer is read when the next question sets out, about `INTERVAL` seconds later. Who asks more often waits more
     for ranks that are a little late.
     """
 
-    PATIENCE = 0.25
+    INTERVAL = 0.25
     MOST = 64
     """Steps between two questions."""
 
@@ -85,7 +85,7 @@ class Questions:
         *asked, seconds = map(float, self._work.wait())
         self._work = None
         a_step = seconds / self.world.size / max(1, self._next)
-        self._steps, self._next = 0, max(1, min(self.MOST, int(self.PATIENCE / max(a_step, 1e-9))))
+        self._steps, self._next = 0, max(1, min(self.MOST, int(self.INTERVAL / max(a_step, 1e-9))))
         return Asked(*asked)
 
 
@@ -197,3 +197,25 @@ class Signals:
             self._reminder.daemon = True
             self._reminder.start()
         return True
+
+
+class Interrupted(SystemExit):
+    """A signal has ended the run before it was finished. Its steps are saved."""
+
+
+@contextmanager
+def listening_to(world: World, signals: Signals) -> Iterator[None]:
+    """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within."""
+    if getattr(world, "engine", "") == "virtual" or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    with signals.heard():
+        try:
+            yield
+        except EndedOutsideSteps as ending:
+            if signals.ending == signal.SIGINT:
+                raise  # as everywhere in a program
+            if world.size > 1:
+                signals.abort(world, f"mpitrain: {ending}")
+            signals.answer(f"mpitrain: {ending}")
+            raise Interrupted(signals.code) from None

@@ -23,7 +23,7 @@ from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, run_notes
 from mpitrain.training.store.damage import reading
-from mpitrain.training.store.folder_lock import watch_lock
+from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
@@ -48,6 +48,18 @@ class OpenFolder:
     again: str = "start it again to continue"
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
+
+    def prepare(self, step: int, last: int, changes: Iterable[str], evaluation_due: bool = False) -> None:
+        """Make the files ready for the steps from `step` to `last`, and warn of the run's `changes`; on rank 0."""
+        files = self.files
+        if self.saved is not None:
+            for change in changes:
+                logger.warning("%s: %s; the run continues with that", self.saved.path, change)
+            logger.info("%s continues at step %d of %d", files.path, step, last)
+            files.keep_format1()
+            check_attempt()
+            files.summary.unlink(missing_ok=True)  # by which an ended run is known
+        files.forget_after(step, evaluation_due)  # also of a run that died before it had saved itself
 
 
 def open_folder(world: World, lock: Callable[[], RunFolder]) -> OpenFolder:

@@ -6,11 +6,8 @@ may be one before it, too, which notes that the evaluation is due. A run that co
 
 import json
 import math
-import os
-import shutil
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -19,23 +16,19 @@ import numpy as np
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
-from mpitrain.engines.watch.autopsy import stalls_in
-from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
-from mpitrain.launch.attempt import current_attempt
-from mpitrain.launch.times import TIMES
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import stored
-from mpitrain.training.description.options import Every, Options
+from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
-from mpitrain.training.loop.recovery import Recovery
+from mpitrain.training.loop.life import RunLife, record_calls
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Questions, Signals
+from mpitrain.training.loop.signals import Asked, Questions, Signals
 from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.loop.summary import apart, show, summarise
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
@@ -46,13 +39,11 @@ from mpitrain.training.store.checkpoint import (
     FrozenFiles,
     Origin,
     Weights,
-    Writer,
     read,
     write_weights,
 )
-from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.migrations import migrate_epoch
-from mpitrain.training.store.summary_file import merge_summaries, without_added
+from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.same_data import fingerprint
@@ -60,17 +51,11 @@ from mpitrain.training.trainer.state import OLDER, constant_names, constant_stat
 from mpitrain.training.trainer.terms import sums_by_name
 from mpitrain.world import World
 
-JUST_NOW = 1.0
-"""Seconds."""
-
 LONG_EVALUATION = 1.0
 """Seconds, with its callbacks. After a longer evaluation, a run saves itself before the next one."""
 
 SAVING_FIRST = 0.1
 """The largest share of an evaluation's time that the checkpoint before it may take."""
-
-FULL_BATCH = 10.0
-"""Seconds between two checkpoints where each step ends an epoch, unless the run is to keep another number of them."""
 
 
 @dataclass
@@ -100,6 +85,11 @@ class EpochTotals:
     @property
     def loss(self) -> float:
         return self.loss_sum / (self.targets or 1)
+
+    @property
+    def rate(self) -> float:
+        """The samples of a second."""
+        return self.samples / self.seconds if self.seconds else 0.0
 
     @property
     def mean_terms(self) -> dict[str, float]:
@@ -165,6 +155,16 @@ class TrainingLoop(Run):
         self.evaluation_due = bool(own.get("due"))
         self._hooks.load_state(own, state)
 
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has neither taken its last step, nor been stopped."""
+        return self.step < self.trainer.batches.last and self.stopped is None
+
+    def state_bytes(self) -> int:
+        """Return the bytes of the strategies' states, and of the forward and backward that compare the cores."""
+        strategies = [one.strategy for one in self.trainer._learners.values()]
+        return sum(2 * 4 * one.layout.count + sum(array.nbytes for array in one.state().values()) for one in strategies)
+
     def checkpoint_state(self) -> dict[str, Any]:
         """Return this rank's share of a checkpoint. Collective."""
         state, totals = state_of(self.trainer), self._all_totals()
@@ -191,92 +191,56 @@ class TrainingLoop(Run):
 
     def train(self, signals: Signals, every: Periods, keep: int, progress: str) -> dict[str, Any] | None:
         """Take the steps that are left, and write the summary, which it returns. None if a signal ends it before."""
-        trainer, world, files, network = self.trainer, self.world, self.files, self._opened.network
+        trainer, world, network = self.trainer, self.world, self._opened.network
         self._begin(signals, every, keep)
         epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
-        self._screen = display(world, "none", epochs, last, score)
-        try:
+        with self._life.running(), closing(self._timeline):
             self._hooks.call("on_start", lambda: (self,), agreeing=True)
             agreed(world, self._hooks.state)  # a state that cannot be saved is refused now
             self._screen = display(world, progress, epochs, last, score, network is not None)
-            with signals.seen_to():
+            with closing(self._screen), signals.seen_to():
                 if not self._steps():
                     return None
-        except EndedOutsideSteps:
-            raise
-        except KeyboardInterrupt:
-            steps = files.saved_steps if world.rank == 0 else []
-            saved = f", saved at step {steps[0]}; {self._opened.again}" if steps else ""
-            raise KeyboardInterrupt(f"interrupted after step {trainer.done}{saved}") from None
-        except Diverged as error:
-            if self._recovery is not None:
-                self._recovery.note_divergence(error)
-            if error.agreed:
-                self._writer.finish()
-            raise
-        finally:
-            self._screen.close()
-            self._writer.close()
-            self._timeline.close()
-            if self._recovery is not None:
-                self._recovery.close(is_saved=self._saved == self.step and sys.exc_info()[0] is None)
         return self._finish(progress)
 
     def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
         trainer, world, files = self.trainer, self.world, self.files
         self._signals, self._every = signals, every
-        if world.rank == 0:
-            check_attempt()
-            shutil.rmtree(files.calls, ignore_errors=True)  # of the part before, perhaps on more ranks
-        world.barrier()
-        if self._opened.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
-            RECORDER.keep(files.calls, world.rank, world.size, world)
+        record_calls(world, self._opened)
         frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
-        self._writer = Writer(world, files.checkpoints, keep, trainer.done, schema_in(trainer.samples), frozen)
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
         self._description = stored(trainer.description)
         self._data = fingerprint(trainer.samples, trainer.shown, trainer.options) if world.rank == 0 else ""
-        self._written = 0.0  # by so many ranks
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
         trainer._products.seconds = trainer._products.side_seconds = 0.0  # as the shares, of these steps alone
-        self._first = trainer.done
-        on_disk = self._opened.saved is not None and not self._opened.saved.is_snapshot
-        self._saved = trainer.done if on_disk else -1
-        self._saved_at = self._stepped_at = world.now()
+        self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
         self._saving_seconds = 0.0  # that this took the last time
         self._seconds = 0.0  # of all steps of the epochs that have ended
-        self._waiting = False  # for the save that this rank has asked for
         self._questions = Questions(world)
         self._held_out: tuple[int, Evaluation | None] = -1, None  # the last evaluation, and its step
-        self._saves_by_time = trainer.steps_an_epoch == 1 and keep == Options.keep  # and not after each epoch
-        self._save_seconds = min(every.save.seconds, FULL_BATCH if self._saves_by_time else math.inf)
-        attempt = current_attempt() if self._opened.network is None else None
-        self._checks = HardwareChecks(trainer, attempt, before_end=self._writer.finish)
-        self._recovery = attempt and Recovery(self, attempt, self._writer.manifests, self._confirmed_state)
-        if self._recovery is not None:
-            self._writer.sealed = self._recovery.note_kept
-            self._writer.before = lambda: files.write_backlog(files.backlog)
-            self._writer.failed = self._note_failed_save
-            self._saved_at -= self._recovery.seconds_unsaved
+        own_pace, schema = trainer.pace is not None, schema_in(trainer.samples)
+        self._life = RunLife(
+            self, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
+        )
+        self._checks = HardwareChecks(trainer, self._life.attempt, before_end=self._life.writer.finish)
 
     def _steps(self) -> bool:
         """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
         self._checks.check_at_start()
-        if self._recovery is not None:
-            self._recovery.start()
+        self._life.start()
         try:
             if not self._steps_until_asked():
                 self._leave()
                 return False
             self._evaluate_at_the_end()
         except EvaluationCutShort:
-            self._signals.stuck = self.step == self._first
+            self._signals.stuck = self.step == self._life.first
             self._leave()
             return False
         return True
@@ -285,7 +249,7 @@ class TrainingLoop(Run):
         """Take steps, with the evaluations and checkpoints that are due. Return False if a signal asks to end."""
         trainer, last, every = self.trainer, self.trainer.batches.last, self._every
         to_end = self.evaluation_due and self._evaluate_and_save(saves=True)
-        while trainer.done < last and self.stopped is None:
+        while self.has_steps_left:
             if to_end:
                 return False
             before = trainer.done
@@ -293,10 +257,7 @@ class TrainingLoop(Run):
                 self._totals = EpochTotals()
             end = (before // trainer.steps_an_epoch + 1) * trainer.steps_an_epoch
             asked = self._advance(min(end, last))
-            self._written += asked.done
-            if self._written >= self.world.size:
-                self._writer.finish()
-                self._written = 0.0
+            saves = self._life.hear(asked)
             if asked.to_end:
                 self._hooks.agree()  # whether a callback has asked for it, or a signal
             ended = trainer.done == end
@@ -307,27 +268,18 @@ class TrainingLoop(Run):
                 )
             to_end = bool(asked.to_end) and self.stopped is None
             self.evaluation_due = due
-            saves = self._is_asked_to_save(asked) or trainer.done % every.save.steps == 0
             if due:
                 if to_end:
                     return False
-                to_end = self._evaluate_and_save(saves or not self._saves_by_time)
+                to_end = self._evaluate_and_save(saves or self._life.saves_epochs)
             elif ended:
                 self._report(epoch_ended=True, evaluate=False)
-                if saves or not self._saves_by_time:
-                    self._save()
+                if saves or self._life.saves_epochs:
+                    self._life.save()
             elif trainer.done < last and not asked.to_end and saves:
-                self._save()
-            if asked.to_save and self._recovery is not None:
-                goes_on = trainer.done < last and not to_end and self.stopped is None
-                self._recovery.meet(may_begin=goes_on, at_once=trainer.pace is not None)
+                self._life.save()
+            self._life.see_to_snapshot(asked, to_end)
         return not to_end or self._held_out[0] == self.step
-
-    def _is_asked_to_save(self, asked: Asked) -> bool:
-        """Return whether a rank has asked for a checkpoint, and not only to meet for a snapshot. Collective."""
-        if self._recovery is None or not asked.to_save:
-            return bool(asked.to_save)
-        return bool(self.world.allreduce(np.array([int(self._waiting)]), "max")[0])
 
     def _evaluate_and_save(self, saves: bool) -> bool:
         """Do the evaluation that is due, report it, and save if it `saves`. Return True if a signal has come meanwhile.
@@ -336,22 +288,22 @@ class TrainingLoop(Run):
         Collective.
         """
         world = self.world
-        if saves and self._saves_first and self._saved < self.step:
+        if saves and self._saves_first and self._life.saved < self.step:
             began = world.now()
-            self._save()
-            self._writer.finish(spare=1)
+            self._life.save()
+            self._life.writer.finish(spare=1)
             self._saving_seconds = world.now() - began
         began = world.now()
         try:
             self._report(self.step % self.trainer.steps_an_epoch == 0, evaluate=True)
         except Diverged as error:
             if error.agreed:
-                self._writer.discard(self.step)
-            raise self._with_last_checkpoint(error) from None
+                self._life.writer.discard(self.step)
+            raise self._life.with_last_checkpoint(error) from None
         was_long = world.now() - began > max(LONG_EVALUATION, self._saving_seconds / SAVING_FIRST)
         self.evaluation_due = False
         if saves:
-            self._save()
+            self._life.save()
         if self._opened.network is not None:
             return False
         answers = world.allreduce(np.array([int(was_long), self._signals.ending]), "max")
@@ -361,10 +313,7 @@ class TrainingLoop(Run):
     def _evaluate_at_the_end(self) -> None:
         """Evaluate the last weights, if no evaluation was due. The callbacks' state after it is in no checkpoint, so a
         run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
-        if self._saved < self.step:
-            self._save()  # first: to evaluate may average what ranks keep apart
-        self._writer.finish()
-        self._wait_for_disk()
+        self._life.save_last()  # first: to evaluate may average what ranks keep apart
         if self._held_out[0] == self.step:
             return
         self._shares.resolve()
@@ -372,7 +321,7 @@ class TrainingLoop(Run):
         try:
             self._evaluate(self._all_totals())
         except Diverged as error:
-            raise self._with_last_checkpoint(error) from None
+            raise self._life.with_last_checkpoint(error) from None
         self._hooks.stopped = stopped
 
     def _advance(self, end: int) -> Asked:
@@ -396,19 +345,13 @@ class TrainingLoop(Run):
     def _step(self) -> Asked:
         """Take a step, and return what the ranks have asked for meanwhile."""
         trainer, hooks = self.trainer, self._hooks
-        asked = self._signals.take()._replace(done=float(self._writer.just_written()))
-        late = self.world.now() - self._saved_at > self._save_seconds
-        late = late or (self._recovery is not None and self._recovery.outage.asks_to_save())
-        if asked.to_save or (self.world.rank == 0 and late and not self._waiting):
-            asked, self._waiting = asked._replace(to_save=1), True
-        if self._recovery is not None and self._recovery.asks_to_meet():
-            asked = asked._replace(to_save=1)
+        asked = self._life.ask()
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:
             done = self._last_done = trainer.step(asked)
         except Diverged as error:
-            raise self._with_last_checkpoint(error) from None
+            raise self._life.with_last_checkpoint(error) from None
         self._shares.add(done)
         self._stepped_at = done.ended
         if done.met:
@@ -448,23 +391,19 @@ class TrainingLoop(Run):
             return
         shares, score = self._shares.resolve(), trainer.task.score
         self._seconds += totals.seconds
-        rate = totals.samples / totals.seconds if totals.seconds else 0.0
         added, mean_score = sum(totals.mean_terms.values()), totals.score_sum / (totals.targets or 1)
         line = {
             "train_loss": totals.loss,
             f"train_{score.key}": score.beside_terms(totals.loss - added, mean_score, added),
             **{f"train_{name}": value for name, value in (totals.mean_terms | totals.mean_results).items()},
             **results,
-            "samples_per_second": rate,
-            "computing_seconds": shares.computing,
-            "communicating_seconds": shares.communicating,
-            "waiting_seconds": shares.waiting,
-            "slowest_rank": shares.slowest,
+            "samples_per_second": totals.rate,
+            **shares.fields,
             "seconds": self._seconds,
         }
         self._write("epoch", self.step, self.epoch, line | distance)
         end = EpochEnd(self.epoch, self.step, self._stepped_at, totals.mean_results)
-        self._screen.epoch(end, totals.loss, held_out, rate, shares)
+        self._screen.epoch(end, totals.loss, held_out, totals.rate, shares)
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
         """Evaluate, if anything is held out, and give the results to the callbacks, once for a step. Collective."""
@@ -480,7 +419,7 @@ class TrainingLoop(Run):
             own |= {f"train_{name}": value for name, value in totals.mean_results.items()}
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
-            with self._cut_short_by_signals(self._saved == self.step):  # else half of the callbacks would be saved
+            with self._cut_short_by_signals(self._life.saved == self.step):  # else half of the callbacks would be saved
                 self._hooks.call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
             self._evaluated = self.step
         return held_out
@@ -494,65 +433,21 @@ class TrainingLoop(Run):
         finally:
             self.trainer._asked_to_end = None
 
-    def _with_last_checkpoint(self, error: Diverged) -> Diverged:
-        """Return the same error, which also says where the last good values are."""
-        kept = self.world.rank == 0 and self.files.saved_steps
-        return Diverged(f"{error}; the last checkpoint is in {self.folder}" if kept else str(error), error.agreed)
-
     def _check_hardware(self, compares_cores: bool = True) -> None:
-        with nullcontext() if self._recovery is None else self._recovery.not_useful():
+        with self._life.not_useful():
             self._checks.check(compares_cores)
 
-    def _confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
+    def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
         """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
         self._check_hardware(compares_cores)
         return self.origin(self.step, self.world.size), self.checkpoint_state()
 
-    def _save(self, compares_cores: bool = True) -> None:
-        """Copy the state; it is written while the run goes on, unless ranks have met for this. Collective."""
-        if self._recovery is not None:
-            self._recovery.mark(self.step)
-        origin, state = self._confirmed_state(compares_cores)
-        self._writer.finish()  # the earlier one, whose failure is not that of this one
-        self._saved = self.step
-        self._writer.begin(origin, state)
-        if self._opened.network is not None or self.trainer.pace is not None:
-            self._writer.finish()
-        self._written = 0.0
-        self._saved_at, self._waiting = self.world.now(), False
-
-    def _note_failed_save(self, error: UsageError) -> None:
-        """Go on under --survive without the latest checkpoint, unless the disk has failed for too long. Collective."""
-        assert self._recovery is not None
-        self._saved = -1
-        self._recovery.outage.note_failure(error)
-
-    def _wait_for_disk(self) -> None:
-        """Try a checkpoint that has failed until it is written; after a signal, only for a short time. Collective."""
-        recovery, seconds_since_signal = self._recovery, 0
-        while recovery is not None and recovery.outage.error is not None and self._saved < 0:
-            recovery.take_now()
-            self.world.sleep(1)
-            asked = np.array([self._signals.ending != 0, recovery.outage.asks_to_save()], int)
-            is_ending, is_due = self.world.allreduce(asked, "max").tolist()
-            seconds_since_signal += is_ending
-            if seconds_since_signal > TIMES.last_save:
-                raise recovery.outage.error
-            if is_due or is_ending:
-                self._save()
-                self._writer.finish()
-
     def _leave(self) -> None:
-        """Save, unless time is short and that was just done. Collective."""
-        world = self.world
-        will_do = self._signals.in_a_hurry and self._saved > self._first and world.now() - self._saved_at < JUST_NOW
-        if self._saved < self.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
-            self._save(compares_cores=False)  # there may be no time for it
-        self._writer.finish()
-        self._wait_for_disk()
-        if world.rank == 0:
+        """Save the run after a signal, and say so. Collective."""
+        answer = self._life.save_for_signal()
+        if self.world.rank == 0:
             self._screen.close()
-            self._signals.answer(f"mpitrain: saved at step {self._saved}; {self._opened.again}")
+            self._signals.answer(answer)
 
     def _finish(self, progress: str) -> dict[str, Any]:
         """Write the weights and the summary, show it, and return it. Collective."""
@@ -561,10 +456,9 @@ class TrainingLoop(Run):
         seconds, loss = world.now() - self._opened.began, self._all_totals().loss
         summary = summarise(trainer, self._shares, loss, self._held_out[1], seconds, self._opened.network)
         summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
-        summary |= {"resumed_at": self._first} | ({} if self.stopped is None else {"stopped": self.stopped})
+        summary |= {"resumed_at": self._life.first} | ({} if self.stopped is None else {"stopped": self.stopped})
         if world.rank == 0:
-            files.write_backlog(files.backlog)
-            files.backlog = None
+            files.end_backlog()
             write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
             if type(trainer).consensus is not BaseTrainer.consensus:
                 logger.warning(
@@ -576,16 +470,7 @@ class TrainingLoop(Run):
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
         summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}
-        if world.rank == 0:
-            summary["stalls"] = stalls_in(files.calls)
-            summary |= {} if self._recovery is None else self._recovery.summary()
-        summary = merge_summaries(summary, self.summary)
-        if world.rank == 0:
-            check_attempt()
-            shutil.rmtree(files.calls, ignore_errors=True)
-            files.write_summary(summary)
-            if self._recovery is not None:
-                self._recovery.forget()
-            if progress != "none":
-                show(terminal(progress), without_added(summary), str(files.path), trainer.task)
+        summary = self._life.write_summary(summary, self.summary)
+        if world.rank == 0 and progress != "none":
+            show(terminal(progress), without_added(summary), str(files.path), trainer.task)
         return summary | {"folder": str(files.path)}

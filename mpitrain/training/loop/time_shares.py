@@ -32,6 +32,11 @@ class Shares(NamedTuple):
         exchanging = self.communicating + (self.waiting or 0.0)
         return exchanging / (self.computing + exchanging) if exchanging else 0.0
 
+    @property
+    def fields(self) -> dict[str, float | None]:
+        """The entries that the metrics and the summary have of these times."""
+        return {f"{part}_seconds": getattr(self, part) for part in PARTS} | {"slowest_rank": self.slowest}
+
 
 PARTS = "computing", "communicating", "waiting"
 TOGETHER = "computing", "communicating or waiting"

@@ -278,6 +278,11 @@ class RunFolder:
         with reading(self.metrics), self.metrics.open(errors="replace") as lines:
             self.backlog = Backlog("".join(deque(lines, maxlen=1)))
 
+    def end_backlog(self) -> None:
+        """Write the `backlog`, and keep none from now on."""
+        self.write_backlog(self.backlog)
+        self.backlog = None
+
     def write_backlog(self, backlog: Backlog | None) -> None:
         """Wait until the disk has all of a `backlog`, if there is one. Raise `UsageError` if it does not take that."""
         if backlog is None:

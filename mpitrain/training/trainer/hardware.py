@@ -41,6 +41,7 @@ from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened, is_array
+from mpitrain.world import World
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer.base import BaseTrainer
@@ -191,7 +192,7 @@ class Comparisons:
             is_steady &= repeated == hashes
             again = self._vote(("data",), repeated)
             repeats += again is not None and not set(again.ranks).isdisjoint(found.ranks)
-        is_named = _rank_in_job(self.trainer) in found.ranks
+        is_named = _rank_in_job(world) in found.ranks
         if found.outvoted:  # the other ranks of its replica get the numbers of a wrong core
             replica = self.trainer.mesh[tuple(side for side in SIDES if side != "data")]
             is_spoiled = first_rank(replica, is_named) is not None
@@ -275,7 +276,7 @@ class Comparisons:
         if not (differ if trainer.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):
             return None
         place = trainer.mesh.place(tuple(side for side in SIDES if side not in sides))
-        own_vote = Vote(str(place), _rank_in_job(trainer), socket.gethostname(), [*hashes.items()])
+        own_vote = Vote(str(place), _rank_in_job(world), socket.gethostname(), [*hashes.items()])
         every = gathered_values(world, (trainer.mesh.place(sides), self._kind(), own_vote))
         kinds = defaultdict[int, list[str]](list)  # of all ranks of a replica, since they give each other their numbers
         for replica, kind, _ in every:
@@ -286,7 +287,15 @@ class Comparisons:
         return found and Dissent(*found)
 
 
-def _rank_in_job(trainer: "BaseTrainer") -> int:
+def vote_on(world: World, kind: str, own: int) -> Dissent | None:
+    """Compare a hash between those ranks that have the same processor and `kind` of arithmetic. Collective."""
+    vote = Vote(f"{_processor()} {kind}", _rank_in_job(world), socket.gethostname(), [(0, own)])
+    every = gathered_values(world, vote)
+    found = from_rank_0(world, lambda: dissent_among(Vote(*one) for one in every))
+    return found and Dissent(*found)
+
+
+def _rank_in_job(world: World) -> int:
     """Return the number that this rank has for its launcher; of a virtual rank, that in its world."""
     launched = environment_rank(os.environ)
-    return trainer.world.rank if launched is None or trainer.world.engine == "virtual" else launched.rank
+    return world.rank if launched is None or world.engine == "virtual" else launched.rank
