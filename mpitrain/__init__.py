@@ -73,7 +73,7 @@ _HOMES = {
     "prove": "analysis.prove",
     "value_and_grad": "tape.grad",
 }
-_MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing", "virtual")
+_MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing", "torch", "virtual")
 
 __all__ = [
     "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Learner", "Network", "Op",

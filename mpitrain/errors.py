@@ -8,6 +8,9 @@ from mpitrain.escaping import visible
 if TYPE_CHECKING:
     from mpitrain.collectives.steps import Chunks
 
+TORCH_LOOP = "mpitrain.torch.State around your own loop: see docs/pytorch.md"
+"""The remedy for those who bring a PyTorch model to another place."""
+
 
 class UsageError(Exception):
     """A bad argument, file or configuration, which the user can correct.

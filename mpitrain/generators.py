@@ -65,8 +65,13 @@ def seeded(key: tuple[Any, ...], part: Any = None) -> Iterator[None]:
 def reseed(part: Any) -> None:
     """Seed the global generators for another `part` of the work, if this runs within `seeded`."""
     if (key := _KEY.get()) is not None:
-        digest = blake2b(repr((key, part)).encode(), digest_size=12).digest()
-        random.seed(int.from_bytes(digest[:4]))  # all three are Mersenne Twisters, so each needs another seed
-        np.random.seed(int.from_bytes(digest[4:8]))
-        if (torch := _of_torch()) is not None:
-            torch.manual_seed(int.from_bytes(digest[8:]))
+        seed_all((key, part))
+
+
+def seed_all(key: tuple[Any, ...]) -> None:
+    """Seed the global generators by some numbers and words."""
+    digest = blake2b(repr(key).encode(), digest_size=12).digest()
+    random.seed(int.from_bytes(digest[:4]))  # all three are Mersenne Twisters, so each needs another seed
+    np.random.seed(int.from_bytes(digest[4:8]))
+    if (torch := _of_torch()) is not None:
+        torch.manual_seed(int.from_bytes(digest[8:]))

@@ -26,8 +26,9 @@ DTYPES = {
     "BOOL": "bool", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4", "U64": "<u8",
     "I64": "<i8", "F16": "<f2", "BF16": "bfloat16", "F32": "<f4", "F64": "<f8",
 }  # fmt: skip
-KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "bfloat16"} | {"bfloat16": "BF16"}
-"""What safetensors calls NumPy's types."""
+KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "bfloat16"}
+KINDS |= {"bfloat16": "BF16", "complex64": "C64"}
+"""What safetensors calls NumPy's types. Complex numbers are only written."""
 
 _MAPS = weakref.WeakSet[mmap.mmap]()
 

@@ -25,7 +25,7 @@ from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
-__all__ = ["assert_equals_serial", "check_gradients"]
+__all__ = ["assert_equals_serial", "check_count", "check_gradients"]
 
 
 def assert_equals_serial(
@@ -69,6 +69,35 @@ def assert_equals_serial(
                 raise AssertionError(
                     f"{what} differs from one rank's by {difference:.3g}, on rank {rank} of mesh {mesh}"
                 )
+
+
+def check_count(
+    model: Any,
+    loss: Callable[[Any], Any],
+    dataset: Any,
+    *,
+    collate: Callable[[Any], Any] | None = None,
+    samples: int = 8,
+    tolerance: float = 1e-4,
+) -> None:
+    """Check the `count` of a PyTorch loop: a batch must have the gradient that its halves have together.
+
+    It runs in this process and in eval mode, and changes nothing. Use float32 or float64, without autocast.
+
+    Args:
+        model: The PyTorch module.
+        loss: Takes a batch, and returns what `step.backward` gets: the loss and the count, or the loss alone.
+        dataset: The data set. Its samples should differ in their lengths or classes.
+        collate: As for `State.steps`.
+        samples: The size of the batch.
+        tolerance: The largest difference that passes, relative to the length of the gradient.
+
+    Raises:
+        AssertionError: The count is not what the loss divides by, or the loss couples samples.
+    """
+    from mpitrain.torch.loop.count_check import compare_with_halves
+
+    compare_with_halves(model, loss, dataset, collate, samples, tolerance)
 
 
 def _trained(

@@ -27,6 +27,7 @@ from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import describe_metadata, metadata_of
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.torch_state import TorchWeights, is_of_torch, refuse_torch
 from mpitrain.training.trainer.initial import schema_of_run
 
 Layout = Literal["torch", "mpitrain", "transformers", "peft", "onnx"]
@@ -70,6 +71,9 @@ def checkpoint(
     if ending == ".nc" or (ending == ".onnx" and layout != "onnx"):
         remedy = "NetCDF is for the results of mpitrain predict" if ending == ".nc" else "or omit --layout"
         raise UsageError(f"--output {output}: expected a name with another ending for --layout {layout}; {remedy}")
+    if layout == "torch" and not (best or dtype) and is_of_torch(run):
+        return _export_state_dict(run, output or Path("weights.safetensors"))
+    refuse_torch(run)
     if layout in ("transformers", "peft"):
         return _export_folder(run, output, layout, dtype, best)
     if dtype is not None:
@@ -101,6 +105,17 @@ def _verify(run: Path) -> int:
 def _size(path: Path) -> str:
     sizes = [file.stat().st_size for file in path.glob("*.safetensors")]
     return f"{format_size(sum(sizes))} in {len(sizes)} file{'s' * (len(sizes) != 1)}"
+
+
+def _export_state_dict(run: Path, output: Path) -> int:
+    check_outputs({"--output": output}, inputs=())
+    weights = TorchWeights(newest_in(run))
+    if weights.omitted or not weights.kinds:
+        found = f"safetensors cannot hold {weights.omitted[0]}" if weights.omitted else "it has no module"
+        raise UsageError(f"{run}: {found}, expected a model of tensors; load the run by mpitrain.torch.State")
+    write_asked("--output", output, weights.content())
+    print(f"{output}: {len(weights.kinds)} tensors, {format_size(output.stat().st_size)}")
+    return 0
 
 
 def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | None, best: bool) -> int:

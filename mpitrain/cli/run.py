@@ -67,6 +67,7 @@ def run(
     spare_hosts: str | None = None,
     spare_nodes: int = 0,
     wait_for_hosts: str | None = None,
+    max_restarts: Annotated[int | None, Parameter(alias="--max_restarts")] = None,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train under the MPI launcher that fits this machine: mpitrain run -n 8 [train options]
@@ -98,6 +99,9 @@ def run(
         With --survive in a SLURM job: so many of its nodes wait to take the place of lost ones.
     wait_for_hosts:
         With --survive: how long a job that has too few hosts left waits for them, such as 30s or 2h. Default: 5m.
+    max_restarts:
+        With --survive, for a program that keeps its own checkpoints: start it again after any failure or error, so
+        often at most, as torchrun does.
     dry_run:
         Only print the command, and why it was chosen.
     """
@@ -107,6 +111,8 @@ def run(
     training = not arguments or arguments[0] not in chain(*COMMANDS.values())
     if survive and not training and arguments[0] not in ("sweep", "exec"):
         raise UsageError(f"--survive: expected a training, a sweep or a program, found {arguments[0]}; omit --survive")
+    if max_restarts is not None and (max_restarts < 0 or not survive or arguments[:1] != ("exec",)):
+        raise UsageError(f"--max-restarts {max_restarts}: expected 0 or more, with --survive and a program; or omit it")
     asked, sweep = train_options(arguments) if training else None, None
     if arguments[:1] == ("sweep",) and not {"--help", "-h"} & set(arguments):
         from mpitrain.cli.sweep import sweep_options
@@ -144,7 +150,9 @@ def run(
     else:
         fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
         with closing(files):
-            code, line = Restarts(site, files, fits if sweep is None else sweep.ranks_per_trial.__le__, waiting).run()
+            code, line = Restarts(
+                site, files, fits if sweep is None else sweep.ranks_per_trial.__le__, waiting, max_restarts
+            ).run()
         remedy = files.resume_line() if code else ""
     if line or remedy:
         say("; ".join(filter(None, (line, remedy))))

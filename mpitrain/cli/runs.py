@@ -110,7 +110,7 @@ def _look(run: RunFolder) -> Found:
             state = "finished early" if "stopped" in told else state
             return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state, told)
         line = last_metrics(run)
-        steps, result = (int(line["step"]), f"loss {line['loss']:.4g}") if "loss" in line else (None, "")
+        steps, result = int(line["step"]) if line else None, f"loss {line['loss']:.4g}" if "loss" in line else ""
     except DAMAGED as error:
         refused = isinstance(error, Unreadable | OSError) and not isinstance(error, MISSING)
         return Found("", None, "", None, f"{'cannot be read' if refused else 'damaged'}: {error}")

@@ -47,6 +47,7 @@ class Terms(NamedTuple):
         between_logins: Seconds between two tries of a host that is away.
         spares_option: The option that would give it spares.
         home: The names of the host of `run`.
+        max_restarts: If given, a program starts again after any failure or error, and so often at most.
     """
 
     hosts: Sequence[Host]
@@ -56,6 +57,7 @@ class Terms(NamedTuple):
     between_logins: int = TIMES.next_login
     spares_option: str = "--spare-hosts"
     home: Collection[str] = ()
+    max_restarts: int | None = None
 
 
 class Phase(Enum):
@@ -106,6 +108,7 @@ class Policy:
         self._actions: list[events.Action] = []
         self._multiple = 0  # of ranks, as a program's trainings need it; 0 before the first
         self._signal = 0
+        self._failures = 0
         self._fruitless = 0  # restarts since the last progress
         self._fruitless_here = 0  # those of them on the present hosts
         self._cuts: dict[tuple[str, str], int] = {}  # the tick of each link's latest report
@@ -157,9 +160,11 @@ class Policy:
 
     @property
     def _restarts(self) -> bool:
-        return bool(self.terms.fits or self._multiple)
+        return bool(self.terms.fits or self._multiple or self.terms.max_restarts)
 
     def _can_run_on(self, ranks: int) -> bool:
+        if self.terms.max_restarts and not self._multiple:  # nobody knows what other ranks would do to its results
+            return False
         return self.terms.fits(ranks) if self.terms.fits else ranks % (self._multiple or 1) == 0
 
     def _advance(self) -> None:
@@ -315,6 +320,8 @@ class Policy:
             return Failure(Cause.DIED, self._restart.verdict.line or f"the launcher has ended with code {code}")
         if broken := sorted(self._broken & self._names):  # the error may be that it has no GPU
             return Failure(Cause.BROKEN, f"the ranks cannot begin since the error on host {broken[0]}", broken[:1])
+        if self.terms.max_restarts:
+            return Failure(Cause.DIED, self._restart.verdict.line or f"the program has ended with code {code}")
         return None
 
     def _judge(self) -> None:
@@ -346,12 +353,17 @@ class Policy:
             self._count_restart(cause, has_left_out)
 
     def _count_restart(self, cause: Cause | None, has_left_out: bool) -> None:
-        """End the job if too many restarts in a row have brought no progress."""
+        """End the job if too many restarts in a row have brought no progress, or it has had all that it may."""
         has_changed_hosts = has_left_out or dict(self.pool.chosen()).keys() != self._names
         is_new_try = (has_changed_hosts and cause is not Cause.UNSTARTED) or cause is Cause.OTHER_RESULTS
-        if self._fruitless >= FRUITLESS_WITH_LOSSES or (self._fruitless_here >= FRUITLESS and not is_new_try):
+        code, most = HOST_LOST if has_left_out else self._restart.verdict.code, self.terms.max_restarts
+        self._failures += 1
+        if most is not None:
+            if self._failures > most:
+                self._end(code, f"{self._restart.reason}; the job ends, since --max-restarts is {most}")
+        elif self._fruitless >= FRUITLESS_WITH_LOSSES or (self._fruitless_here >= FRUITLESS and not is_new_try):
             line = f"{self._restart.reason}; the job ends, since {self._fruitless} restarts made no progress"
-            self._end(HOST_LOST if has_left_out else self._restart.verdict.code, line)
+            self._end(code, line)
         self._fruitless += 1
         self._fruitless_here = 0 if is_new_try else self._fruitless_here + 1
 

@@ -50,13 +50,22 @@ class JobFiles(Protocol):
 
 
 class Restarts:
-    """The attempts of a job on the hosts of a `site`. `fits` and `wait_for_hosts` are as in `Terms`."""
+    """The attempts of a job on the hosts of a `site`. The last arguments are as in `Terms`."""
 
-    def __init__(self, site: Site, files: JobFiles, fits: Callable[[int], bool] | None, wait_for_hosts: int):
+    def __init__(
+        self,
+        site: Site,
+        files: JobFiles,
+        fits: Callable[[int], bool] | None,
+        wait_for_hosts: int,
+        max_restarts: int | None,
+    ):
         self._site = site
         self._files = files
         self._job = site.job_on(site.hosts)
-        self._terms = Terms(site.hosts, site.spares, fits, wait_for_hosts, site.between_logins, site.spares_option)
+        self._terms = Terms(
+            site.hosts, site.spares, fits, wait_for_hosts, site.between_logins, site.spares_option, (), max_restarts
+        )
         self._roll = Roll(Expected(0))
         self._inbox = SimpleQueue[events.Event]()  # from any thread
         self._actions = deque[events.Action]()
@@ -167,7 +176,13 @@ class Restarts:
             self._roll = Roll(expected._replace(hostnames=expected.hostnames or site.hostnames))
             self._handle(events.Started(self._roll))
             site.guard(start.hosts)
-            verdict = job.run(Switchboard(self._roll, job.has_other_hosts, self._report), attempt.variables)
+            variables = attempt.variables
+            if (most := self._terms.max_restarts) is not None:
+                variables |= {
+                    "TORCHELASTIC_RESTART_COUNT": str(start.number - 1),
+                    "TORCHELASTIC_MAX_RESTARTS": str(most),
+                }
+            verdict = job.run(Switchboard(self._roll, job.has_other_hosts, self._report), variables)
         except UsageError as error:
             return Verdict(2, str(error))
         if self._roll.lacks_ranks:

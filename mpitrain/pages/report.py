@@ -324,8 +324,8 @@ CURVES = {
 
 def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]]]:
     """Yield the chart, the name and the points of each curve."""
-    if run.steps:
-        yield "loss", "training", _points(run.steps, "loss")
+    if losses := _points(run.steps, "loss"):
+        yield "loss", "training", losses
     for key in dict.fromkeys(key for line in run.reports for key in line):
         if key in CURVES or key.startswith("test_"):
             title, name = CURVES.get(key, (key.removeprefix("test_").replace("_", " "), HELD_OUT))

@@ -233,18 +233,18 @@ def _lines(path: Path) -> list[Line]:
         for line in found:
             _ = line["step"] + sum(line[key] for key in line if key not in TEXTS)  # raises unless they are numbers
             if line["kind"] == "step":
-                _ = line["loss"], line["seconds"]
+                _ = line["seconds"]
         return found
 
 
 NUMBER = int | float
 SUMMARY: dict[str, Any] = {
     "ranks": int, "mesh": str, "engine": str, "algorithm": str, "network": str | None, "shown_score": str,
-    "test_loss": NUMBER | None, "train_loss": NUMBER, "samples_per_second": NUMBER | None, "total_seconds": NUMBER,
+    "test_loss": NUMBER | None, "train_loss": NUMBER | None, "samples_per_second": NUMBER | None,
     "computing_seconds": NUMBER, "communicating_seconds": NUMBER, "waiting_seconds": NUMBER | None,
     "bytes_a_step": NUMBER, "device_bytes_taken": int | None, "stalls": list, "best": dict | None,
     "stopped": str | None, "details": dict | None, "held_out_samples": int | None, "parameters": int | None,
-    "useful_share": NUMBER | None, "failures": list,
+    "useful_share": NUMBER | None, "failures": list, "total_seconds": NUMBER,
 }  # fmt: skip
 """What a page shows of it."""
 

@@ -1,4 +1,6 @@
-"""PyTorch over MPI: torch.distributed with a backend of ours, for PyTorch as pip installs it.
+"""PyTorch over MPI, for PyTorch as pip installs it. `State` makes a training loop a run of mpitrain.
+
+The import also gives torch.distributed a backend:
 
     import mpitrain.torch
     torch.distributed.init_process_group("mpitrain")
@@ -6,9 +8,16 @@
 under mpirun or srun. Rank, size and addresses are those of the job; no environment variable need be set.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.torch import outside
 from mpitrain.torch.monitored_barrier import allow_monitored_barrier
 from mpitrain.torch.versions import HAS_BACKEND_REGISTRY
+
+if TYPE_CHECKING:
+    from mpitrain.torch.loop.state import State, Step
 
 if not HAS_BACKEND_REGISTRY:
     allow_monitored_barrier()
@@ -29,4 +38,16 @@ def instead_of_gloo() -> None:
         outside.say_gloo(_STARTER)
 
 
-__all__ = ["instead_of_gloo"]
+class _NotHorovod(UsageError, AttributeError):
+    """Ends a program with one line, and lets `hasattr` say no."""
+
+
+def __getattr__(name: str) -> Any:
+    if name in ("State", "Step"):  # a program that only wants the backend does not load the training
+        return getattr(import_module("mpitrain.torch.loop.state"), name)
+    if name in ("init", "rank", "size", "local_rank", "DistributedOptimizer", "broadcast_parameters", "elastic"):
+        raise _NotHorovod(f"mpitrain.torch.{name} is Horovod's name; expected {TORCH_LOOP}")
+    raise AttributeError(f"module 'mpitrain.torch' has no attribute {name!r}")
+
+
+__all__ = ["State", "Step", "instead_of_gloo"]

@@ -27,6 +27,10 @@ _SERVED = {"mpitrain"}
 """The backends for the CPU whose groups are ours."""
 
 
+class NoGPU(UsageError, RuntimeError, ValueError):
+    """NCCL cannot be used. Programs that then try gloo catch one of PyTorch's two errors for that."""
+
+
 @dataclass
 class History:
     """What this rank has made: how many `starts` of torch.distributed, and the `worlds` of groups.
@@ -71,6 +75,8 @@ def _meet_at(host: str) -> None:
     @wraps(init)
     def init_process_group(*arguments: Any, **keywords: Any) -> None:
         given = signature.bind(*arguments, **keywords).arguments
+        if "gloo" in _SERVED and str(given.get("backend")).lower() == "nccl" and not torch.cuda.is_available():
+            raise NoGPU('init_process_group("nccl"): PyTorch finds no GPU here; expected "gloo", which goes over MPI')
         if os.getpid() == process and is_ours(given.get("backend") or "undefined") and given.get("store") is None:
             check_place(given.get("rank", -1), given.get("world_size", -1))
             HISTORY.starts += 1

@@ -311,6 +311,7 @@ def test_every_rule_has_an_example():
     names = {id(value): name for name, value in vars(rules).items() if isinstance(value, rules.Trait)}
     assert all(id(trait) in names for rule in rules.RULES for trait in rule[:2]), "give each trait a name in rules.py"
     wanted = [f"{names[id(rule.head)]} {names[id(rule.other)]}" for rule in rules.RULES]
+    wanted.remove("TORCH_LOOP OWN_PACE")  # in against_torch/test_state.py
     missing = [traits for traits in wanted if traits not in {one.traits for one in EXAMPLES}]
     lines = "".join(f'\n    example("{traits}", "--options", keyword=value),' for traits in missing)
     assert not missing, f"add to EXAMPLES in {Path(__file__).name}:{lines}"

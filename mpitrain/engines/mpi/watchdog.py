@@ -42,6 +42,7 @@ from mpitrain.engines.watch.hang_report import (
     report,
     trails_of,
 )
+from mpitrain.engines.watch.loops import RUNNING, LoopTurn, awaited_in_vain
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.starting import Limits
@@ -131,6 +132,7 @@ class Watch:
         self._judge = Judge(self._size, silent, only_deadlocks=current_attempt() is not None)
         self._noted = math.inf  # since when it has waited, if the next rank has a note of that
         self._note: Waiting | None = None  # the latest of the rank before
+        self._turn: LoopTurn | None = None  # the same
         self._stated: tuple[float, State] | None = None  # the last answer, and since when it had waited then
         self._judged: tuple[float, State] | None = None  # the last one that a verdict has taken into account
         self._some_ended = False
@@ -187,6 +189,10 @@ class Watch:
                 for fault in filter(None, (find() for find in FAULTS)):
                     report_machine_fault(RuntimeError(fault))
                     _say_last(f"mpitrain: rank {self._rank} of {self._size}: {fault}")
+                    self._abort()
+                if text := awaited_in_vain(self._turn):
+                    tell("failed")
+                    _say_last(f"mpitrain: rank {self._rank} of {self._size} {text}")
                     self._abort()
                 waited = self._look()
                 if self._judge.only_deadlocks and self._is_stalled != (waited >= TIMES.stalled):
@@ -274,7 +280,8 @@ class Watch:
         waiting, stall = state.waiting, self._stall
         if state.waited >= SUSPICION and self._noted != self._since:
             self._noted = self._since
-            self._send(waiting, (self._rank + 1) % self._size)
+            for note in (waiting, *(loop.at for loop in RUNNING[-1:])):
+                self._send(note, (self._rank + 1) % self._size)
         if stall and waiting.world and waiting.peer is stall.peer is None:
             self._reported |= (waiting.world, waiting.number) == (stall.world, stall.number)
         judged = self._judged[1] if self._judged and self._judged[0] == self._since else None
@@ -295,6 +302,8 @@ class Watch:
             peer, content = self._inbox.popleft()
             if isinstance(content, Waiting):
                 self._note = content
+            elif isinstance(content, LoopTurn):
+                self._turn = content
             elif isinstance(content, Speech):
                 self._speak(content)
             elif (verdict := self._survey.receive(content, peer, now)) is not None:

@@ -5,6 +5,7 @@ earliest event, of those at one time the one that the seed prefers, and runs it;
 until it waits again. Nothing else decides who runs, so that one seed gives one run.
 """
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
@@ -92,6 +93,7 @@ class Kernel:
     def __init__(self, seed: int):
         self.now: Number = 0
         self.events = 0
+        self._records = "torch._C" not in sys.modules or sys.modules["torch._C"].is_grad_enabled()  # outside the tasks
         self.current: Task | None = None
         self.settle: Callable[[], None] | None = None
         self.entering: Callable[[int], None] | None = None  # called with the rank whose task is about to run
@@ -144,7 +146,15 @@ class Kernel:
     def wait(self) -> None:
         """By a task: until somebody resumes it."""
         self.task.check_may_wait()
-        self.hub.switch()
+        if (torch := sys.modules.get("torch._C")) is None:
+            self.hub.switch()
+            return
+        records = torch.is_grad_enabled()  # PyTorch keeps `no_grad` for a thread, which all tasks share
+        torch._set_grad_enabled(self._records)
+        try:
+            self.hub.switch()
+        finally:
+            torch._set_grad_enabled(records)
 
     def sleep(self, until: Number) -> None:
         """By a task: until then, for ever if that is `inf`."""

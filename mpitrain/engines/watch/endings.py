@@ -147,12 +147,15 @@ def listening(number: int, hear: Callable[[int], bool]) -> Iterator[None]:
     """
     kept = number in signal.pthread_sigmask(signal.SIG_BLOCK, ())
     before = signal.signal(number, interrupt)
+    outer = _listeners.get(number)  # of a run within whose steps this one is
     _listeners[number] = hear
     try:
         yield
     finally:
         signal.signal(number, signal.SIG_IGN if kept else before)
-        del _listeners[number]
+        _listeners.pop(number, None)
+        if outer is not None:
+            _listeners[number] = outer
 
 
 def end_waits_on_interrupt(world: "World") -> None:

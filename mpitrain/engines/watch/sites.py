@@ -10,11 +10,10 @@ from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.watch.stacks import outwards
 
 PACKAGE = Path(__file__).parents[2]
-INSIDE = tuple(
-    str(PACKAGE / part)
-    for part in ("engines", "communicator", "programs/mpi", "programs/real_ranks.py", "torch", "world.py")
-)
-"""Where a World's own code lies."""
+_BACKEND = ("backend", "engine", "group", "monitored_barrier", "reductions", "renewal", "shared", "spawn", "tensors")
+_WORLDS = ("engines", "communicator", "programs/mpi", "programs/real_ranks.py", "world.py")
+INSIDE = tuple(str(PACKAGE / part) for part in (*_WORLDS, *(f"torch/{name}" for name in _BACKEND)))
+"""How the paths of a World's own code begin. torch/loop/ only uses a World: it also computes, and reads data."""
 
 LIBRARIES: list[str] = [contextlib.__file__]
 """Where other libraries lie that call us for the user's program."""

@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
@@ -54,15 +54,15 @@ def _check_model(config: "Config") -> None:
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
 
 
-def _check_algorithm(config: "Config", ranks: Ranks | None) -> None:
-    """Raise `UsageError` if the options name no algorithm, or one that fails its proof on these `ranks`."""
+def check_algorithm(name: str, collectives: Sequence[str], ranks: Ranks | None) -> None:
+    """Raise `UsageError` unless a `name` is that of an algorithm for the `collectives`, proved on these `ranks`."""
     names = ("auto", *CATALOGUE["allreduce"], LIBRARY)
-    if own_file(config.algorithm) is None and config.algorithm.partition("(")[0] not in names:
-        expected = f"{near(config.algorithm, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
-        raise UsageError(f"--algorithm {config.algorithm}: expected {expected}")
-    with algorithm_faults(config.algorithm):
-        for collective in () if config.algorithm == "auto" else config.strategy_kind.collectives:
-            if isinstance(algorithm := find(collective, config.algorithm), Algorithm) and ranks is not None:
+    if own_file(name) is None and name.partition("(")[0] not in names:
+        expected = f"{near(name, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
+        raise UsageError(f"--algorithm {name}: expected {expected}")
+    with algorithm_faults(name):
+        for collective in () if name == "auto" else collectives:
+            if isinstance(algorithm := find(collective, name), Algorithm) and ranks is not None:
                 from mpitrain.analysis.prove import proved
 
                 proved(algorithm, ranks.size)
@@ -91,7 +91,8 @@ class Config(Options):
         """Raise `UsageError` for the first option that is wrong, or that cannot run on these `ranks`."""
         rules.check_ranges(Description(caller="command", options=self))
         _check_model(self)
-        _check_algorithm(self, ranks)
+        if self.algorithm != "auto":
+            check_algorithm(self.algorithm, self.strategy_kind.collectives, ranks)
         rules.check(replace(self.described(), ranks=ranks))
 
     @property

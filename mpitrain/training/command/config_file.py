@@ -15,6 +15,7 @@ from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.torch_state import refuse_torch
 
 
 def read_options(path: Path, what: str) -> dict[str, Any]:
@@ -27,6 +28,7 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
         if not isinstance(error, MISSING):
             raise Unreadable(f"{what}: cannot read {path}: {error.strerror}") from None
         if RunFolder(path.parent).saved_steps:
+            refuse_torch(path.parent)
             raise UsageError(
                 f"{path.parent}: a run of a model of your own, which `fit` has trained: start its program again to "
                 f"continue it; mpitrain.load(folder, model) gives you the model"

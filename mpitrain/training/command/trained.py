@@ -41,6 +41,7 @@ from mpitrain.training.store.checkpoint import (
     run_notes,
 )
 from mpitrain.training.store.run_folder import RunFolder, about_best
+from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.upgrade.run_texts import is_network_of
@@ -141,6 +142,8 @@ def saved_network(
     def options() -> Config | None:
         if run.is_file():
             raise UsageError(f"{run}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
+        if world.rank == 0:
+            refuse_torch(run)
         is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)
         if is_of_program and model is None:
             raise UsageError(f"{run}: a run of a model of your own, expected that model: load(folder, model)")

@@ -17,7 +17,7 @@ from mpitrain.training.description.run import Description, LearnerDescription
 StoredRun = Mapping[str, Any]
 """A description in JSON, or a part of one."""
 
-CALLERS = {"command": "the command line", "program": "a program"}
+CALLERS = {"command": "the command line", "program": "a program", "torch": "a PyTorch loop"}
 
 
 class Change(NamedTuple):
@@ -126,7 +126,7 @@ def _from_json(value: Any) -> Any:
 
 def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     yield from network_changes(old["network"], new["network"])
-    yield from _component_changes("the optimiser", old["optimiser"], new["optimiser"])
+    yield from component_changes("the optimiser", old["optimiser"], new["optimiser"])
     for name in sorted({*old["frozen"]} ^ {*new["frozen"]})[:1]:
         yield Change.of(f"{name} {'frozen' if name in one['frozen'] else 'learning'}" for one in (old, new))
     for name in ("groups", "decays"):
@@ -139,10 +139,11 @@ def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
 def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     """Yield what differs between two stored networks. A missing layer shows in the `layers` of its container."""
     for path in filter(new.__contains__, old):
-        yield from _component_changes(f"layer {path}" if path else "the model", old[path], new[path])
+        yield from component_changes(f"layer {path}" if path else "the model", old[path], new[path])
 
 
-def _component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:
+def component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:
+    """Yield what differs between two stored layers or optimisers, which messages call `what`."""
     if old["kind"] != new["kind"]:
         yield Change.of(f"{one['kind']} as {what}" for one in (old, new))
         return

@@ -278,6 +278,7 @@ WORLD_OF_SEVERAL_STAGES = Trait(
     ),
 )
 OWN_STEP = Trait("a `StepTrainer`", None, lambda run: run.own_step, lambda run: "a step of your own")
+TORCH_LOOP = Trait("`mpitrain.torch.State`", None, lambda run: run.caller == "torch", lambda run: "a PyTorch loop")
 GLOBAL_BATCH = given("global_batch")
 MICROBATCHES = given("microbatches", usual=1)
 SMALLER_BATCH = Trait(
@@ -425,6 +426,7 @@ RULES = (
     excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
     excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),
     excludes(OWN_STEP, BALANCE, "none with {it}, in which ranks wait for each other at each update"),
+    excludes(TORCH_LOOP, OWN_PACE, "a synchronous one, such as local, with {it}, whose ranks all take each step"),
     needs(LINE_SEARCH, OWN_STEP, "another optimiser with {it}, which a line search cannot repeat; or a Trainer"),
     excludes(LINE_SEARCH, COMPRESS, "no compression with {it}, whose line search needs the exact gradient"),
     excludes(LINE_SEARCH, STRATEGY, "sync with {it}, whose line search needs one model and its exact gradient"),

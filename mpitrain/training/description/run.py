@@ -23,7 +23,7 @@ from mpitrain.training.description.fields import flag
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import Options
 
-Caller = Literal["command", "program"]
+Caller = Literal["command", "program", "torch"]
 
 OF_THE_STRATEGY = ("strategy", "shard", "weights", "compress")
 """The options that a program gives as one argument, `strategy`."""
@@ -146,7 +146,7 @@ class Description:
     """A run in plain values.
 
     Attributes:
-        caller: Who has described it: the command line, or a program. Messages spell the options as this one does.
+        caller: Who has described it: the command line, a program or a PyTorch loop. Messages spell options as it does.
         options: Its options.
         exchange: Its strategy.
         learners: Its networks; none until they are built.
@@ -177,7 +177,7 @@ class Description:
         """Return an option with a value as the caller writes it: `--clip 1.5` or `clip=1.5`."""
         if self.caller == "program" and (name, value) == ("lr", None):
             return "a function as lr"
-        if self.caller == "program":
+        if self.caller != "command":
             return f"{name}={list(value) if isinstance(value, tuple) else value!r}"
         if value is None or value is False:
             return f"no {flag(name)}"

@@ -1,5 +1,6 @@
 """What rank 0 shows while it trains: a live bar on a terminal, else one line an epoch. Other ranks show nothing."""
 
+import math
 import os
 import time
 from collections.abc import Mapping
@@ -25,11 +26,15 @@ LONGEST_SILENCE = 60.0
 
 
 def _rate(samples_a_second: float) -> str:
-    return f"{samples_a_second:,.{0 if samples_a_second >= 10 else 2}f} samples/s"
+    return f"{samples_a_second:,.{0 if samples_a_second >= 10 else 2}f} samples/s" if samples_a_second else ""
 
 
 def _named(results: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:<#6.4g}" for name, value in results.items())
+
+
+def _loss(loss: float) -> dict[str, float]:
+    return {} if math.isnan(loss) else {"loss": loss}  # a PyTorch loop need not tell it
 
 
 class EpochEnd(NamedTuple):
@@ -78,7 +83,7 @@ class Plain(Silent):
         if time.monotonic() - self._printed >= LONGEST_SILENCE:
             self._printed = time.monotonic()
             indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
-            results = _named(done.results or {"loss": done.loss})
+            results = _named(done.results or _loss(done.loss))
             line = f"{indent}step {done.step:{len(str(self.steps))}}  {results}  of {self.steps} steps"
             self.console.print(line, soft_wrap=True, highlight=False)
 
@@ -86,7 +91,7 @@ class Plain(Silent):
         self._printed = time.monotonic()
         self.console.print(
             f"epoch {end.epoch:{len(str(self.epochs))}}/{self.epochs}  step {end.step:{len(str(self.steps))}}  "
-            f"{_named(end.results or {'loss': loss})}  {self._results(held_out)}{_rate(rate)}"
+            f"{_named(end.results or _loss(loss))}  {self._results(held_out)}{_rate(rate)}"
             f"{self._communication(shares.communication_share)}"
             f"{f'  predicted {end.time:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
@@ -142,7 +147,7 @@ class Live(Plain):
         if now - self.shown < REFRESH_SECONDS and done.step != self.steps:
             return
         self.shown = now
-        seconds, results = done.ended - done.begun, _named(done.results or {"loss": done.loss}).rstrip()
+        seconds, results = done.ended - done.begun or math.inf, _named(done.results or _loss(done.loss)).rstrip()
         self.bar.update(
             self.task, completed=done.step, epoch=done.epoch, results=results,
             rate=_rate(done.samples / seconds), communication=self._communication(done.exchanged.seconds / seconds),

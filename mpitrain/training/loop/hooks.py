@@ -93,14 +93,7 @@ class Hooks:
     def line(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Return a line of the metrics, with what was logged since the last one, and without NaN or infinity."""
         line, self._pending = {**own, **self._pending}, {}
-        for name in [name for name, value in line.items() if isinstance(value, float) and not abs(value) < 1e300]:
-            if name not in self._warned and self.world.rank == 0:
-                logger.warning(
-                    "step %d: %s is %s; such values are left out of the metrics", own["step"], name, line[name]
-                )
-            self._warned.add(name)
-            del line[name]
-        return line
+        return without_nan(line, self._warned) if self.world.rank == 0 else line
 
     @property
     def has_pending(self) -> bool:
@@ -141,6 +134,16 @@ class Hooks:
             names.append(f"{kind}.{seen[kind]}")
             seen[kind] += 1
         return names
+
+
+def without_nan(line: dict[str, Any], warned: set[str]) -> dict[str, Any]:
+    """Remove NaN and infinity from a line of the metrics, and return it. Warn of names that are not yet `warned`."""
+    for name in [name for name, value in line.items() if isinstance(value, float) and not abs(value) < 1e300]:
+        if name not in warned:
+            logger.warning("step %d: %s is %s; such values are left out of the metrics", line["step"], name, line[name])
+        warned.add(name)
+        del line[name]
+    return line
 
 
 def _overrides(callback: Callback, hook: str) -> bool:

@@ -88,6 +88,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     saved, world = folder.saved, trainer.world
     if saved is None:
         return []
+    if (stored := saved.origin.description).get("caller") == "torch":  # no upgrade makes that fit
+        agreed(world, lambda: allowed_changes(changes(stored, trainer.description), folder.files.path))
     notes = _notes_of(world, saved)
     if trainer.options.reproducible and "seeded" not in notes:
         saved = without_random_checksum(trainer, saved)

@@ -39,6 +39,19 @@ _WATCHED: dict[Path, os.stat_result] = {}
 """The files of the locks that this process must find unchanged before it writes, each with its folder's status."""
 
 
+_HELD: set[int] = set()
+
+
+def _leave_locks() -> None:
+    """Let go of the locks in a new child, such as a loader's worker, which may outlive a run that is killed."""
+    while _HELD:
+        with open(os.devnull) as nothing:
+            os.dup2(nothing.fileno(), _HELD.pop(), inheritable=False)
+
+
+os.register_at_fork(after_in_child=_leave_locks)
+
+
 class LockFile:
     """A file with a `text`, locked until `release` or the end of the process. `BlockingIOError` if another holds it."""
 
@@ -55,10 +68,12 @@ class LockFile:
                         os.write(self._file, text.encode())
                         os.fsync(self._file)
                     if_in_vain.pop_all()
+                    _HELD.add(self._file)
                     return
 
     def release(self) -> None:
         """Remove the file, and let others in."""
+        _HELD.discard(self._file)
         with suppress(OSError):
             if self._is_there():
                 self._path.unlink()

@@ -13,6 +13,7 @@
     11   the same, with constant frozen weights once, in frozen/ and in their type; and the edition of a published model
     12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node;
          in the metrics a line for each failure; in the schema the role of each column
+    13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
 were read with seeded generators. Readers need none of these, and pass over what they do not know.
@@ -27,7 +28,7 @@ from mpitrain.errors import UsageError
 
 Manifest = dict[str, Any]
 
-FORMAT = 12
+FORMAT = 13
 """The format that this version writes, and the newest that it reads."""
 
 

@@ -102,6 +102,11 @@ def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     return np.array([loss * predictions, score, samples, seconds, samples * predictions])
 
 
+def _add_torch_loops(manifest: Manifest) -> Manifest:
+    """Turn format 12 into 13, which differs only in runs of another kind."""
+    return manifest | {"format": 13}
+
+
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     2: _add_number,
     3: _add_schema,
@@ -113,6 +118,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     9: _add_learners,
     10: _add_frozen_files,
     11: _add_index,
+    12: _add_torch_loops,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

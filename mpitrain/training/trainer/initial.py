@@ -32,6 +32,7 @@ from mpitrain.training.batches import name_of
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.matching import Matching, scaled_as
 from mpitrain.world import World
 
@@ -196,6 +197,7 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
     if not isinstance(initial, str | PathLike):
         return initial or {}, None
     path = Path(initial)
+    refuse_torch(path if path.is_dir() else path.parent)
     if path.is_dir():
         checkpoint = newest_in(path)
         return Weights(checkpoint).lazy(), schema_of_run(checkpoint, checkpoint.origin.samples)

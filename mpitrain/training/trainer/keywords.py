@@ -2,6 +2,7 @@
 
 import inspect
 import math
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -11,7 +12,7 @@ import numpy as np
 
 from mpitrain.data import Stream
 from mpitrain.device import Device
-from mpitrain.errors import UsageError
+from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.parallel import SHARDED, SharedWeights
@@ -96,6 +97,12 @@ class Computation:
     graphs: bool = False
 
 
+def refuse_torch_module(model: object) -> None:
+    """Raise `UsageError` if a model is PyTorch's."""
+    if isinstance(model, getattr(sys.modules.get("torch.nn"), "Module", ())):
+        raise UsageError(f"{type(model).__name__} is a PyTorch module, expected one of mpitrain.nn; use {TORCH_LOOP}")
+
+
 def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Description, Ingredients]:
     """Return the description of a program's run, and the ingredients with those that are among the `keywords`.
 
@@ -103,6 +110,7 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
         TypeError: An argument is unknown, missing, or of the wrong kind.
         UsageError: A value is outside its range.
     """
+    refuse_torch_module(given.model)
     for name in keywords.keys() - KEYWORDS:
         meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
         raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{meant}")

@@ -14,7 +14,7 @@ from mpitrain.nn.modules.recording import present_recording
 from mpitrain.optim import Optimiser
 from mpitrain.tape.refusals import refusal
 from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.keywords import Optimisation
+from mpitrain.training.trainer.keywords import Optimisation, refuse_torch_module
 
 OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
 """The options that each learner has for itself."""
@@ -61,6 +61,7 @@ class Learner:
         reinitialise: str | Sequence[str] = (),
         **options: Any,
     ):
+        refuse_torch_module(network)
         if not isinstance(network, Layer):
             raise TypeError(f"Learner({network!r}): expected a model, such as an instance of an nn.Module")
         for name in options.keys() - OF_A_LEARNER:

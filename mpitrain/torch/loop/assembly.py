@@ -1,0 +1,131 @@
+"""From the arguments of `state.steps` to the passes of a loop: the rules, and what a resume must have in common."""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from numbers import Integral
+from typing import Any
+
+import torch
+
+from mpitrain.engines.agreement import agreed, different_texts, differs, first_rank, from_rank_0
+from mpitrain.errors import UsageError
+from mpitrain.parallel import Strategy, strategy_named
+from mpitrain.torch.loop.batches import DatasetBatches, PartReader
+from mpitrain.torch.loop.exchange import Allreduce
+from mpitrain.torch.loop.objects import Objects
+from mpitrain.torch.loop.passes import TorchPasses
+from mpitrain.torch.loop.run import TorchRun, arithmetic
+from mpitrain.torch.loop.values import is_distributed
+from mpitrain.training.command.build import fitting
+from mpitrain.training.command.config import check_algorithm
+from mpitrain.training.description import rules
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.run import Description, Exchange
+from mpitrain.training.trainer.assembly import drifting_algorithm, ranks_of
+from mpitrain.world import World
+
+
+def check_whole(name: str, value: Any, least: int) -> None:
+    """Raise `UsageError` unless an argument is a whole number, and at `least` so large."""
+    if not isinstance(value, Integral) or isinstance(value, bool) or int(value) < least:
+        raise UsageError(f"state.steps: {name}={value!r}: expected a whole number, {least} or more")
+
+
+def assemble(
+    run: TorchRun,
+    dataset: Any,
+    options: Options,
+    collate: Callable[[Any], Any] | None,
+    drop_last: bool,
+    workers: int,
+    seed: int | None,
+    threads: int | None,
+) -> TorchPasses:
+    """Make the passes of a run; the arguments are those of `State.steps`. Collective."""
+    world, stored = run.world, run.stored_options
+    numbers = {"workers": (workers, 0), "seed": (seed or 0, 0), "threads": (1 if threads is None else threads, 1)}
+    agreed(world, lambda: PartReader(dataset, collate, 0))
+    making = agreed(world, lambda: _checked_strategy(world, run.objects, options, numbers))
+    global_batch = int(options.global_batch or 0)
+    if seed is None:
+        seed = stored.get("seed", from_rank_0(world, torch.initial_seed))
+    options = replace(options, seed=int(seed))
+    if threads is None and options.reproducible:
+        threads = stored.get("threads") or 1
+    fixed = {name: getattr(options, name) for name in ("seed", "reproducible", "strategy", "compress")}
+    fixed |= {"global_batch": global_batch, "len(dataset)": len(dataset), "drop_last": bool(drop_last)}
+    fixed |= {"reproducible_parts": options.parts and int(options.parts)}
+    free = {"epochs": int(options.epochs or 1), "microbatches": int(options.microbatches or 1)}
+    run.take_options(fixed, free | {"threads": threads and int(threads)})
+    if len(dataset) < (least := global_batch if drop_last else 1):
+        raise UsageError(f"state.steps: the data set has {len(dataset)} samples, expected {least} or more", agreed=True)
+    if options.reproducible and len(found := different_texts(world, arithmetic(threads))) > 1:
+        raise UsageError(
+            f"reproducible=True: ranks have {' and '.join(found)}, expected nodes of one kind", agreed=True
+        )
+    reader = PartReader(dataset, collate, options.seed)
+    run.warn(*_doubts(run, reader, options))
+    deal = partial(DatasetBatches, reader, global_batch, int(options.epochs or 1), drop_last, workers)
+    passes = TorchPasses(world, run.objects, options, making, deal, set(run.notes.get("exchanged", ())))
+    if name := drifting_algorithm(passes.exchange.strategy):
+        raise UsageError(
+            f"algorithm {name} adds in different orders on its ranks, so their models would drift apart: expected an "
+            f"allreduce for which `mpitrain prove` says `alike yes`",
+            agreed=True,
+        )
+    return passes
+
+
+def _checked_strategy(
+    world: World, objects: Objects, options: Options, numbers: Mapping[str, tuple[Any, int]]
+) -> Callable[..., Strategy]:
+    """Return what makes the strategy. Raise `UsageError` for wrong arguments; `numbers` come with their least value."""
+    counts = {name: (getattr(options, name), 1) for name in ("global_batch", "epochs", "microbatches")}
+    for name, (value, least) in {**counts, **numbers, "reproducible_parts": (options.parts or 1, 1)}.items():
+        check_whole(name, value, least)
+    for name in ("algorithm", "strategy", "compress"):
+        if not isinstance(value := getattr(options, name), str) and value != getattr(Options, name):
+            raise UsageError(f"state.steps: {name}={value!r:.40}: expected a name or a file, as --{name} takes it")
+    is_plain = (options.strategy, options.compress) == ("sync", None)
+    named: Any = partial(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
+    making = fitting(named, algorithm=options.algorithm)
+    run = Description(caller="torch", options=options, exchange=Exchange.of(making), ranks=ranks_of(world))
+    rules.check_ranges(run)
+    check_algorithm(options.algorithm, named.func.collectives, run.ranks)
+    rules.check(run)
+    _check_objects(objects, options)
+    return making
+
+
+def _check_objects(objects: Objects, options: Options) -> None:
+    """Raise `UsageError` for an object that does not go with our passes."""
+    for name in objects.modules:
+        module = objects.given[name]
+        has_ddp = any(isinstance(one, torch.nn.parallel.DistributedDataParallel) for one in module.modules())
+        if has_ddp or any(map(is_distributed, module.parameters())):
+            raise UsageError(
+                f"state.steps: {name} is under DistributedDataParallel or FSDP, expected the plain model with a data "
+                f"set; or keep your loader, too, and give the number of steps"
+            )
+        if options.reproducible and not all(one.is_cpu for one in module.parameters()):
+            raise UsageError(f"reproducible=True: expected {name} on the CPU: no order of the sums is fixed on GPUs")
+    for name, one in objects.by_name.items():
+        if options.compress and isinstance(one, torch.amp.GradScaler) and one.is_enabled():
+            raise UsageError(f"compress=: expected none with {name}, whose overflows would stay in the error feedback")
+
+
+def _doubts(run: TorchRun, reader: PartReader, options: Options) -> Iterator[str]:
+    """Note the data's fingerprint, and yield warnings about them and the options. Collective."""
+    world, found = run.world, reader.fingerprint()
+    if first_rank(world, found != reader.fingerprint()) is not None:
+        yield (
+            "the data set gives other samples each time, though the global generators are seeded: a resume will have "
+            "other bits; draw from torch, random or np.random, and not from a generator of your own"
+        )
+    elif differs(world, found):
+        yield "the ranks have different data sets, expected the whole one on each; seed what splits or makes it"
+    else:
+        run.data = f"{found:x}"
+    if options.reproducible and options.microbatches != 1:
+        yield f"microbatches= is not used: each of the {options.parts} reproducible_parts is a microbatch"

@@ -1,0 +1,141 @@
+"""Read this rank's microbatches of a PyTorch data set.
+
+A global batch is cut into parts. Their samples and their random numbers follow from the seed, the step and the part's
+number alone. So there is no position to save, and neither workers nor a resume change a bit.
+"""
+
+import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from mpitrain.data import epoch_order, share
+from mpitrain.errors import UsageError
+from mpitrain.torch.loop import randomness
+from mpitrain.torch.loop.values import array_of
+from mpitrain.training.trainer.hardware import hash_of
+
+
+class BatchPart(NamedTuple):
+    """The part with this `number` of a `step`, from 0, and the indices of its `samples`."""
+
+    step: int
+    number: int
+    samples: list[int]
+
+
+class PartReader:
+    """Reads and collates parts of a `dataset`, also in a worker. It leaves the global generators seeded."""
+
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any] | None, seed: int):
+        if isinstance(dataset, IterableDataset) or not (
+            hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+        ):
+            raise UsageError(
+                f"state.steps: found a {type(dataset).__name__}, expected a data set with len() and indexing; to keep "
+                f"your own loader, give the number of steps"
+            )
+        self.dataset = dataset
+        self._collate = collate or default_collate
+        self.seed = seed
+
+    def __getitem__(self, part: BatchPart) -> Any:
+        randomness.seed(self.seed, "data", part.step, part.number)
+        several = getattr(self.dataset, "__getitems__", None)
+        return self._collate(several(part.samples) if several else [self.dataset[index] for index in part.samples])
+
+    def fingerprint(self) -> int:
+        """Return a hash of a batch of the first and the last sample."""
+        with randomness.put_back():
+            return hash_of(_arrays_in(self[BatchPart(-1, 0, [0, len(self.dataset) - 1])]))
+
+
+def _arrays_in(batch: Any) -> Iterator[np.ndarray]:
+    if isinstance(batch, torch.Tensor) and batch.layout == torch.strided and not batch.is_nested:
+        yield array_of(batch)
+    elif isinstance(batch, str | int | float | np.ndarray) and not np.asarray(batch).dtype.hasobject:
+        yield np.asarray(batch)
+    elif isinstance(batch, Mapping | list | tuple):
+        for one in [batch[key] for key in sorted(batch, key=str)] if isinstance(batch, Mapping) else batch:
+            yield from _arrays_in(one)
+
+
+class DatasetBatches:
+    """Deals the samples of a `reader` to steps, and reads ahead in so many `workers`.
+
+    Of so many `parts` of each global batch, this rank has those that are `own`.
+    """
+
+    def __init__(
+        self,
+        reader: PartReader,
+        global_batch: int,
+        epochs: int,
+        drop_last: bool,
+        workers: int,
+        parts: int,
+        own: Sequence[int],
+    ):
+        self._reader = reader
+        self._count = len(reader.dataset)
+        self._global_batch = global_batch
+        self._workers = workers
+        self._parts = parts
+        self._own = own
+        self.steps_an_epoch = (self._count if drop_last else self._count + global_batch - 1) // global_batch
+        self.last = epochs * self.steps_an_epoch
+        self._orders: dict[int, np.ndarray] = {}  # of the present epoch, and of the one that workers read
+        self._ahead: Any = None
+
+    def samples_of(self, step: int) -> np.ndarray:
+        """Return the indices of the global batch of a step, from 0."""
+        epoch, at = divmod(step, self.steps_an_epoch)
+        if epoch not in self._orders:
+            order = epoch_order(self._count, self._reader.seed, epoch)
+            self._orders = dict([*self._orders.items()][-1:]) | {epoch: order}
+        return self._orders[epoch][at * self._global_batch :][: self._global_batch]
+
+    def parts_of(self, step: int) -> Iterator[BatchPart]:
+        """Yield this rank's parts of a step, but for empty ones."""
+        samples = self.samples_of(step)
+        # A short last batch has fewer parts, rather than single samples, which batch norm would refuse.
+        parts = min(self._parts, max(1, len(samples) // 2)) if self._global_batch >= 2 * self._parts else self._parts
+        for number in self._own:
+            if number < parts and (own := share(len(samples), number, parts)):
+                yield BatchPart(step, number, samples[own.start : own.stop].tolist())
+
+    def read(self, part: BatchPart, is_repeated: bool) -> Any:
+        """Return the batch of a part. Unless it `is_repeated`, it must be the one after the last."""
+        if not self._workers or is_repeated:
+            return self._reader[part]
+        if self._ahead is None:
+            coming = (one for step in range(part.step, self.last) for one in self.parts_of(step))
+            loader = DataLoader(
+                self._reader,
+                batch_size=None,
+                sampler=coming,
+                num_workers=self._workers,
+                collate_fn=_unchanged,
+                worker_init_fn=_ignore_signals,
+            )
+            self._ahead = iter(loader)
+        return next(self._ahead)
+
+    def close(self) -> None:
+        """End the workers."""
+        if self._ahead is not None:
+            self._ahead._shutdown_workers()  # a traceback may still hold the iterator
+        self._ahead = None
+
+
+def _unchanged(batch: Any) -> Any:
+    return batch
+
+
+def _ignore_signals(worker: int) -> None:
+    """Let a worker outlive a signal to all processes: its rank has a step to finish, and then ends it."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)

@@ -1,0 +1,394 @@
+"""What happens between the steps of a user's PyTorch loop: metrics, comparisons, checkpoints, and the end."""
+
+import atexit
+import hashlib
+import json
+import math
+import weakref
+from collections.abc import Generator, Mapping
+from contextlib import ExitStack, closing, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from mpitrain.engines.agreement import agreed, first_text, from_rank_0
+from mpitrain.engines.cores import blas_threads, limit_blas_threads
+from mpitrain.engines.watch.loops import WatchedLoop
+from mpitrain.errors import Diverged, UsageError
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
+from mpitrain.log import logger, notes_hidden
+from mpitrain.torch.loop import randomness
+from mpitrain.torch.loop.metrics import LoopMetrics
+from mpitrain.torch.loop.objects import Objects
+from mpitrain.torch.loop.passes import TorchPasses
+from mpitrain.torch.loop.sections import SavedSections, differing, share_of
+from mpitrain.torch.loop.values import Section, is_distributed
+from mpitrain.training.description.changes import CALLERS, Change
+from mpitrain.training.description.options import Options, every
+from mpitrain.training.loop.checks import CHECK_MEMORY, end_over
+from mpitrain.training.loop.life import RunLife, record_calls
+from mpitrain.training.loop.signals import Asked, Interrupted, Questions, Signals, listening_to
+from mpitrain.training.loop.start import allowed_changes, open_folder, stored_summary
+from mpitrain.training.store.checkpoint import Origin, newest_in, read
+from mpitrain.training.store.folder_lock import tell_of_folder
+from mpitrain.training.store.run_folder import RunFolder, write_whole
+from mpitrain.training.store.torch_state import TorchWeights
+from mpitrain.training.trainer.hardware import vote_on
+from mpitrain.world import World
+
+
+def arithmetic(threads: int | None) -> str:
+    """Return what the bits of PyTorch's results depend on here, with so many threads."""
+    kernels = torch.backends.cpu.get_cpu_capability()
+    return f"PyTorch {torch.__version__} on {kernels} with {threads} thread{'s' * (threads != 1)}"
+
+
+class TorchRun:
+    """The run of some `objects` in the folder `path`, whose state it loads. Collective to make.
+
+    Attributes:
+        step: The number of steps that are done.
+        notes: The plain values that the stored run has saved.
+        stored_options: The arguments that `state.steps` had there.
+        data: A fingerprint of the data set, if it has one.
+        wish: Why this rank wants to stop, if it does.
+    """
+
+    def __init__(self, world: World, path: Path, objects: Objects, output: Options):
+        self.world = world
+        self.objects = objects
+        self._output = output
+        self._is_virtual = world.engine == "virtual"
+        self._tell_ranks_needed(1)
+        self._folder = folder = open_folder(world, partial(RunFolder.at, path))
+        folder.network = "as modelled" if self._is_virtual else None
+        self.files = folder.files
+        self.close = weakref.finalize(self, folder.files.close)
+        self._saved: SavedSections | None = None
+        self._changes: list[str] = []
+        with ExitStack() as if_refused:
+            if_refused.callback(self.close)
+            self._load()
+            if_refused.pop_all()
+        self.step = 0 if self._saved is None else self._saved.origin.step
+        self.notes: Mapping[str, Any] = {} if self._saved is None else self._saved.notes
+        self.stored_options: Mapping[str, Any] = (
+            {} if self._saved is None else self._saved.origin.description["options"]
+        )
+        self.metrics = LoopMetrics(world, self.files, self.notes)
+        self.data = self.wish = ""
+        self._compares: bool | None = None  # the replicas; not known before a first step
+
+    def _load(self) -> None:
+        if self.world.size > 1:
+            self.objects.follow_rank_0(self.world)
+        if (saved := self._folder.saved) is not None:
+            if (caller := saved.origin.description.get("caller", "program")) != "torch":
+                self._allow([Change(f"a model of mpitrain, by {CALLERS[caller]}", CALLERS["torch"])])
+            self._saved = SavedSections(self.world, saved, self.files.path)
+            self._changes = self.objects.resume(self._saved)
+
+    def _allow(self, changes: list[Change]) -> None:
+        self._changes += agreed(self.world, lambda: allowed_changes(changes, self.files.path))
+
+    def _tell_ranks_needed(self, multiple: int) -> None:
+        if current_attempt() is not None and self.world.rank == 0 and not self._is_virtual:
+            tell(f"fit {multiple}")
+
+    def warn(self, *lines: str) -> None:
+        """Print warnings on rank 0."""
+        for line in lines if self.world.rank == 0 else ():
+            logger.warning("%s", line)
+
+    def take_options(self, fixed: Mapping[str, Any], free: Mapping[str, Any]) -> None:
+        """Note the arguments of the loop. All ranks must have the same, and a resume the `fixed` ones. Collective."""
+        self._options = own = {**fixed, **free}
+        first = from_rank_0(self.world, lambda: own)
+        lines = (f"{key}={one!r} on rank {self.world.rank}" for key, one in own.items() if first.get(key) != one)
+        if line := first_text(self.world, next(lines, "")):
+            raise UsageError(f"state.steps: found {line}, expected the same as on rank 0", agreed=True)
+        pairs = [(key, self.stored_options.get(key, one), one) for key, one in fixed.items()]
+        self._allow([Change(f"{key}={was!r}", f"{key}={now!r}") for key, was, now in pairs if was != now])
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the last step, from 1."""
+        return -(-self.step // self.steps_an_epoch)
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has neither taken its last step, nor been stopped."""
+        return self.step < self._last and not self._stopped
+
+    # The loop
+
+    def steps(self, last: int, passes: TorchPasses | None) -> Generator[None, None, None]:
+        """Yield once for each step that is left. Without `passes` it only saves. Collective."""
+        self._last = last
+        self.passes = passes
+        self.steps_an_epoch = last if passes is None else passes.batches.steps_an_epoch
+        self._averages = passes is not None and not passes.has_one_model
+        self._stopped = self.notes["stopped"] if self.notes.get("last") == last else ""
+        self._generators = randomness.states()
+        signals = Signals()
+        with ExitStack() as at_the_end:
+            at_the_end.callback(self.close)
+            at_the_end.enter_context(listening_to(self.world, signals))
+            self._resume()
+            if self.has_steps_left or stored_summary(self.world, self.files) is None:
+                self._begin(signals, at_the_end)
+                with self._life.running(), closing(self.metrics), signals.seen_to():
+                    yield from self._steps(signals)
+                self._finish()
+            else:
+                self._note_ended_before()
+            if self._averages:
+                newest = SavedSections(self.world, newest_in(self.files.path, self.world), self.files.path)
+                self.objects.load(newest, self.objects.modules, joined=True)
+            if passes is not None:
+                passes.exchange.strategy.close()
+            randomness.restore(self._generators)
+
+    def _resume(self) -> None:
+        """Load what the program could still have changed between `State` and its loop. Collective."""
+        world, saved, switches = self.world, self._saved, self.objects.switches()
+        self._at_start = {path: getattr(*switch) for path, switch in switches.items()}
+        self._arithmetic = arithmetic(self._options["threads"]) if self._options.get("reproducible") else ""
+        agreed(world, lambda: self.objects.sections(self.objects.by_name))
+        if saved is None:
+            return
+        for path in self.notes["switched"].keys() & switches.keys():
+            owner, flag = switches[path]
+            setattr(owner, flag, self.notes["switched"][path])
+        for name in self._generators:
+            if f"generator.{name}" in saved and (state := saved.read_per_rank(f"generator.{name}")) is not None:
+                self._generators[name] = state
+        if self.passes is not None:
+            self.passes.exchange.load_state(saved.read("strategy"))
+        if self.data and saved.origin.data not in ("", self.data):
+            self._changes.append("the data have changed since")
+        if (was := saved.origin.instruction_set) != self._arithmetic and self.has_steps_left:
+            self.warn(f"{saved.folder}: computed by {was}, and continues by {self._arithmetic}: its bits will differ")
+
+    def _note_ended_before(self) -> None:
+        how = f"was stopped at step {self.step}: {self._stopped}" if self._stopped else f"has ended at step {self.step}"
+        since = "".join(f"; {change}" for change in self._changes)
+        self.warn(f"{self.files.path} {how}, and its state is loaded{since}; to go on, give it more steps or epochs")
+
+    def _begin(self, signals: Signals, at_the_end: ExitStack) -> None:
+        world, output, passes = self.world, self._output, self.passes
+
+        def prepare() -> None:
+            with notes_hidden() if output.progress == "none" else nullcontext():
+                self._folder.prepare(self.step, self._last, self._changes)
+            if output.tensorboard:
+                self.files.show_in_tensorboard()
+
+        self.warn(*self.objects.omissions())
+        agreed(world, lambda: prepare() if world.rank == 0 else None)
+        if self._options.get("threads"):
+            at_the_end.callback(torch.set_num_threads, torch.get_num_threads())
+        if self._arithmetic:
+            limit_blas_threads(1)  # for a data set that computes with NumPy
+        if passes is not None:
+            at_the_end.callback(passes.batches.close)
+            for one in self.objects.optimisers.values():
+                if hasattr(one, "_optimizer_step_pre_hooks"):  # a wrapper may have none
+                    at_the_end.enter_context(one.register_step_pre_hook(passes.note_optimiser_step))
+        record_calls(world, self._folder)
+        self.metrics.begin(self.step, self._last, self.steps_an_epoch, output.progress, self._averages)
+        at_the_end.callback(self.metrics.close)
+        self._questions = Questions(world)
+        self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
+        self.watched = at_the_end.enter_context(WatchedLoop("" if self._is_virtual else str(self.files.path)))
+
+    def _steps(self, signals: Signals) -> Generator[None, None, None]:
+        life, is_reproducible, threads = self._life, bool(self._arithmetic), self._options.get("threads")
+        life.start()
+        while self.has_steps_left:
+            begun, lr = self.world.now(), self.objects.rate()
+            if self.passes is not None:
+                self.passes.begin_step(self.step)
+            if threads and threads != torch.get_num_threads():
+                torch.set_num_threads(threads)
+            if is_reproducible:  # else an evaluation, which the ranks share, would change what the next step draws
+                randomness.seed(self._options["seed"], "step", self.step)
+            elif self._generators:
+                randomness.restore(self._generators)
+                self._generators = {}
+            try:
+                yield
+            except GeneratorExit:
+                self._note_left()
+                raise
+            if self._is_virtual:  # they share the generators
+                self._generators = self._generators or randomness.states()
+            if self._after_step(begun, lr) and self.has_steps_left:
+                answer = life.save_for_signal()
+                self.metrics.close()
+                if self.world.rank == 0:
+                    signals.answer(answer)
+                self.files.is_interrupted = True
+                raise Interrupted(signals.code)
+        self._questions.close()
+        self.metrics.resolve()
+        life.save_last()
+
+    def _after_step(self, begun: float, lr: float | None) -> bool:
+        """Count a step, and save if that is due. Return whether a rank has asked to end. Collective."""
+        world, life, passes = self.world, self._life, self.passes
+        self.watched.advance()
+        if passes is not None:
+            passes.end_step()
+        self.step += 1
+        lr = lr if passes is None or passes.lr is None else passes.lr
+        ends_epoch = self.step % self.steps_an_epoch == 0
+        asked, arrived = life.ask(), world.now()
+        asked = asked._replace(to_end=1) if self.wish else asked
+        if self._averages:
+            asked = self._questions.ask(asked, arrived - begun)
+        elif world.size > 1:
+            asked = Asked(*world.allreduce(np.array(asked)).tolist())
+        if asked.to_end or ends_epoch:
+            self._stopped = first_text(world, self.wish)
+        self.metrics.add_step(self.step, begun, arrived, passes, lr)
+        if self._compares is None:
+            self.confirmed_state()  # what cannot be stored is refused now
+        elif passes is not None and passes.has_one_model and not math.isfinite(passes.sums[0]):
+            self._check_numbers()
+        if life.hear(asked) or (ends_epoch and life.saves_epochs):
+            life.save()
+        life.see_to_snapshot(asked, bool(asked.to_end))
+        return bool(asked.to_end)
+
+    def _note_left(self) -> None:
+        """Take note that the program has left the loop within a step. Other ranks may not have, so none is awaited."""
+        line = f"has left the loop in step {self.step + 1}, which is not saved"
+        self.watched.abandon(f"{line}, and other ranks wait in it; to end a run early, call state.stop()")
+        self.files.is_interrupted = True  # perhaps by an error of the machine, which a generator does not see
+        randomness.restore(self._generators)
+        if self.world.size == 1:
+            self._life.writer.finish()
+        if self.world.rank == 0:
+            atexit.register(tell_of_folder, "closed", self.files.path)
+            self.metrics.close()
+            steps = self.files.saved_steps
+            kept = f"the last checkpoint is of step {steps[0]}" if steps else "there is no checkpoint"
+            self.warn(f"{self.files.path}: the program {line}; {kept}; state.stop() ends a run and saves it")
+
+    def _finish(self) -> None:
+        """Write the weights and the summary. Collective."""
+        files, options = self.files, self._options
+        summary = self.metrics.summary(self.passes) | {
+            "model": ", ".join(type(one).__name__ for one in self.objects.modules.values()),
+            "parameters": sum(one.numel() for one in self.objects.parameters().values()),
+            "global_batch": options.get("global_batch"),
+            "reproducible_parts": options.get("reproducible_parts"),
+            "instruction_set": self._arithmetic,
+            "network": None,
+            "total_seconds": self.world.now() - self._folder.began,
+            "resumed_at": self._life.first,
+        }
+
+        def write() -> None:
+            files.end_backlog()
+            weights = TorchWeights(read(files.saved[self.step]))
+            self.warn(
+                *(f"{files.weights} lacks {name}, which only the checkpoints can hold" for name in weights.omitted)
+            )
+            write_whole(files.weights, weights.content())
+            with files.weights.open("rb") as file:
+                summary["parameters_sha256"] = digest = hashlib.file_digest(file, "sha256").hexdigest()
+            self._life.write_summary(summary | ({"stopped": self._stopped} if self._stopped else {}), {})
+            if self._output.progress != "none":
+                logger.info(
+                    "%s has ended at step %d; SHA-256 of its weights: %s...", files.path, self.step, digest[:16]
+                )
+
+        agreed(self.world, lambda: write() if self.world.rank == 0 else None)
+
+    # The state
+
+    def state_bytes(self) -> int:
+        """Return about the bytes of the state, if the optimiser has two numbers for each that learns."""
+        return sum(_local(one).nbytes * (3 if one.requires_grad else 1) for one in self.objects.parameters().values())
+
+    def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
+        """Compare the replicas; return the origin of the state, and this rank's share of it. Collective."""
+        world, objects, passes = self.world, self.objects, self.passes
+        self._generators = self._generators or randomness.states()  # before any `state_dict` can draw
+        self._check_numbers()
+        sections, groups = agreed(world, lambda: (objects.sections(objects.by_name), objects.groups()))
+        sections |= {f"generator.{name}": Section(f"generator.{name}", one) for name, one in self._generators.items()}
+        if passes is not None:
+            agreed(world, passes.check_parameters)
+            sections["strategy"] = Section("strategy", passes.exchange.state())
+        plain, apart = differing(world, sections)
+        self._compare_replicas(sections, plain, apart)
+        joinable = {*objects.trained(), *objects.modules} if self._averages or self._compares else ()
+        per_rank = [
+            name
+            for name, one in objects.by_name.items()
+            if isinstance(one, DataLoader) or (f"state.{name}" in apart and name not in joinable)
+        ]
+        if per_rank:
+            self._tell_ranks_needed(world.size)
+        flags = {path: getattr(*switch) for path, switch in objects.switches().items()}
+        notes = self.metrics.state() | {
+            "last": self._last,
+            "stopped": self._stopped,
+            "modules": list(objects.modules),
+            "groups": groups,
+            "per_rank": per_rank,
+            "averages": self._averages,
+            "exchanged": [] if passes is None else list(passes.exchange.vectors.parameters),
+            "switched": {path: flag for path, flag in flags.items() if flag != self._at_start.get(path)},
+        }
+        state = share_of(world, sections, apart)
+        if world.rank == 0:
+            state["run"] = np.frombuffer(json.dumps(notes).encode(), np.uint8)
+        description = {"caller": "torch", "options": self._options, "objects": objects.description}
+        return Origin(self.step, world.size, blas_threads(), description, None, self.data, "", self._arithmetic), state
+
+    def _check_numbers(self) -> None:
+        """Raise `Diverged` on all ranks if a parameter has a NaN, so that no good checkpoint gives way. Collective."""
+        learning = ((name, one) for name, one in self.objects.parameters().items() if one.requires_grad)
+        if name := first_text(self.world, next((name for name, one in learning if _local(one).isnan().any()), "")):
+            error = Diverged(
+                f"step {self.step}: {name} has NaN, so this state is not saved; try a smaller learning rate"
+            )
+            raise self._life.with_last_checkpoint(error)
+
+    def _compare_replicas(self, sections: Mapping[str, Section], plain: list[str], apart: list[str]) -> None:
+        """End the run if replicas differ that should not. `plain` and `apart` are the results of `differing`."""
+        names = [name for name in self.objects.trained() if f"state.{name}" in apart]
+        is_first = self._compares is None
+        if is_first and self.passes is None:  # what the program's own exchange does shows in its first step
+            self._compares = not names and torch.distributed.is_initialized()
+            kept = "so each keeps its own, and the weights of the run are rank 0's; is DistributedDataParallel missing?"
+            self.warn(*(f"step {self.step}: {name} differs between the ranks, {kept}" for name in names[:1]))
+        elif is_first:
+            self._compares = not self._averages
+        if not (self._compares and names):
+            return
+        self._life.writer.finish()
+        settings = [name for name in names if f"state.{name}" in plain]
+        found = vote_on(self.world, arithmetic(torch.get_num_threads()), sections[f"state.{names[0]}"].hashes()[1])
+        if settings or (found is not None and is_first and self._life.first == 0):
+            raise UsageError(
+                f"step {self.step}: {(settings or names)[0]} differs between the ranks, expected the same, so this "
+                f"state is not saved; update it on all ranks, by the same numbers, such as step.loss",
+                agreed=True,
+            )
+        if found is not None:
+            line = f"step {self.step}: the parameters or the optimiser's state of {found} differ from other replicas'"
+            end_over(self.world, self._life.attempt is not None, "bits", found, line, CHECK_MEMORY)
+
+
+def _local(parameter: Any) -> torch.Tensor:
+    return parameter.detach().to_local() if is_distributed(parameter) else parameter.detach()

@@ -1,0 +1,66 @@
+"""Add the gradients of a reproducible step's parts in the fixed tree of parallel/fixed_tree.py.
+
+They stay in the tensors that autograd has made, so a part costs one addition, as an ordinary microbatch does.
+"""
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from mpitrain.parallel.fixed_tree import halves, homes_of, loans
+from mpitrain.torch.loop.exchange import FlatVectors, Tensors, pack
+from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.analysis.sum_tree import Tree
+
+
+class GradientTree:
+    """Sums so many `parts` in a `dtype`, for an allreduce that adds the tree `ranks`. `own` are this rank's parts."""
+
+    def __init__(self, world: World, ranks: "Tree", parts: int, dtype: torch.dtype):
+        homes = homes_of(ranks, range(parts))
+        every = loans(homes, parts)
+        self._world = world
+        self._parts = parts
+        self._dtype = dtype
+        self._home = homes[world.rank]
+        self._going = [loan for loan in every if loan.helper == world.rank]
+        self._coming = [loan for loan in every if loan.home == world.rank]
+        at_home = [part for part in self._home if not any(part in loan.tree for loan in self._coming)]
+        self.own = [*at_home, *(part for loan in self._going for part in loan.tree)]
+        self._sums: dict[range, Tensors] = {}  # of subtrees that wait for their siblings
+
+    def add(self, part: int, gradients: Tensors) -> None:
+        """Take over the gradients of a part."""
+        for name, one in gradients.items():
+            if one.dtype != self._dtype:
+                gradients[name] = one.to(torch.promote_types(one.dtype, self._dtype))
+        self._add(range(part, part + 1), gradients)
+
+    def _add(self, tree: range, gradients: Tensors) -> None:
+        parent, sibling, below = range(0), range(0), range(self._parts)
+        while below != tree:
+            parent, (first, second) = below, halves(below)
+            below, sibling = (first, second) if tree.start in first else (second, first)
+        if (other := self._sums.pop(sibling, None)) is None:
+            self._sums[tree] = gradients
+            return
+        if both := [name for name in gradients if name in other]:
+            torch._foreach_add_([other[name] for name in both], [gradients[name] for name in both])
+        self._add(parent, gradients | other)
+
+    def take_sum(self, vectors: FlatVectors) -> Tensors:
+        """Return the sum of this rank's subtree, once each of its parts is added or known to be empty. Collective."""
+        for part in self.own:
+            if not any(part in tree for tree in self._sums):
+                self.add(part, {})
+        for loan in self._going:  # a rank either helps or is helped, so none waits in a circle
+            vector = np.empty(vectors.layout.count, vectors.dtype)
+            pack(vectors.views(vector), self._sums.pop(loan.tree))
+            self._world.send(vector, loan.home, loan.tree.start)
+        for loan in self._coming:
+            vector = self._world.recv(np.empty(vectors.layout.count, vectors.dtype), loan.helper, loan.tree.start)
+            self._add(loan.tree, vectors.views(vector))
+        return self._sums.pop(self._home) if self._home else {}

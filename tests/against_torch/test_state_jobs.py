@@ -1,0 +1,165 @@
+"""`mpitrain.torch.State` on real ranks, which are killed, signalled, requeued and resized."""
+
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from failing_hosts import SurvivingJob, has_namespaces
+from safetensors.numpy import load_file
+from slurm_cluster import Cluster
+
+pytestmark = pytest.mark.torch
+
+ROOT = Path(__file__).parents[2]
+LOOPS, OWN_EXCHANGE = (ROOT / "tests/support" / name for name in ("torch_loops.py", "torch_own_exchange.py"))
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+
+def run(ranks, *words, codes=(0,)):
+    """Run a program on so many ranks; on 0, without a launcher."""
+    command = [sys.executable, *["-m", "mpitrain", "run", "-n", ranks] * bool(ranks), *words]
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=600)
+    assert done.returncode in codes, done.stdout + done.stderr
+    return done
+
+
+def digest(folder):
+    """Return the hash of a run, whose metrics must have each step once."""
+    summary = json.loads(Path(folder, "summary.json").read_text())
+    lines = map(json.loads, Path(folder, "metrics.jsonl").read_text().splitlines())
+    assert [line["step"] for line in lines if line["kind"] == "step"] == list(range(1, summary["steps"] + 1))
+    return summary["parameters_sha256"]
+
+
+def undisturbed(names, epochs):
+    run(0, LOOPS, ",".join(names), epochs)
+    found = [digest(name) for name in names]
+    for name in names:
+        shutil.rmtree(name)
+    return found
+
+
+def test_five_models_end_with_their_hashes_through_seeded_faults():
+    names, draw = ["cnn", "graph", "t5", "whisper", "lora"], random.Random(0)
+    expected, last = undisturbed(names, 12), 36
+    for name, count in zip(names, (6, 6, 2, 2, 2), strict=True):
+        for step in draw.sample(range(5, last, 5), count):
+            number = draw.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGUSR1, signal.SIGTERM])
+            Path(f"fault-{name}-{step}").write_text(f"{draw.randrange(5)} {number}")
+        sizes = [draw.choice([1, 2, 3, 5] if count > 2 else [1, 2]) for _ in range(count + 1)]
+        assert any(run(size, "--survive", LOOPS, name, 12, codes=(0, 75, 143)).returncode == 0 for size in sizes)
+    assert not [*Path().glob("fault-*")]
+    assert [digest(name) for name in names] == expected
+
+
+@pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")
+def test_a_lost_host_changes_no_bit(tmp_path):
+    expected = undisturbed(["cnn"], 20)
+    Path("slow").touch()
+    with SurvivingJob(tmp_path, LOOPS, "cnn", 20, hosts=(1, 1, 1), faults=False) as job:
+        job.wait(lambda: len(job.metrics(tmp_path / "cnn")) > 9)
+        job.kill("h3")
+        assert job.outcome() == 0 and "it goes on with 2 of 3 ranks" in job.output, job.output
+    assert [digest("cnn")] == expected
+
+
+@pytest.mark.skipif(os.geteuid() or not shutil.which("slurmd", path="/usr/sbin"), reason="after make test-slurm")
+def test_a_requeue_changes_no_bit(tmp_path, tmp_path_factory):
+    expected, metrics = undisturbed(["cnn"], 20), Path("cnn/metrics.jsonl")
+    Path("slow").touch()
+    cluster = Cluster(tmp_path_factory.mktemp("slurm"))
+    try:
+        said = cluster(
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "submit",
+            "--ranks-per-node",
+            "2",
+            str(LOOPS),
+            "cnn",
+            "20",
+            PWD=str(tmp_path),
+        )
+        job, log = re.fullmatch(r"job (\d+): its output is (.*)\n", said).groups()
+        cluster.wait(lambda: metrics.exists() and metrics.read_text(), 120, Path(log))
+        cluster("scancel", "--batch", "--signal=USR1", job)
+        cluster.wait(lambda: "saved at step" in Path(log).read_text(), 60, Path(log))
+        Path("slow").unlink()
+        cluster.wait(lambda: not cluster("squeue", "-h"), 180, Path(log))
+    finally:
+        cluster.close()
+    assert [digest("cnn")] == expected
+
+
+def test_distributed_data_parallel_with_a_stateful_loader_survives():
+    run(2, OWN_EXCHANGE, "ddp", "whole", 14)
+    Path("fault-run-9").write_text(f"1 {signal.SIGKILL}")
+    assert "continues at step" in run(2, "--survive", OWN_EXCHANGE, "ddp", "run", 14).stdout
+    assert digest("run") == digest("whole")
+
+
+def test_the_shards_of_fsdp2_resume_on_other_ranks():
+    run(0, OWN_EXCHANGE, "plain", "whole", 12)
+    for ranks, way, steps in (3, "fsdp", 3), (4, "hsdp", 6), (0, "plain", 9), (2, "fsdp", 12):
+        run(ranks, OWN_EXCHANGE, way, "run", steps)
+    files = sorted(Path("run/checkpoints/12").glob("*.safetensors"))
+    assert [load_file(file)["state.optimiser/state/0/exp_avg"].size for file in files] == [16, 12]
+    found = load_file("run/weights.safetensors")
+    for name, expected in load_file("whole/weights.safetensors").items():
+        np.testing.assert_allclose(found[name], expected, atol=1e-10, rtol=0)
+
+
+LEAVING = """
+import sys, time, torch, mpitrain.torch
+
+model = torch.nn.Linear(2, 1)
+state = mpitrain.torch.State("run", model=model, optimiser=(optimiser := torch.optim.SGD(model.parameters())))
+steps = state.steps(torch.ones(99, 2), global_batch=4, workers=1)
+for step in steps:
+    for batch in step:
+        step.backward(model(batch).mean())
+    optimiser.step()
+    if step.number == 3 and str(state.world.rank) in sys.argv[1]:
+        break
+exec(sys.argv[2])
+"""
+
+
+@pytest.mark.parametrize(
+    ("ranks", "then", "code", "line"),
+    [
+        ("01", "state.world.barrier()", 0, "has left the loop in step 3, which is not saved"),
+        ("1", "del steps; time.sleep(999)", 1, "rank 1 of 2 has left the loop in step 3"),
+        ("1", "del steps; 1 / 0", 1, "ZeroDivisionError"),
+        ("0", "pass", 1, "has left the loop in step 3"),
+    ],
+)
+def test_leaving_the_loop_saves_no_half_step_and_does_not_hang(ranks, then, code, line):
+    Path("leaving.py").write_text(LEAVING)
+    assert line in run(2, "leaving.py", ranks, then, codes=(code,)).stderr
+    assert not [*Path("run").rglob("manifest.json")]
+
+
+def test_nccl_without_a_gpu_gets_one_line():
+    Path("nccl.py").write_text("import torch\ntorch.distributed.init_process_group('nccl')")
+    said = run(2, "exec", "--torch", "nccl.py", codes=(2,)).stderr
+    assert said.count("\n") == 1 and "PyTorch finds no GPU here" in said, said
+
+
+def test_the_example_of_the_guide_learns():
+    run(2, ROOT / "examples/pytorch_loop.py")
+    assert json.loads(Path("runs/spirals/summary.json").read_text())["test_accuracy"] > 0.9
