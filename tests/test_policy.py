@@ -26,6 +26,10 @@ def test_seeded_histories_keep_the_four_rules_and_end(first):
     assert {History(seed).play().verdict.code for seed in range(first, first + 300)} >= {0, 1, 69, 130}
 
 
+def test_one_failure_of_the_same_rank_elsewhere_does_not_clear_a_host_for_good():
+    assert History(14439).play().verdict.code == 0
+
+
 @pytest.mark.parametrize(
     ("faults", "multiple", "code", "starts", "line"),
     [

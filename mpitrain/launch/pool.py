@@ -131,12 +131,13 @@ class HostPool:
         if has_moved and failure.ranks and (last.cause, last.ranks) == (failure.cause, failure.ranks):
             self._faulty_ranks.update(failure.ranks)
             self._clear(last.hosts)
-        if not self._faulty_ranks.isdisjoint(failure.ranks):
-            return ""
         if self._has_progressed:  # then only crashes in a row add up
             self._crashes = Counter({name: self._crashes[name]})
         self._has_progressed = False
         self._crashes[name] += 1
+        may_be_chance = self._crashes.total() - self._crashes[name] == 1  # a single crash elsewhere proves little
+        if not self._faulty_ranks.isdisjoint(failure.ranks) and not (is_last_try and may_be_chance):
+            return ""
         worst = max((one for one in self._crashes if one in self.ready), key=self._crashes.__getitem__)
         if self._crashes[worst] >= CRASHES - is_last_try and self._set_aside([worst]):
             return f"; {worst} is left out, since ranks have failed there {self._crashes[worst]} times"
