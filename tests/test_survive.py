@@ -517,3 +517,21 @@ def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
 def test_options_that_cannot_be(mpitrain, words, line):
     code, _, err = mpitrain("run", *words.split())
     assert code == 2 and err.startswith(f"mpitrain: {line}") and err.count("\n") == 1
+
+
+OWN_CHECKPOINTS = """
+import os, mpitrain
+
+world, count = mpitrain.init(), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+if world.rank == 1 and count < 2:
+    os.kill(os.getpid(), 9 // count)
+world.barrier()
+"""
+
+
+@pytest.mark.parametrize("most", [0, 1, 2])
+def test_a_program_with_its_own_checkpoints_restarts_after_an_error_and_after_a_kill(tmp_path, most):
+    (tmp_path / "own.py").write_text(OWN_CHECKPOINTS)
+    with SurvivingJob(tmp_path, "--max-restarts", most, "-n", 2, "own.py", faults=False) as job:
+        assert (job.outcome() == 0) == (most == 2), job.output
+        assert job.output.count("it goes on with 2 ranks") == most, job.output

@@ -133,7 +133,7 @@ STRATEGIES = [
     {"compress": "powersgd(rank=1)"},
     {"compress": "sign"},
     {"strategy": "local(every=3)", "compress": "qsgd"},
-    {"strategy": "diloco(every=4)"},
+    {"strategy": "diloco(every=4, momentum=0.3)"},
     {"strategy": "dpsgd"},
     {"strategy": "sgp"},
     {"strategy": "median"},

@@ -42,7 +42,7 @@ class ForwardChanges:
     def begin(self) -> int:
         """Note the state before the microbatches. Return the length of a move."""
         self._passes += 1
-        self._start = self._statistics()
+        self._start = self._statistics() if self._averaged else np.empty(0)
         self._marks = self._mark_constants()
         return len(self._start)
 

@@ -136,7 +136,8 @@ class TorchPasses:
         self._open = own = OpenPass(0.0 if tree is None else len(self.batches.samples_of(self._step)))
         moves = USES + len(self._parameters)
         rows, width = dict[int, np.ndarray](), moves + self._changes.begin()
-        with randomness.put_back():
+        is_virtual = self._world.engine == "virtual"
+        with randomness.put_back() if is_virtual else randomness.set_aside():
             for part in self.batches.parts_of(self._step):
                 batch = self.batches.read(part, is_repeated=self.done > 0)
                 own.row = row = rows[part.number] = np.zeros(width)
@@ -150,7 +151,7 @@ class TorchPasses:
                     own.gradients = {}
             self._check_no_gradients()
             self._changes.check()
-            if self._world.engine == "virtual":
+            if is_virtual:
                 self._world.compute(time.perf_counter() - began)
             before_sum()
             self._end_pass(own, rows, width)

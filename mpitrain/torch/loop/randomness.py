@@ -17,10 +17,16 @@ SETTERS = {
     "cuda": torch.cuda.set_rng_state,
 }
 
+_SPARE = np.random.MT19937(0)
+
 
 def states() -> dict[str, Any]:
     """Return the state of each generator, by its name."""
-    found = {"random": random.getstate(), "numpy": np.random.get_state(legacy=False), "torch": torch.get_rng_state()}
+    return _states_without_numpy() | {"numpy": np.random.get_state(legacy=False)}
+
+
+def _states_without_numpy() -> dict[str, Any]:
+    found = {"random": random.getstate(), "torch": torch.get_rng_state()}
     return found | ({"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {})
 
 
@@ -44,4 +50,19 @@ def put_back() -> Iterator[None]:
     try:
         yield
     finally:
+        restore(found)
+
+
+@contextmanager
+def set_aside() -> Iterator[None]:
+    """Do as `put_back` for a block that seeds the generators, and in which no other virtual rank runs.
+
+    NumPy's is exchanged, since to copy it takes longer than all else in a step. That drops a cached normal variate.
+    """
+    found, own = _states_without_numpy(), np.random.get_bit_generator()
+    np.random.set_bit_generator(_SPARE)
+    try:
+        yield
+    finally:
+        np.random.set_bit_generator(own)
         restore(found)

@@ -31,6 +31,7 @@ class GradientTree:
         at_home = [part for part in self._home if not any(part in loan.tree for loan in self._coming)]
         self.own = [*at_home, *(part for loan in self._going for part in loan.tree)]
         self._sums: dict[range, Tensors] = {}  # of subtrees that wait for their siblings
+        self._spent: list[Tensors] = []
 
     def add(self, part: int, gradients: Tensors) -> None:
         """Take over the gradients of a part."""
@@ -38,6 +39,9 @@ class GradientTree:
             if one.dtype != self._dtype:
                 gradients[name] = one.to(torch.promote_types(one.dtype, self._dtype))
         self._add(range(part, part + 1), gradients)
+        # One summand is freed for each that comes. Of several at once, malloc would return the pages to the system.
+        if gradients and self._spent:
+            self._spent.pop()
 
     def _add(self, tree: range, gradients: Tensors) -> None:
         parent, sibling, below = range(0), range(0), range(self._parts)
@@ -49,6 +53,7 @@ class GradientTree:
             return
         if both := [name for name in gradients if name in other]:
             torch._foreach_add_([other[name] for name in both], [gradients[name] for name in both])
+            self._spent = [*self._spent, gradients][-self._parts.bit_length() :]
         self._add(parent, gradients | other)
 
     def take_sum(self, vectors: FlatVectors) -> Tensors:
@@ -63,4 +68,6 @@ class GradientTree:
         for loan in self._coming:
             vector = self._world.recv(np.empty(vectors.layout.count, vectors.dtype), loan.helper, loan.tree.start)
             self._add(loan.tree, vectors.views(vector))
-        return self._sums.pop(self._home) if self._home else {}
+        total = self._sums.pop(self._home) if self._home else {}
+        self._spent = [*self._spent, total][-self._parts.bit_length() :]
+        return total
