@@ -4,6 +4,7 @@ import json
 import os
 import random
 import shutil
+import signal
 from collections import Counter, deque
 from functools import partial
 from pathlib import Path
@@ -51,7 +52,10 @@ def float64():
 
 
 def on(ranks, function, *given, **options):
-    return virtual.run(lambda world: function(*given, world=world, **options), ranks).results[-1]
+    *others, last = virtual.run(lambda world: function(*given, world=world, **options), ranks).results
+    for one in others if isinstance(last, dict) else ():
+        assert_same(one, last)
+    return last
 
 
 def assert_same(found, expected, tolerance=0.0):
@@ -191,6 +195,16 @@ def test_running_statistics_move_once_by_the_mean_of_the_batch():
     torch.testing.assert_close(found["running_mean"], 0.1 * POINTS.mean(dim=0))
 
 
+def test_a_forward_on_rank_0_alone_changes_the_statistics_of_all():
+    def body(step, model, optimiser, state):
+        if state.world.rank == 0:
+            model(9 * POINTS)
+        usual(step, model, optimiser, state)
+
+    options = {"body": body, "make": partial(nn.BatchNorm1d, 4), "reproducible": True, "reproducible_parts": 2}
+    assert_same(on(2, loop, **options), loop("alone", **options))
+
+
 def thawing(step, model, optimiser, state):
     if step.number in (1, 3):
         model[0].requires_grad_(step.number == 3)
@@ -212,7 +226,19 @@ def in_autocast(step, model, optimiser, state):
     usual(step, torch.autocast("cpu", torch.bfloat16)(model), optimiser, state)
 
 
+class Aliased(nn.Module):
+    """Autograd gives both parameters views of one gradient."""
+
+    def __init__(self):
+        super().__init__()
+        self.a, self.b = nn.Parameter(torch.randn(4)), nn.Parameter(torch.randn(4))
+
+    def forward(self, x):
+        return x * (self.a.view(1, 4) + self.b.view(1, 4))
+
+
 MODELS = {
+    "aliased": {"make": Aliased, "kind": torch.optim.SGD},
     "thawing": {"body": thawing, "make": lambda: nn.Sequential(linear()[0].requires_grad_(False), *linear()[1:])},
     "lbfgs": {"body": searching, "kind": partial(torch.optim.LBFGS, max_iter=2)},
     "autocast": {"body": in_autocast, "kind": torch.optim.SGD},
@@ -251,7 +277,92 @@ def test_the_check_tells_a_right_count_from_the_samples(name):
     assert model.training and all(one.grad is None for one in model.parameters())
 
 
+def test_a_scaler_changes_nothing_also_on_ranks_without_samples():
+    def scaled(world, epochs):
+        def body(step, model, optimiser, state):
+            optimiser.zero_grad()
+            for batch in step:
+                step.backward(scaler.scale(model(batch).abs().square().mean()))
+            scaler.step(optimiser)
+            scaler.update()
+
+        scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+        return loop(body=body, world=world, epochs=epochs, more=partial(dict, scaler=scaler))
+
+    on(8, scaled, epochs=1)
+    assert_same(on(8, scaled, epochs=2), on(8, loop, "plain", epochs=2))
+    assert metrics("step")[-1]["loss"] < 1
+
+
+def test_two_players_take_turns_as_in_a_plain_loop(float64):
+    def play(world):
+        torch.manual_seed(0)
+        model = linear()
+        first, second = (torch.optim.Adam(layer.parameters(), 0.1) for layer in model[::2])
+        state = world and State("run", world=world, model=model, first=first, second=second)
+        for step in state.steps(POINTS.double(), global_batch=13, epochs=3) if world else [[POINTS.double()]] * 3:
+            for sign, optimiser in (1, first), (-1, second):
+                optimiser.zero_grad()
+                for batch in step:
+                    (step.backward if world else torch.Tensor.backward)(sign * model(batch).square().mean())
+                optimiser.step()
+        return model.state_dict()
+
+    assert_same(on(3, play), play(None), 1e-10)
+
+
+@pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+def test_workers_see_the_data_set_of_each_epoch():
+    def body(step, *_):
+        data[:] = [step.epoch] * 7
+        assert {one for batch in step for one in batch.tolist()} == {step.epoch}
+
+    loop(body=body, data=(data := [0] * 7), epochs=3, workers=1)
+
+
+def test_a_parameter_outside_the_state_gets_a_warning(caplog):
+    other = nn.Linear(2, 7, bias=False)
+    loop(body=lambda step, model, *rest: usual(step, nn.Sequential(model, other), *rest))
+    assert caplog.text.count("a parameter of shape (7, 2) that State does not have") == 1
+
+
 # The state
+
+
+@pytest.mark.parametrize(("offset", "different"), [(0, 1), (1, 3)])
+def test_further_ranks_draw_other_numbers_if_the_program_seeds_them_so(offset, different):
+    def drawing(world, steps):
+        torch.manual_seed(offset * world.rank)
+        drawn.extend(torch.rand(1).item() for _ in State("run", world=world, box=Box()).steps(steps))
+
+    drawn = []
+    on(1, drawing, steps=1)
+    on(3, drawing, steps=2)
+    assert len(set(drawn)) == 1 + different
+
+
+def test_other_ranks_get_the_mean_of_the_errors_of_compression():
+    def body(step, model, optimiser, state):
+        if step.number == 4:
+            np.testing.assert_allclose(state._run.passes.exchange.state()["error"], sum(errors) / 3, atol=1e-7)
+        usual(step, model, optimiser, state)
+
+    on(3, loop, compress="powersgd(rank=1)")
+    files = sorted(Path("run/checkpoints/3").glob("*.safetensors"))
+    errors = [load_file(file)[f"{rank}:strategy/error"] for rank, file in enumerate(files)]
+    on(2, loop, body=body, compress="powersgd(rank=1)", epochs=2)
+
+
+def test_a_signal_in_the_last_step_ends_the_program():
+    def body(step, *rest):
+        usual(step, *rest)
+        if step.ends_epoch:
+            signal.raise_signal(signal.SIGUSR1)
+
+    with pytest.raises(SystemExit, match="75"):
+        loop(body=body)
+    assert_same(loop(body=body), loop("whole"))
+    assert Path("run/summary.json").exists()
 
 
 @pytest.mark.gate
@@ -362,6 +473,52 @@ def test_a_resume_says_what_has_changed(caplog):
         assert caplog.text.count(line) == 1
 
 
+def test_weights_that_are_loaded_after_a_resume_are_refused():
+    def start(steps):
+        state = State("run", model=(model := linear()))
+        nn.init.normal_(model[0].weight)
+        list(state.steps(steps))
+
+    start(1)
+    with pytest.raises(UsageError, match=r"model\.0\.weight has changed since State has loaded step 1"):
+        start(2)
+
+
+def test_a_programs_files_among_the_checkpoints_stay():
+    def body(step, *rest):
+        usual(step, *rest)
+        Path(f"run/checkpoints/{step.number}").mkdir(parents=True)
+        Path(f"run/checkpoints/{step.number}/model.pt").touch()
+
+    loop(body=body, epochs=4)
+    assert [len([*Path("run/checkpoints").rglob(name)]) for name in ("model.pt", "*.safetensors")] == [12, 2]
+
+
+@pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+def test_the_workers_of_a_programs_loader_outlive_a_signal_and_hold_no_lock():
+    state = State("run", model=linear())
+    batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
+    for step in state.steps(9):
+        assert next(batches) == step.number - 1
+        assert os.system(f"kill {batches._workers[0].pid}") == 0
+    assert State("run", model=linear()).step == 9
+
+
+def test_what_a_resume_would_lose_gets_a_warning(caplog):
+    def make():
+        model = linear()
+        model.features = torch.randn(3)
+        return model
+
+    on(
+        2,
+        loop,
+        make=make,
+        body=lambda step, model, _, state: usual(step, model, torch.optim.SGD(model.parameters()), state),
+    )
+    assert "does not have the SGD that steps" in caplog.text and "features=(a tensor that is not saved" in caplog.text
+
+
 class Counting(nn.Linear):
     def __init__(self):
         super().__init__(4, 2)
@@ -398,6 +555,8 @@ def after(action, number=2):
         ({"data": []}, "has 0 samples"),
         ({"data": 3}, "with a number, it only saves"),
         ({"global_batch": None}, "global_batch=None: expected a whole number"),
+        ({"strategy": "median", "global_batch": 11}, "a batch has 2 samples, expected one for each"),
+        (after(lambda model, _: model.register_buffer("late", torch.ones(1))), "model.late is new"),
         ({"algorithm": "rings"}, "expected ring"),
         ({"strategy": "adpsgd"}, "strategy='adpsgd': expected a synchronous one"),
         ({"strategy": "server"}, "expected a synchronous one"),
@@ -416,7 +575,9 @@ def test_mistakes_are_refused(options, line):
         on(3, loop, **options)
 
 
-@pytest.mark.parametrize(("value", "error", "line"), [(1.0, WrongBits, "of rank 1 on"), (np.nan, Diverged, "has NaN")])
+@pytest.mark.parametrize(
+    ("value", "error", "line"), [(1.0, WrongBits, "of rank 1 on"), (np.inf, Diverged, "not finite")]
+)
 def test_a_spoiled_state_is_not_saved(value, error, line):
     with pytest.raises(error, match=line):
         on(3, loop, epochs=2, **after(lambda model, _: model[0].bias.data.fill_(value), 5))

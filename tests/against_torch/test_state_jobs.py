@@ -143,8 +143,8 @@ exec(sys.argv[2])
     ("ranks", "then", "code", "line"),
     [
         ("01", "state.world.barrier()", 0, "has left the loop in step 3, which is not saved"),
-        ("1", "del steps; time.sleep(999)", 1, "rank 1 of 2 has left the loop in step 3"),
-        ("1", "del steps; 1 / 0", 1, "ZeroDivisionError"),
+        ("1", "time.sleep(999)", 1, "rank 1 of 2 has left the loop in step 3"),
+        ("1", "1 / 0", 1, "ZeroDivisionError"),
         ("0", "pass", 1, "has left the loop in step 3"),
     ],
 )
@@ -152,6 +152,17 @@ def test_leaving_the_loop_saves_no_half_step_and_does_not_hang(ranks, then, code
     Path("leaving.py").write_text(LEAVING)
     assert line in run(2, "leaving.py", ranks, then, codes=(code,)).stderr
     assert not [*Path("run").rglob("manifest.json")]
+
+
+def test_a_rank_that_leaves_while_the_others_wait_in_gloo_ends_the_job(monkeypatch):
+    monkeypatch.setenv("MPITRAIN_STALL_WARN", "3")
+    waits = "    torch.distributed.barrier()\n"
+    Path("leaving.py").write_text(
+        LEAVING.replace("exec(", waits + "exec(").replace(
+            "model =", "torch.distributed.init_process_group('gloo')\nmodel ="
+        )
+    )
+    assert "rank 1 of 2 has left the loop in step 3" in run(2, "leaving.py", "1", "pass", codes=(1,)).stderr
 
 
 def test_nccl_without_a_gpu_gets_one_line():

@@ -42,7 +42,7 @@ from mpitrain.engines.watch.hang_report import (
     report,
     trails_of,
 )
-from mpitrain.engines.watch.loops import RUNNING, LoopTurn, awaited_in_vain
+from mpitrain.engines.watch.loops import RUNNING, LoopLeft, notice_to_send
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.starting import Limits
@@ -132,7 +132,7 @@ class Watch:
         self._judge = Judge(self._size, silent, only_deadlocks=current_attempt() is not None)
         self._noted = math.inf  # since when it has waited, if the next rank has a note of that
         self._note: Waiting | None = None  # the latest of the rank before
-        self._turn: LoopTurn | None = None  # the same
+        self._left: LoopLeft | None = None  # the same
         self._stated: tuple[float, State] | None = None  # the last answer, and since when it had waited then
         self._judged: tuple[float, State] | None = None  # the last one that a verdict has taken into account
         self._some_ended = False
@@ -190,10 +190,7 @@ class Watch:
                     report_machine_fault(RuntimeError(fault))
                     _say_last(f"mpitrain: rank {self._rank} of {self._size}: {fault}")
                     self._abort()
-                if text := awaited_in_vain(self._turn):
-                    tell("failed")
-                    _say_last(f"mpitrain: rank {self._rank} of {self._size} {text}")
-                    self._abort()
+                self._check_loop()
                 waited = self._look()
                 if self._judge.only_deadlocks and self._is_stalled != (waited >= TIMES.stalled):
                     self._is_stalled = not self._is_stalled
@@ -208,6 +205,14 @@ class Watch:
                     self._report_alone(WARN, self.limits.warn)
             finally:
                 QUIET.release()
+
+    def _check_loop(self) -> None:
+        """End the job if this rank waits in a loop that the rank before has left."""
+        left = self._left
+        if left and (loop := RUNNING.get(left.loop)) and loop.waits_in_vain(left, self._watched, 2 * self.limits.warn):
+            tell("failed")
+            _say_last(f"mpitrain: rank {(self._rank - 1) % self._size} of {self._size} {left.text}")
+            self._abort()
 
     def _stay(self) -> None:
         """Answer until all ranks have ended, or until some wait for this one in vain."""
@@ -280,8 +285,7 @@ class Watch:
         waiting, stall = state.waiting, self._stall
         if state.waited >= SUSPICION and self._noted != self._since:
             self._noted = self._since
-            for note in (waiting, *(loop.at for loop in RUNNING[-1:])):
-                self._send(note, (self._rank + 1) % self._size)
+            self._send(waiting, (self._rank + 1) % self._size)
         if stall and waiting.world and waiting.peer is stall.peer is None:
             self._reported |= (waiting.world, waiting.number) == (stall.world, stall.number)
         judged = self._judged[1] if self._judged and self._judged[0] == self._since else None
@@ -297,13 +301,15 @@ class Watch:
     def _talk(self, has_reason: bool) -> None:
         """Take in what others say, and do this rank's part in a survey; begin one if there is a reason."""
         self._carry_if_allowed()
+        if (notice := notice_to_send()) is not None:
+            self._send(notice, (self._rank + 1) % self._size)
         now, has_news = time.monotonic(), bool(self._inbox)
         while self._inbox:
             peer, content = self._inbox.popleft()
             if isinstance(content, Waiting):
                 self._note = content
-            elif isinstance(content, LoopTurn):
-                self._turn = content
+            elif isinstance(content, LoopLeft):
+                self._left = content
             elif isinstance(content, Speech):
                 self._speak(content)
             elif (verdict := self._survey.receive(content, peer, now)) is not None:

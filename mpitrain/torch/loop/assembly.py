@@ -12,10 +12,11 @@ from mpitrain.engines.agreement import agreed, different_texts, differs, first_r
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy, strategy_named
 from mpitrain.torch.loop.batches import DatasetBatches, PartReader
+from mpitrain.torch.loop.checks import arithmetic
 from mpitrain.torch.loop.exchange import Allreduce
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
-from mpitrain.torch.loop.run import TorchRun, arithmetic
+from mpitrain.torch.loop.run import TorchRun
 from mpitrain.torch.loop.values import is_distributed
 from mpitrain.training.command.build import fitting
 from mpitrain.training.command.config import check_algorithm
@@ -24,6 +25,9 @@ from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
 from mpitrain.training.trainer.assembly import drifting_algorithm, ranks_of
 from mpitrain.world import World
+
+FEW_FOR_STATISTICS = 4
+"""Batch norm on fewer samples gets a warning."""
 
 
 def check_whole(name: str, value: Any, least: int) -> None:
@@ -74,6 +78,7 @@ def assemble(
             f"allreduce for which `mpitrain prove` says `alike yes`",
             agreed=True,
         )
+    run.warn(*_doubts_of_model(run.objects, options, world.size, passes.has_one_model))
     return passes
 
 
@@ -129,3 +134,19 @@ def _doubts(run: TorchRun, reader: PartReader, options: Options) -> Iterator[str
         run.data = f"{found:x}"
     if options.reproducible and options.microbatches != 1:
         yield f"microbatches= is not used: each of the {options.parts} reproducible_parts is a microbatch"
+
+
+def _doubts_of_model(objects: Objects, options: Options, ranks: int, has_one_model: bool) -> Iterator[str]:
+    """Yield warnings about what does not behave as in one process."""
+    parts = options.parts or ranks * (options.microbatches or 1)
+    if parts == 1:
+        return
+    samples = max(1, (options.global_batch or 0) // parts)
+    norms = [path for path, layer in objects.layers() if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm)]
+    if norms and samples < FEW_FOR_STATISTICS:
+        fewer = "reproducible_parts" if options.reproducible else "ranks or microbatches"
+        yield f"{norms[0]} takes the statistics of microbatches of {samples}; use a larger batch, or fewer {fewer}"
+    for name in [name for name, one in objects.parameters().items() if one._backward_hooks][:1]:
+        yield f"the hook of {name} sees a multiple of each microbatch's gradient; to clip, change .grad after them"
+    for name in () if has_one_model else sorted(objects.modules.keys() - objects.trained()):
+        yield f"{name} ends as the mean of all ranks' copies; if it changes, update it on each rank"

@@ -4,7 +4,6 @@ A global batch is cut into parts. Their samples and their random numbers follow 
 number alone. So there is no position to save, and neither workers nor a resume change a bit.
 """
 
-import signal
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -16,6 +15,7 @@ from mpitrain.data import epoch_order, share
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.values import array_of
+from mpitrain.torch.loop.workers import shield_worker
 from mpitrain.training.trainer.hardware import hash_of
 
 
@@ -48,9 +48,9 @@ class PartReader:
         return self._collate(several(part.samples) if several else [self.dataset[index] for index in part.samples])
 
     def fingerprint(self) -> int:
-        """Return a hash of a batch of the first and the last sample."""
+        """Return a hash of the first and the last sample. Each is collated with itself: their sizes may differ."""
         with randomness.put_back():
-            return hash_of(_arrays_in(self[BatchPart(-1, 0, [0, len(self.dataset) - 1])]))
+            return hash_of(_arrays_in([self[BatchPart(-1, 0, [index] * 2)] for index in (0, len(self.dataset) - 1)]))
 
 
 def _arrays_in(batch: Any) -> Iterator[np.ndarray]:
@@ -87,22 +87,26 @@ class DatasetBatches:
         self._own = own
         self.steps_an_epoch = (self._count if drop_last else self._count + global_batch - 1) // global_batch
         self.last = epochs * self.steps_an_epoch
-        self._orders: dict[int, np.ndarray] = {}  # of the present epoch, and of the one that workers read
+        self.fewest_parts = 1
+        self._order = -1, np.empty(0, int)  # an epoch, and its order
         self._ahead: Any = None
 
     def samples_of(self, step: int) -> np.ndarray:
         """Return the indices of the global batch of a step, from 0."""
         epoch, at = divmod(step, self.steps_an_epoch)
-        if epoch not in self._orders:
-            order = epoch_order(self._count, self._reader.seed, epoch)
-            self._orders = dict([*self._orders.items()][-1:]) | {epoch: order}
-        return self._orders[epoch][at * self._global_batch :][: self._global_batch]
+        if epoch != self._order[0]:
+            self._order = epoch, epoch_order(self._count, self._reader.seed, epoch)
+        return self._order[1][at * self._global_batch :][: self._global_batch]
 
     def parts_of(self, step: int) -> Iterator[BatchPart]:
         """Yield this rank's parts of a step, but for empty ones."""
         samples = self.samples_of(step)
         # A short last batch has fewer parts, rather than single samples, which batch norm would refuse.
-        parts = min(self._parts, max(1, len(samples) // 2)) if self._global_batch >= 2 * self._parts else self._parts
+        parts = (
+            min(self._parts, max(self.fewest_parts, len(samples) // 2))
+            if self._global_batch >= 2 * self._parts
+            else self._parts
+        )
         for number in self._own:
             if number < parts and (own := share(len(samples), number, parts)):
                 yield BatchPart(step, number, samples[own.start : own.stop].tolist())
@@ -112,20 +116,21 @@ class DatasetBatches:
         if not self._workers or is_repeated:
             return self._reader[part]
         if self._ahead is None:
-            coming = (one for step in range(part.step, self.last) for one in self.parts_of(step))
+            end = (part.step // self.steps_an_epoch + 1) * self.steps_an_epoch
+            coming = (one for step in range(part.step, end) for one in self.parts_of(step))
             loader = DataLoader(
                 self._reader,
                 batch_size=None,
                 sampler=coming,
                 num_workers=self._workers,
                 collate_fn=_unchanged,
-                worker_init_fn=_ignore_signals,
+                worker_init_fn=shield_worker,
             )
             self._ahead = iter(loader)
         return next(self._ahead)
 
     def close(self) -> None:
-        """End the workers."""
+        """End the workers. Each epoch needs new ones, which see what the program has changed in its data set."""
         if self._ahead is not None:
             self._ahead._shutdown_workers()  # a traceback may still hold the iterator
         self._ahead = None
@@ -133,9 +138,3 @@ class DatasetBatches:
 
 def _unchanged(batch: Any) -> Any:
     return batch
-
-
-def _ignore_signals(worker: int) -> None:
-    """Let a worker outlive a signal to all processes: its rank has a step to finish, and then ends it."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
-        signal.signal(number, signal.SIG_IGN)

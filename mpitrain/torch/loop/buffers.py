@@ -1,6 +1,6 @@
 """What a forward changes in a model, where a batch is cut into microbatches.
 
-Running statistics are averaged: each microbatch begins with those of the last step, and the step moves them by the
+Running statistics are averaged: each microbatch begins with rank 0's of the last step, and the step moves them by the
 mean of all moves. For any other change nobody knows what the whole batch would have done, so it is refused.
 """
 
@@ -12,8 +12,9 @@ import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop.objects import Objects
-from mpitrain.torch.loop.values import array_of
+from mpitrain.torch.loop.values import Section, array_of
 from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.world import World
 
 AVERAGED = re.compile(r"running_(mean|var)|num_batches_tracked|(weight)?_[uv]")
 """The buffers of batch norm, instance norm and spectral norm."""
@@ -37,12 +38,18 @@ class ForwardChanges:
                         self._averaged.append((table, name))
                     elif name not in layer._non_persistent_buffers_set:
                         self._constant[f"{path}.{name}"] = table, name
+        plain = torch.nn.Module.get_extra_state
+        self._extra = {
+            f"{path}._extra_state": one for one, path in layers.items() if type(one).get_extra_state is not plain
+        }
         self._passes = 0
 
-    def begin(self) -> int:
-        """Note the state before the microbatches. Return the length of a move."""
+    def begin(self, world: World) -> int:
+        """Note the state before the microbatches. Return the length of a move. Collective."""
         self._passes += 1
         self._start = self._statistics() if self._averaged else np.empty(0)
+        if self._averaged and world.size > 1:  # a rank may have made a forward alone, as for a sample picture
+            self._write(world.bcast(self._start))
         self._marks = self._mark_constants()
         return len(self._start)
 
@@ -54,11 +61,12 @@ class ForwardChanges:
 
     def check(self) -> None:
         """Raise `UsageError` if the microbatches have changed anything else."""
-        for path, before, now in zip(self._constant, self._marks, self._mark_constants(), strict=True):
+        for path, before, now in zip([*self._extra, *self._constant], self._marks, self._mark_constants(), strict=True):
             if before != now:
                 raise UsageError(
                     f"state.steps: {path} has changed in a microbatch, expected that only of running statistics; "
-                    f"change it after `for batch in step`, or if it is a cache, register it with persistent=False"
+                    f"change it after `for batch in step`, or compute with a copy; register a cache with "
+                    f"persistent=False"
                 )
 
     def end(self, move: np.ndarray) -> None:
@@ -67,9 +75,10 @@ class ForwardChanges:
 
     def _mark_constants(self) -> list[Any]:
         tensors = [table[name] for table, name in self._constant.values()]
+        extra = [Section("", layer.get_extra_state()).hashes() for layer in self._extra.values()]
         if self._passes.bit_count() == 1:  # now and then by content, since a write to `.data` changes no version
-            return [hash_of([array_of(one)]) for one in tensors]
-        return [(one._version, one.data_ptr()) for one in tensors]
+            return [*extra, *(hash_of([array_of(one)]) for one in tensors)]
+        return [*extra, *((one._version, one.data_ptr()) for one in tensors)]
 
     def _statistics(self) -> np.ndarray:
         return np.concatenate([np.empty(0), *(array_of(table[name]).ravel() for table, name in self._averaged)])

@@ -9,14 +9,16 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
-from mpitrain.engines.agreement import agreed, from_rank_0
+from mpitrain.engines.agreement import agreed, first_text, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.machine_faults import cause_of
+from mpitrain.log import logger
 from mpitrain.torch.loop.sections import SavedSections
-from mpitrain.torch.loop.values import Place, Section, array_of, is_distributed, tensor_of
+from mpitrain.torch.loop.values import Place, Section, array_of, is_distributed, local_part, tensor_of
 from mpitrain.training.description.changes import Change, component_changes
 from mpitrain.training.description.network import settings_of
 from mpitrain.training.loop.start import allowed_changes
+from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 
@@ -71,7 +73,7 @@ class Objects:
 
     def optimised(self) -> set[torch.Tensor]:
         """Return the parameters that an optimiser has; all of them, if there is none."""
-        found = {parameter for one in self.optimisers.values() for parameter in _parameters_of(one)}
+        found = {parameter for one in self.optimisers.values() for parameter in parameters_of(one)}
         return found or set(self.parameters().values())
 
     def rate(self) -> float | None:
@@ -89,7 +91,7 @@ class Objects:
         """Return the paths of the parameters in each group of each optimiser. Raise if one is in no module."""
         paths = {parameter: path for path, parameter in self.parameters().items()}
         for name, one in self.optimisers.items():
-            for parameter in (parameter for parameter in _parameters_of(one) if parameter not in paths):
+            for parameter in (parameter for parameter in parameters_of(one) if parameter not in paths):
                 raise UsageError(
                     f"State: {name} has a parameter of shape {tuple(parameter.shape)} that would not be saved, "
                     f"expected it in a module; give that module to State, too, or a torch.nn.ParameterList"
@@ -97,14 +99,23 @@ class Objects:
         groups = {name: one.param_groups for name, one in self.optimisers.items()}
         return {name: [[paths[one] for one in group["params"]] for group in some] for name, some in groups.items()}
 
-    def omissions(self) -> Iterator[str]:
-        """Yield a warning if the program seems to have an optimiser or a scheduler that is not here."""
-        if any(name not in self.modules and name not in self.optimisers for name in self.by_name):
-            return
-        if not self.optimisers:
-            yield "State has no optimiser, so a resume would begin without its state; add optimiser="
-        elif any("initial_lr" in one.param_groups[0] for one in self.optimisers.values()):
-            yield "State has no scheduler, so a resume would begin the optimiser's schedule again; add scheduler="
+    def omission(self, optimiser: Any) -> str:
+        """Return a warning if an optimiser of these modules, or its scheduler, seems not to be here; else ""."""
+        known = torch.nn.Module, torch.amp.GradScaler, DataLoader
+        others = [one for name, one in self.by_name.items() if not (isinstance(one, known) or name in self.optimisers)]
+        if set(self.parameters().values()).isdisjoint(parameters_of(optimiser)):
+            return ""
+        if not any(one.param_groups is optimiser.param_groups for one in self.optimisers.values()):
+            is_held = any(one is optimiser for kept in others for one in getattr(kept, "__dict__", {}).values())
+            name = type(optimiser).__name__
+            return "" if is_held else f"State does not have the {name} that steps, so a resume loses its state; add it"
+        if "initial_lr" in optimiser.param_groups[0] and not any(hasattr(one, "step") for one in others):
+            return "State has no scheduler, so a resume would begin the optimiser's schedule again; add scheduler="
+        return ""
+
+    def hashes(self) -> dict[str, int]:
+        """Return a hash of this rank's part of each parameter."""
+        return {name: hash_of([array_of(local_part(one))]) for name, one in self.parameters().items()}
 
     def switches(self) -> dict[str, tuple[Any, str]]:
         """Return the owner and the name of each flag that a loop may set, and that no `state_dict` has."""
@@ -123,6 +134,16 @@ class Objects:
                 values[f"buffers.{name}"] = {key: one for key, one in state.items() if key not in own}
         return {key: Section(key, value) for key, value in values.items()}
 
+    def check_names(self) -> None:
+        """Raise `UsageError` if a module has gained or lost a tensor: a new start of the program could not load it."""
+        for name, module in self.modules.items():
+            keys = {key for key, one in module.state_dict().items() if isinstance(one, torch.Tensor)}
+            for key in sorted(keys ^ self.description[name]["shapes"].keys()):
+                raise UsageError(
+                    f"State: {name}.{key} is {'new' if key in keys else 'gone'}, expected the tensors that the module "
+                    f"had at first; change the module before State"
+                )
+
     def follow_rank_0(self, world: World) -> None:
         """Give all ranks the parameters and buffers of rank 0, unless they are sharded. Collective."""
         first, groups = from_rank_0(world, lambda: (self.description, self.groups()))
@@ -133,6 +154,9 @@ class Objects:
                 raise UsageError(f"State: rank 0 has {was}, found {now}, expected the same on all ranks")
 
         agreed(world, compare)
+        noted = (f"{was}, and rank {world.rank} has {now}" for was, now, _ in self._changes(first, groups))
+        if (line := first_text(world, next(noted, ""))) and world.rank == 0:
+            logger.warning("State: rank 0 has %s; make them the same, as by one seed", line)
         buffers = [one for module in self.modules.values() for one in module.buffers()]
         for tensor in filter(_is_dense, (*self.parameters().values(), *buffers)):
             own = array_of(tensor)
@@ -183,7 +207,7 @@ class Objects:
                 parameters = self.parameters()
                 for paths in saved.notes["groups"][name][len(one.param_groups) :]:
                     one.add_param_group({"params": [parameters[path] for path in paths]})
-                present = {"state": _parameters_of(one)}
+                present = {"state": parameters_of(one)}
             else:
                 present = {} if isinstance(one, DataLoader) else one.state_dict()
             read = partial(saved.read, like=partial(_tensor_on_way, present), joined=joined)
@@ -191,6 +215,9 @@ class Objects:
             if name in self.modules:
                 state = OrderedDict(state | read(f"buffers.{name}"))
                 vars(state).update(getattr(present, "__dict__", {}))  # the versions of the layers
+                for key, buffer in one.named_buffers():
+                    if key in state and buffer.shape != state[key].shape:  # it has grown in the run
+                        buffer.data = buffer.new_empty(state[key].shape)
             agreed(saved.world, partial(_call, name, load, state))
             if type(one).load_state_dict is torch.optim.Optimizer.load_state_dict:
                 _undo_casts(one, state["state"])
@@ -205,7 +232,8 @@ def _is_dense(one: Any) -> bool:
     return is_plain and one.layout == torch.strided
 
 
-def _parameters_of(optimiser: Any) -> list[torch.Tensor]:
+def parameters_of(optimiser: Any) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimiser."""
     return [parameter for group in optimiser.param_groups for parameter in group["params"]]
 
 
@@ -234,7 +262,7 @@ def _tensor_on_way(value: Any, place: Place) -> Any:
 
 def _undo_casts(optimiser: Any, state: Mapping[Any, Any]) -> None:
     """Give an optimiser the tensors of a `state` that its `load_state_dict` has rounded to the parameters' type."""
-    for number, parameter in enumerate(_parameters_of(optimiser)):
+    for number, parameter in enumerate(parameters_of(optimiser)):
         for key, stored in state.get(number, {}).items():
             own = optimiser.state[parameter]
             if isinstance(stored, str):  # which it takes for a sequence
@@ -256,8 +284,22 @@ def _describe(one: Any) -> dict[str, Any]:
     return found | {
         "shapes": {key: list(tensor.shape) for key, tensor in tensors.items()},
         "settings": types | {path: _kind_of(layer) for path, layer in layers.items()},
-        "noted": {path: f"({layer.extra_repr()})" for path, layer in layers.items() if layer.extra_repr()},
+        "noted": {path: f"({layer.extra_repr()})" for path, layer in layers.items() if layer.extra_repr()}
+        | dict(_unsaved(one)),
     }
+
+
+def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, str]]:
+    """Yield the path and a hash of each constant tensor that no `state_dict` has. It may be random."""
+    for path, layer in module.named_modules():
+        for name in (*vars(layer), *layer._non_persistent_buffers_set):
+            tensor = getattr(layer, name, None)
+            if (
+                isinstance(tensor, torch.Tensor)
+                and _is_dense(tensor)
+                and not (tensor.requires_grad or tensor.is_meta or hasattr(layer, f"{name}_orig"))
+            ):
+                yield f"{path}.{name}".lstrip("."), f"(a tensor that is not saved, {hash_of([array_of(tensor)]):x})"
 
 
 def _kind_of(one: object) -> str:

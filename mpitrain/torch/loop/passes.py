@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpitrain.collectives.catalogue import find
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -28,12 +28,11 @@ from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.batches import DatasetBatches
 from mpitrain.torch.loop.buffers import ForwardChanges
 from mpitrain.torch.loop.exchange import Allreduce, FlatVectors, StrategyExchange, Tensors
-from mpitrain.torch.loop.objects import Objects
+from mpitrain.torch.loop.objects import Objects, parameters_of
 from mpitrain.torch.loop.tree import GradientTree
 from mpitrain.torch.loop.values import as_real
-from mpitrain.training.batches import sum_of_parts
 from mpitrain.training.description.options import Options
-from mpitrain.training.trainer.reproducible import algorithm_for, tree_of
+from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
 
 LOSS_SUM, COUNT, SAMPLES, USES = range(4)
@@ -86,8 +85,8 @@ class TorchPasses:
         if options.reproducible:
             name = algorithm_for(making, Mesh(world), vectors.layout)["algorithm"]
             making = partial(making, algorithm=name)
-            ranks = tree_of([find("allreduce", name)], world, Allreduce, name)
-            self._tree = GradientTree(world, ranks, parts, torch.float64 if is_wide else torch.float32)
+            self._tree_of_rows = GradientTree(world, name, parts, torch.float64)
+            self._tree = GradientTree(world, name, parts, torch.float64 if is_wide else torch.float32)
         self.batches = deal(parts, range(world.rank, parts, world.size) if self._tree is None else self._tree.own)
         self._making = making
         self.exchange = StrategyExchange(world, making, vectors)
@@ -97,7 +96,18 @@ class TorchPasses:
         self._changes = ForwardChanges(objects, is_cut=(parts if self.has_one_model else microbatches) > 1)
         self._open: OpenPass | None = None
         self._given: set[int] = set()  # the identities of the last pass's gradients
-        self._has_stepped = False  # an optimiser, since then
+        self._stepped: list[Any] = []  # the optimisers, since then
+        self._searched = 0  # the passes of a step whose graphs have been searched for other parameters
+        for scaler in self._scalers:  # it begins at its first loss, and a rank may have none
+            scaler.scale(torch.zeros((), device=next(iter(self._parameters.values())).device))
+        if self.exchange.strategy.of_own_samples:
+            self.batches.fewest_parts = world.size
+            if self.has_one_model and (least := len(self.batches.samples_of(self.batches.last - 1))) < world.size:
+                raise UsageError(
+                    f"strategy={options.strategy!r}: a batch has {least} samples, expected one for each of the "
+                    f"{world.size} ranks, which all vote; use drop_last=True, or another global_batch",
+                    agreed=True,
+                )
 
     def _learning(self) -> set[str]:
         trained = (self._objects.modules.get(name) for name in self._objects.trained())
@@ -113,6 +123,8 @@ class TorchPasses:
 
     def begin_step(self, step: int) -> None:
         """Prepare for a step, from 0."""
+        if step % self.batches.steps_an_epoch == 0:
+            self.batches.close()
         self._step = step
         self.done = 0
         self.lr: float | None = None
@@ -120,24 +132,26 @@ class TorchPasses:
         self.times = Exchanged(0.0, 0.0, 0.0, 0.0, 0.0)
         self.exchange.strategy.begin(step)
 
-    def note_optimiser_step(self, *_: Any) -> None:
+    def note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
         """Take note that an optimiser is about to step. Raise `UsageError` if that is too early."""
         if self._open is not None:
             raise UsageError("optimiser.step(): found it before the end of `for batch in step`, expected it after that")
-        self._has_stepped = True
+        self._stepped.append(optimiser)
         self.lr = self._objects.rate()
 
-    def microbatches(self, before_sum: Callable[[], None]) -> Generator[Any, None, None]:
-        """Yield this rank's microbatches, call `before_sum`, and then set `.grad`. Collective."""
+    def microbatches(self, before_wait: Callable[[], None]) -> Generator[Any, None, None]:
+        """Yield this rank's microbatches, and then set `.grad`. Call `before_wait` where ranks meet. Collective."""
         if self._open is not None:
             self._refuse_unfinished()
         self._drop_gradients()
-        tree, began = self._tree, time.perf_counter()
+        tree = self._tree
         self._open = own = OpenPass(0.0 if tree is None else len(self.batches.samples_of(self._step)))
         moves = USES + len(self._parameters)
-        rows, width = dict[int, np.ndarray](), moves + self._changes.begin()
         is_virtual = self._world.engine == "virtual"
         with randomness.put_back() if is_virtual else randomness.set_aside():
+            before_wait()
+            rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
+            began = time.perf_counter()
             for part in self.batches.parts_of(self._step):
                 batch = self.batches.read(part, is_repeated=self.done > 0)
                 own.row = row = rows[part.number] = np.zeros(width)
@@ -153,7 +167,7 @@ class TorchPasses:
             self._changes.check()
             if is_virtual:
                 self._world.compute(time.perf_counter() - began)
-            before_sum()
+            before_wait()
             self._end_pass(own, rows, width)
         self._open = None
         self.done += 1
@@ -172,12 +186,18 @@ class TorchPasses:
         own.unit = own.unit or count
         for name, gradient in own.gradients.items():
             self._parameters[name].grad = gradient
+        if self._searched == self.done and self._world.rank == 0:
+            self._searched += 1
+            _warn_of_others(loss, set(self._parameters.values()))
+        storages = set[int]()
         loss.backward(None if count == own.unit else torch.full_like(loss, count / own.unit))
         for place, (name, parameter) in enumerate(self._parameters.items(), USES):
             if (gradient := parameter.grad) is not None:
                 if gradient.is_sparse:
                     raise UsageError(f"step.backward: {name} has a sparse gradient, expected a dense one: sparse=False")
-                own.gradients[name] = gradient
+                storage = gradient.untyped_storage().data_ptr()  # autograd may give two parameters views of one
+                own.gradients[name] = gradient.clone() if storage in storages else gradient
+                storages.add(storage)
                 parameter.grad = None
                 row[place] = 1
         row[LOSS_SUM] = loss.item() * count / (self._scalers[0].get_scale() if self._scalers else 1)
@@ -190,7 +210,7 @@ class TorchPasses:
         if tree is None:
             total = world.allreduce(local.copy()) if world.size > 1 else local
         else:
-            total = sum_of_parts(world, rows, self._options.parts or 1, width)
+            total = self._tree_of_rows.allreduce(rows, width)
         used = list(compress(self._parameters, total[USES:].tolist()))
         self._include(used)
         exchange, loss_sum, gradients = self.exchange, total[LOSS_SUM], own.gradients
@@ -205,7 +225,7 @@ class TorchPasses:
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient.to(self._parameters[name])
         self._given = {id(self._parameters[name].grad) for name in gradients}
-        self._has_stepped = not self._objects.optimisers
+        self._stepped = []
         self._changes.end(total[USES + len(self._parameters) :] / (total[SAMPLES] or 1))
         self.sums = float(loss_sum), float(total[COUNT]), int(total[SAMPLES])
         self.times = Exchanged(0.0, 0.0, self.times.seconds, arrived, self._world.now())
@@ -246,9 +266,12 @@ class TorchPasses:
     def _drop_gradients(self) -> None:
         """Set all `.grad` to None. Raise `UsageError` if an optimiser would miss one."""
         left = {name: one for name, one in self._parameters.items() if one.grad is not None}
-        optimised = self._objects.optimised() if left else ()
+        if not left:
+            return
+        optimised = {one for optimiser in self._objects.optimisers.values() for one in parameters_of(optimiser)}
+        updated = {one for optimiser in self._stepped for one in parameters_of(optimiser)}
         for name, one in left.items():
-            if one in optimised and not (self._has_stepped and id(one.grad) in self._given) and one.grad.any():
+            if one in optimised and not (one in updated and id(one.grad) in self._given) and one.grad.any():
                 raise UsageError(
                     f"step {self._step + 1}: {name} has a gradient that `for batch in step` would replace, expected "
                     f"zero_grad() before it; to accumulate gradients, use microbatches="
@@ -259,6 +282,22 @@ class TorchPasses:
         for name, one in self._parameters.items():
             if one.grad is not None:
                 raise UsageError(f"{name} has a gradient from loss.backward(), expected step.backward(loss) instead")
+
+
+def _warn_of_others(loss: torch.Tensor, known: Collection[torch.Tensor]) -> None:
+    """Warn if a loss depends on a parameter that is not `known`."""
+    waiting, seen = [loss.grad_fn], {None}
+    while waiting:
+        if (node := waiting.pop()) in seen:
+            continue
+        seen.add(node)
+        waiting += [earlier for earlier, _ in node.next_functions]
+        if isinstance(leaf := getattr(node, "variable", None), torch.nn.Parameter) and leaf not in known:
+            return logger.warning(
+                "the loss depends on a parameter of shape %s that State does not have, so its gradient is wrong, and "
+                "it is not saved; give its module to State, or freeze it",
+                tuple(leaf.shape),
+            )
 
 
 def checked_count(loss: Any, count: Any) -> float:

@@ -5,7 +5,7 @@ import hashlib
 import json
 import math
 import weakref
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from pathlib import Path
@@ -13,24 +13,25 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
-from mpitrain.engines.agreement import agreed, first_text, from_rank_0
+from mpitrain.engines.agreement import agreed, first_rank, first_text, from_rank_0
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
 from mpitrain.engines.watch.loops import WatchedLoop
-from mpitrain.errors import Diverged, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger, notes_hidden
 from mpitrain.torch.loop import randomness
+from mpitrain.torch.loop.checks import StateChecks, arithmetic
 from mpitrain.torch.loop.metrics import LoopMetrics
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
-from mpitrain.torch.loop.sections import SavedSections, differing, share_of
-from mpitrain.torch.loop.values import Section, is_distributed
+from mpitrain.torch.loop.sections import SavedSections, share_of
+from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
-from mpitrain.training.loop.checks import CHECK_MEMORY, end_over
 from mpitrain.training.loop.life import RunLife, record_calls
 from mpitrain.training.loop.signals import Asked, Interrupted, Questions, Signals, listening_to
 from mpitrain.training.loop.start import allowed_changes, open_folder, stored_summary
@@ -38,14 +39,7 @@ from mpitrain.training.store.checkpoint import Origin, newest_in, read
 from mpitrain.training.store.folder_lock import tell_of_folder
 from mpitrain.training.store.run_folder import RunFolder, write_whole
 from mpitrain.training.store.torch_state import TorchWeights
-from mpitrain.training.trainer.hardware import vote_on
 from mpitrain.world import World
-
-
-def arithmetic(threads: int | None) -> str:
-    """Return what the bits of PyTorch's results depend on here, with so many threads."""
-    kernels = torch.backends.cpu.get_cpu_capability()
-    return f"PyTorch {torch.__version__} on {kernels} with {threads} thread{'s' * (threads != 1)}"
 
 
 class TorchRun:
@@ -82,7 +76,9 @@ class TorchRun:
         )
         self.metrics = LoopMetrics(world, self.files, self.notes)
         self.data = self.wish = ""
-        self._compares: bool | None = None  # the replicas; not known before a first step
+        self._loaded = {} if self._saved is None else objects.hashes()
+        self._optimisers = weakref.WeakSet[Any]()  # that have stepped
+        self._per_rank: list[str] = []
 
     def _load(self) -> None:
         if self.world.size > 1:
@@ -162,12 +158,17 @@ class TorchRun:
         agreed(world, lambda: self.objects.sections(self.objects.by_name))
         if saved is None:
             return
+        changed = (name for name, one in self.objects.hashes().items() if self._loaded.get(name) != one)
+        if name := first_text(world, next(changed, "")):
+            raise UsageError(
+                f"{saved.folder}: {name} has changed since State has loaded step {self.step}, expected the stored "
+                f"weights in the loop; load or initialise weights before State",
+                agreed=True,
+            )
         for path in self.notes["switched"].keys() & switches.keys():
             owner, flag = switches[path]
             setattr(owner, flag, self.notes["switched"][path])
-        for name in self._generators:
-            if f"generator.{name}" in saved and (state := saved.read_per_rank(f"generator.{name}")) is not None:
-                self._generators[name] = state
+        self._generators = saved.generators(self._generators)
         if self.passes is not None:
             self.passes.exchange.load_state(saved.read("strategy"))
         if self.data and saved.origin.data not in ("", self.data):
@@ -189,7 +190,7 @@ class TorchRun:
             if output.tensorboard:
                 self.files.show_in_tensorboard()
 
-        self.warn(*self.objects.omissions())
+        at_the_end.enter_context(register_optimizer_step_pre_hook(self._note_optimiser_step))
         agreed(world, lambda: prepare() if world.rank == 0 else None)
         if self._options.get("threads"):
             at_the_end.callback(torch.set_num_threads, torch.get_num_threads())
@@ -197,14 +198,12 @@ class TorchRun:
             limit_blas_threads(1)  # for a data set that computes with NumPy
         if passes is not None:
             at_the_end.callback(passes.batches.close)
-            for one in self.objects.optimisers.values():
-                if hasattr(one, "_optimizer_step_pre_hooks"):  # a wrapper may have none
-                    at_the_end.enter_context(one.register_step_pre_hook(passes.note_optimiser_step))
         record_calls(world, self._folder)
         self.metrics.begin(self.step, self._last, self.steps_an_epoch, output.progress, self._averages)
         at_the_end.callback(self.metrics.close)
         self._questions = Questions(world)
         self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
+        self._checks = StateChecks(self._life, self.objects, None if passes is None else passes.has_one_model)
         self.watched = at_the_end.enter_context(WatchedLoop("" if self._is_virtual else str(self.files.path)))
 
     def _steps(self, signals: Signals) -> Generator[None, None, None]:
@@ -228,14 +227,16 @@ class TorchRun:
                 raise
             if self._is_virtual:  # they share the generators
                 self._generators = self._generators or randomness.states()
-            if self._after_step(begun, lr) and self.has_steps_left:
-                answer = life.save_for_signal()
-                self.metrics.close()
-                if self.world.rank == 0:
-                    signals.answer(answer)
-                self.files.is_interrupted = True
-                raise Interrupted(signals.code)
+            if self._after_step(begun, lr):
+                break
         self._questions.close()
+        if self.has_steps_left or first_rank(self.world, signals.ending != 0) is not None:
+            answer = life.save_for_signal()
+            self.metrics.close()
+            if self.world.rank == 0:
+                signals.answer(answer)
+            self.files.is_interrupted = True
+            raise Interrupted(signals.code)
         self.metrics.resolve()
         life.save_last()
 
@@ -257,14 +258,23 @@ class TorchRun:
         if asked.to_end or ends_epoch:
             self._stopped = first_text(world, self.wish)
         self.metrics.add_step(self.step, begun, arrived, passes, lr)
-        if self._compares is None:
+        if self.step == life.first + 1:
             self.confirmed_state()  # what cannot be stored is refused now
         elif passes is not None and passes.has_one_model and not math.isfinite(passes.sums[0]):
-            self._check_numbers()
+            self._checks.check_numbers(self.step)
         if life.hear(asked) or (ends_epoch and life.saves_epochs):
             life.save()
         life.see_to_snapshot(asked, bool(asked.to_end))
         return bool(asked.to_end)
+
+    def _note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
+        """Look at any optimiser of this process that is about to step. It may be another virtual rank's."""
+        if optimiser not in self._optimisers:
+            self._optimisers.add(optimiser)
+            self.warn(*filter(None, [self.objects.omission(optimiser)]))
+        is_kept = any(one.param_groups is optimiser.param_groups for one in self.objects.optimisers.values())
+        if is_kept and self.passes is not None:
+            self.passes.note_optimiser_step(optimiser)
 
     def _note_left(self) -> None:
         """Take note that the program has left the loop within a step. Other ranks may not have, so none is awaited."""
@@ -316,28 +326,34 @@ class TorchRun:
 
     def state_bytes(self) -> int:
         """Return about the bytes of the state, if the optimiser has two numbers for each that learns."""
-        return sum(_local(one).nbytes * (3 if one.requires_grad else 1) for one in self.objects.parameters().values())
+        return sum(
+            local_part(one).nbytes * (3 if one.requires_grad else 1) for one in self.objects.parameters().values()
+        )
 
     def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
         """Compare the replicas; return the origin of the state, and this rank's share of it. Collective."""
         world, objects, passes = self.world, self.objects, self.passes
         self._generators = self._generators or randomness.states()  # before any `state_dict` can draw
-        self._check_numbers()
+        self._checks.check_numbers(self.step)
         sections, groups = agreed(world, lambda: (objects.sections(objects.by_name), objects.groups()))
-        sections |= {f"generator.{name}": Section(f"generator.{name}", one) for name, one in self._generators.items()}
+        agreed(world, objects.check_names)
+        for name, one in () if self._arithmetic else self._generators.items():  # reproducible steps seed them
+            sections[f"generator.{name}"] = Section(f"generator.{name}", one)
         if passes is not None:
             agreed(world, passes.check_parameters)
             sections["strategy"] = Section("strategy", passes.exchange.state())
-        plain, apart = differing(world, sections)
-        self._compare_replicas(sections, plain, apart)
-        joinable = {*objects.trained(), *objects.modules} if self._averages or self._compares else ()
+        apart = self._checks.compare(self.step, sections)
+        joinable = {*objects.trained(), *objects.modules} if self._averages or self._checks.compares else ()
         per_rank = [
             name
             for name, one in objects.by_name.items()
             if isinstance(one, DataLoader) or (f"state.{name}" in apart and name not in joinable)
         ]
-        if per_rank:
+        for name in (name for name in per_rank if name not in self._per_rank):
+            self._per_rank.append(name)
             self._tell_ranks_needed(world.size)
+            if not isinstance(objects.by_name[name], Iterable | torch.nn.Module):
+                self.warn(f"{name} differs between the ranks, so a resume needs {world.size} ranks; update it on all")
         flags = {path: getattr(*switch) for path, switch in objects.switches().items()}
         notes = self.metrics.state() | {
             "last": self._last,
@@ -354,41 +370,3 @@ class TorchRun:
             state["run"] = np.frombuffer(json.dumps(notes).encode(), np.uint8)
         description = {"caller": "torch", "options": self._options, "objects": objects.description}
         return Origin(self.step, world.size, blas_threads(), description, None, self.data, "", self._arithmetic), state
-
-    def _check_numbers(self) -> None:
-        """Raise `Diverged` on all ranks if a parameter has a NaN, so that no good checkpoint gives way. Collective."""
-        learning = ((name, one) for name, one in self.objects.parameters().items() if one.requires_grad)
-        if name := first_text(self.world, next((name for name, one in learning if _local(one).isnan().any()), "")):
-            error = Diverged(
-                f"step {self.step}: {name} has NaN, so this state is not saved; try a smaller learning rate"
-            )
-            raise self._life.with_last_checkpoint(error)
-
-    def _compare_replicas(self, sections: Mapping[str, Section], plain: list[str], apart: list[str]) -> None:
-        """End the run if replicas differ that should not. `plain` and `apart` are the results of `differing`."""
-        names = [name for name in self.objects.trained() if f"state.{name}" in apart]
-        is_first = self._compares is None
-        if is_first and self.passes is None:  # what the program's own exchange does shows in its first step
-            self._compares = not names and torch.distributed.is_initialized()
-            kept = "so each keeps its own, and the weights of the run are rank 0's; is DistributedDataParallel missing?"
-            self.warn(*(f"step {self.step}: {name} differs between the ranks, {kept}" for name in names[:1]))
-        elif is_first:
-            self._compares = not self._averages
-        if not (self._compares and names):
-            return
-        self._life.writer.finish()
-        settings = [name for name in names if f"state.{name}" in plain]
-        found = vote_on(self.world, arithmetic(torch.get_num_threads()), sections[f"state.{names[0]}"].hashes()[1])
-        if settings or (found is not None and is_first and self._life.first == 0):
-            raise UsageError(
-                f"step {self.step}: {(settings or names)[0]} differs between the ranks, expected the same, so this "
-                f"state is not saved; update it on all ranks, by the same numbers, such as step.loss",
-                agreed=True,
-            )
-        if found is not None:
-            line = f"step {self.step}: the parameters or the optimiser's state of {found} differ from other replicas'"
-            end_over(self.world, self._life.attempt is not None, "bits", found, line, CHECK_MEMORY)
-
-
-def _local(parameter: Any) -> torch.Tensor:
-    return parameter.detach().to_local() if is_distributed(parameter) else parameter.detach()

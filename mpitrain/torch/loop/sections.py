@@ -9,6 +9,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.parallel.pieces import EvenShare, Piece, portion_of
+from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.values import Place, Section, value_of
 from mpitrain.training.store.checkpoint import Checkpoint, run_notes
 from mpitrain.training.store.saved_state import EACH
@@ -53,24 +54,36 @@ class SavedSections:
         self._saved = checkpoint.state
         self.notes = run_notes(self._saved.broadcast(world, ["run"]).get("run"))
 
-    def __contains__(self, key: str) -> bool:
-        return key in self._saved.keys or EACH + key in self._saved.keys
-
     def read(self, key: str, like: Callable[[Place], Any] = lambda place: None, joined: bool = False) -> Any:
         """Return this rank's value of a section. `like` is as for `value_of`. Collective.
 
         On another number of ranks, or if they are to be `joined`, all get rank 0's; or the mean, where each replica
-        has a model of its own.
+        has a model of its own, and for the errors that a compressor has kept.
         """
         if EACH + key in self._saved.keys and self.origin.ranks == self.world.size and not joined:
-            return self.read_per_rank(key, like)
+            return self._read_own(key, like)
         return value_of(from_rank_0(self.world, lambda: structure_of(self._saved, key)), self._broadcast, like)
 
-    def read_per_rank(self, key: str, like: Callable[[Place], Any] = lambda place: None) -> Any:
-        """Do as `read`, but never with another rank's value: a rank that the stored run did not have gets None."""
+    def generators(self, present: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the states with which this rank's generators go on, given their `present` ones. Collective.
+
+        If the ranks draw different numbers, one that the stored run did not have gets a new seed.
+        """
+        world, found = self.world, dict(present)
+        apart = differing(world, {name: Section(name, one) for name, one in present.items()})[1]
+        randomness.seed(Section("", found).hashes()[1], self.origin.step, world.rank)
+        for name, fresh in randomness.states().items():
+            if (key := f"generator.{name}") in self._saved.keys:
+                stored = self.read(key)
+                found[name] = fresh if self.origin.ranks == 1 <= world.rank and name in apart else stored
+            elif EACH + key in self._saved.keys:
+                stored = self._read_own(key, lambda place: None)
+                found[name] = fresh if stored is None else stored
+        return found
+
+    def _read_own(self, key: str, like: Callable[[Place], Any]) -> Any:
+        """Return this rank's value of a section that each rank has stored; None for a further rank. Collective."""
         saved, rank = self._saved, self.world.rank
-        if key in saved.keys:
-            return self.read(key, like)
 
         def own() -> Any:
             return value_of(structure_of(saved, key, rank), lambda node: lazy_array(saved, node["key"], rank), like)
@@ -82,7 +95,7 @@ class SavedSections:
         world, lazy = self.world, lazy_array(self._saved, node["key"])
         if node.get("sharded"):
             return lazy
-        ranks = range(self.origin.ranks if self.notes["averages"] else 1)
+        ranks = range(self.origin.ranks if self.notes["averages"] or node["key"].startswith("strategy/") else 1)
         read = agreed(world, lambda: mean_array(self._saved, node["key"], ranks) if world.rank == 0 else None)
         array = np.empty(lazy.shape, lazy.dtype) if read is None else read
         world.bcast(array.reshape(-1).view(np.uint8))

@@ -3,9 +3,9 @@
 import math
 import os
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from functools import cache
+from functools import cache, partial
 from numbers import Number
 from pathlib import Path
 from typing import Any
@@ -22,10 +22,13 @@ from mpitrain.torch.loop.assembly import assemble, check_whole
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
+from mpitrain.torch.loop.workers import shield_forked_workers
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
 from mpitrain.world import World
+
+USED_UP = "state.steps: this State is used up, expected one loop; give it epochs=, or make a new State"
 
 _LATEST = weakref.WeakValueDictionary[tuple[int, str], "State"]()
 """By world and folder. A notebook makes a `State` again while the last one still has the lock."""
@@ -81,6 +84,20 @@ class Step:
         return self._run.passes
 
 
+class _Steps:
+    """So many steps. Only the `for` statement holds their generator, so a `break` closes it, also under tqdm."""
+
+    def __init__(self, begin: Callable[[], Iterator[Step]], count: int):
+        self._begin = begin
+        self._count = count
+
+    def __iter__(self) -> Iterator[Step]:
+        return self._begin()
+
+    def __len__(self) -> int:
+        return self._count
+
+
 class State:
     """Keep a PyTorch training in a folder, and continue it from there on any number of ranks. Collective.
 
@@ -115,9 +132,10 @@ class State:
         **objects: Any,
     ):
         self.world = world = world or _world_of_job()
-        self._has_begun = False
+        self._has_steps = self._has_begun = False
         self._loop: weakref.ref[Generator[Step, None, None]] | None = None
         output = Options(save_every=str(save_every), keep=keep, progress=progress, tensorboard=tensorboard)
+        shield_forked_workers()
         key = id(world), os.path.abspath(path)
         if (earlier := _LATEST.pop(key, None)) is not None:
             earlier._close()
@@ -149,7 +167,7 @@ class State:
         algorithm: str = "auto",
         strategy: str = "sync",
         compress: str | None = None,
-    ) -> Iterator[Step]:
+    ) -> Iterable[Step]:
         """Return the steps that are left; the run is saved between them. Call it once. Collective.
 
         A signal (Ctrl-C, SIGTERM, SIGUSR1) saves the run after the present step, and ends the program.
@@ -174,13 +192,11 @@ class State:
 
         Raises:
             UsageError: An argument is wrong, or differs from the stored run's.
-            Diverged: In the loop, if a parameter has become NaN.
+            Diverged: In the loop, if a parameter is no longer finite.
         """
         run = self._run
-        if self._loop is not None or not run.close.alive:
-            raise UsageError(
-                "state.steps: this State is used up, expected one loop; give it epochs=, or make a new one"
-            )
+        if self._has_steps or not run.close.alive:
+            raise UsageError(USED_UP)
         options = Options(
             global_batch=global_batch,
             epochs=epochs,
@@ -202,6 +218,12 @@ class State:
             else:
                 passes = assemble(run, dataset, options, *others)
                 last = passes.batches.last
+        self._has_steps = True
+        return _Steps(partial(self._begin, last, passes), max(0, last - run.step))
+
+    def _begin(self, last: int, passes: TorchPasses | None) -> Iterator[Step]:
+        if self._has_begun or not self._run.close.alive:
+            raise UsageError(USED_UP)
         loop = self._steps(last, passes)
         self._loop = weakref.ref(loop)
         weakref.finalize(loop, _close_loop, self._loop)  # at the exit, if a variable still has it

@@ -3,24 +3,24 @@
 They stay in the tensors that autograd has made, so a part costs one addition, as an ordinary microbatch does.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 import numpy as np
 import torch
 
+from mpitrain.collectives.catalogue import find
 from mpitrain.parallel.fixed_tree import halves, homes_of, loans
-from mpitrain.torch.loop.exchange import FlatVectors, Tensors, pack
+from mpitrain.torch.loop.exchange import Allreduce, FlatVectors, Tensors, pack
+from mpitrain.training.trainer.reproducible import tree_of
 from mpitrain.world import World
-
-if TYPE_CHECKING:
-    from mpitrain.analysis.sum_tree import Tree
 
 
 class GradientTree:
-    """Sums so many `parts` in a `dtype`, for an allreduce that adds the tree `ranks`. `own` are this rank's parts."""
+    """Sums so many `parts` in a `dtype`, for an allreduce by this `algorithm`. `own` are this rank's parts."""
 
-    def __init__(self, world: World, ranks: "Tree", parts: int, dtype: torch.dtype):
-        homes = homes_of(ranks, range(parts))
+    def __init__(self, world: World, algorithm: str, parts: int, dtype: torch.dtype):
+        self._algorithm = algorithm
+        homes = homes_of(tree_of([find("allreduce", algorithm)], world, Allreduce, algorithm), range(parts))
         every = loans(homes, parts)
         self._world = world
         self._parts = parts
@@ -71,3 +71,12 @@ class GradientTree:
         total = self._sums.pop(self._home) if self._home else {}
         self._spent = [*self._spent, total][-self._parts.bit_length() :]
         return total
+
+    def allreduce(self, rows: Mapping[int, np.ndarray], width: int) -> np.ndarray:
+        """Return the sum of the rows of all parts, given this rank's, which it overwrites. Collective."""
+        total = np.empty(width)
+        vectors = FlatVectors({"row": torch.from_numpy(total)}, total.dtype)
+        for part, row in rows.items():
+            self.add(part, {"row": torch.from_numpy(row)})
+        pack(vectors.parameters, self.take_sum(vectors))
+        return self._world.allreduce(total, algorithm=self._algorithm)

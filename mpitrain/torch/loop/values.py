@@ -33,6 +33,11 @@ def is_distributed(tensor: object) -> bool:
     return isinstance(tensor, torch.Tensor) and hasattr(tensor, "placements")
 
 
+def local_part(tensor: Any) -> torch.Tensor:
+    """Return what this rank has of a tensor, without its history."""
+    return tensor.detach().to_local() if is_distributed(tensor) else tensor.detach()
+
+
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor; a complex one as a view of pairs."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
@@ -110,7 +115,7 @@ class Section:
     def _tensor(self, tensor: Any, place: Place) -> Any:
         if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
             self._refuse(place, "not initialised", "a tensor with values; call a lazy module once before")
-        local = tensor.detach().to_local() if is_distributed(tensor) else tensor.detach()
+        local = local_part(tensor)
         if type(local) is not torch.Tensor or local.layout != torch.strided:
             self._refuse(place, f"a {type(local).__name__} with the layout {local.layout}", "a plain dense tensor")
         if str(as_real(local).dtype).removeprefix("torch.") not in KINDS:

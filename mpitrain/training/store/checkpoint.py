@@ -19,6 +19,7 @@ import hashlib
 import json
 import math
 import os
+import re
 import shutil
 import threading
 import zlib
@@ -74,6 +75,9 @@ COPIED = 128 << 20
 
 FROZEN_FILES = "mpitrain.frozen"
 """The key in the metadata of a run's file of weights that lists the files with the rest of them."""
+
+OURS = re.compile(r"(\d+(-[0-9a-f]{8})?\.safetensors|(manifest|schema)\.json)(.*\.unfinished)?")
+"""The names of the files of a checkpoint."""
 
 STAND_IN = 1e-3
 """Not 0, so that a strategy's copy of such weights can be told from its other vectors."""
@@ -350,7 +354,7 @@ class Writer:
         check_attempt()
         with suppress(OSError):
             (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
-        shutil.rmtree(self.folder / str(step), ignore_errors=True)
+        remove_checkpoint(self.folder / str(step))
 
     def _seal(self, origin: Origin, written: Sequence[Written], keep: int) -> None:
         path = self.folder / str(origin.step)
@@ -360,15 +364,13 @@ class Writer:
         if origin.step in self._good:
             check_attempt()
             self._good.remove(origin.step)
-            for replaced in {file.name for file in path.iterdir()} - {*files.sizes, SCHEMA, MANIFEST}:
-                with suppress(OSError):
-                    (path / replaced).unlink()
+            remove_checkpoint(path, but={*files.sizes, SCHEMA, MANIFEST})
         self._good = [*self._good, origin.step][-keep:]
         with suppress(OSError):  # the next checkpoint removes what is left
             for other in self.folder.glob("*"):
                 if other.name.isdigit() and int(other.name) not in self._good:
                     check_attempt()
-                    shutil.rmtree(other, ignore_errors=True)
+                    remove_checkpoint(other)
         self.sealed(origin.step)
 
     def close(self) -> None:
@@ -377,6 +379,16 @@ class Writer:
 
 def _raise(error: UsageError) -> None:
     raise error
+
+
+def remove_checkpoint(path: Path, but: Collection[str] = ()) -> None:
+    """Remove the files of the checkpoint in `path`, `but` for some. Files that a program has put there stay."""
+    with suppress(OSError):
+        for file in [] if path.is_symlink() else list(path.iterdir()):
+            if OURS.fullmatch(file.name) and file.name not in but:
+                with suppress(OSError):
+                    (shutil.rmtree if file.is_dir() and not file.is_symlink() else os.unlink)(file)
+        path.rmdir()
 
 
 def seal(path: Path, manifest: Manifest, schema: bytes) -> None:
@@ -417,8 +429,8 @@ def _make(path: Path) -> None:
     """An empty folder in the place of one that was not finished, or is damaged."""
     check_attempt()
     try:
-        shutil.rmtree(path, ignore_errors=True)
-        path.mkdir(parents=True)
+        remove_checkpoint(path)
+        path.mkdir(parents=True, exist_ok=not path.is_symlink())
     except OSError as error:
         raise cannot_write(path, error) from None
 

@@ -111,7 +111,10 @@ class FolderLock:
         if _is_held(folder / JOB_LOCK) and (attempt is None or _words_in(folder / JOB_LOCK) not in ([], [attempt.job])):
             raise BlockingIOError
         with suppress(*[BlockingIOError] * (attempt is not None and attempt.number > 1)):
-            held.callback(os.close, _take(folder, os.O_RDONLY | os.O_DIRECTORY))
+            descriptor = _take(folder, os.O_RDONLY | os.O_DIRECTORY)
+            _HELD.add(descriptor)
+            held.callback(os.close, descriptor)
+            held.callback(_HELD.discard, descriptor)
         if attempt is not None and (holder := _attempt_in(folder / LOCK)) and holder != attempt.number:
             _end_if(holder > attempt.number)
             (folder / LOCK).unlink(missing_ok=True)

@@ -12,7 +12,6 @@ When a job ends, `run` lets the keepers write the newest snapshot to the disk, a
 import json
 import os
 import select
-import shutil
 import signal
 import socket
 import threading
@@ -45,6 +44,7 @@ from mpitrain.training.store.checkpoint import (
     file_content,
     gather_written,
     newest,
+    remove_checkpoint,
     seal,
 )
 from mpitrain.training.store.damage import Damaged
@@ -351,7 +351,7 @@ def save_as_checkpoint(
     path = run.checkpoints / str(manifest["step"])
     if not (backlog := Backlog.from_json(*note["backlog"])).belongs_to(run.metrics):
         raise UsageError(NOT_ITS_FOLDER)
-    shutil.rmtree(path, ignore_errors=True)
+    remove_checkpoint(path)
     run.write_backlog(backlog)
     path.mkdir(parents=True, exist_ok=True)
     left = dict(RankFiles.listed([path], manifest["files"]).table[:, 1:3].tolist())  # the checksums, by rank
@@ -368,6 +368,6 @@ def save_as_checkpoint(
                 if not text:
                     del left[int(name.part)]
     if left:
-        shutil.rmtree(path, ignore_errors=True)
+        remove_checkpoint(path)
         raise UsageError(fault or f"no host that answers has the part of rank {min(left)}")
     seal(path, manifest, note["schema"].encode())
