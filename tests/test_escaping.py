@@ -57,7 +57,6 @@ def test_no_value_ends_its_line_of_a_job_script(capsys, option):
     )
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 @given(st.text(st.characters(codec="utf-8")))
 def test_json_and_toml_pass_unchanged_in_meaning(text):

@@ -122,8 +122,8 @@ def shell(command, folder, seconds=120):
     return done.stdout
 
 
-ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "ring.py", "shallow_water.py"}
-"""ring.py is a deadlock. The guide to simulations, tests/training and tests/frameworks have the others."""
+ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "pytorch_loop.py", "ring.py", "shallow_water.py"}
+"""ring.py is a deadlock. The guide to simulations, tests/training and the frameworks' suites have the others."""
 
 
 @pytest.mark.parametrize("command", dict.fromkeys(commands()))

@@ -35,6 +35,7 @@ def compared_names(source):
     return {one.value for one in found if isinstance(one, ast.Constant)} & NAMES
 
 
+@pytest.mark.thorough
 def test_only_the_records_know_tasks_by_their_names():
     found = {str(path.relative_to(SOURCE)): compared_names(path.read_text()) for path in SOURCE.rglob("*.py")}
     assert {name: some for name, some in found.items() if some and name not in RECORDS} == {}

@@ -59,10 +59,10 @@ def set_aside() -> Iterator[None]:
 
     NumPy's is exchanged, since to copy it takes longer than all else in a step. That drops a cached normal variate.
     """
-    found, own = _states_without_numpy(), np.random.get_bit_generator()
-    np.random.set_bit_generator(_SPARE)
+    found, own = _states_without_numpy(), np.random.mtrand.get_bit_generator()
+    np.random.mtrand.set_bit_generator(_SPARE)
     try:
         yield
     finally:
-        np.random.set_bit_generator(own)
+        np.random.mtrand.set_bit_generator(own)
         restore(found)

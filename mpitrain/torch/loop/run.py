@@ -76,7 +76,7 @@ class TorchRun:
         )
         self.metrics = LoopMetrics(world, self.files, self.notes)
         self.data = self.wish = ""
-        self._loaded = {} if self._saved is None else objects.hashes()
+        self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
         self._optimisers = weakref.WeakSet[Any]()  # that have stepped
         self._per_rank: list[str] = []
 
