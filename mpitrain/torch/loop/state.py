@@ -38,6 +38,7 @@ class Step:
     """One step of `State.steps`. To iterate over it gives this rank's microbatches, which may be none.
 
     After the last of them, `.grad` is the gradient of the global batch. All ranks must iterate to the end.
+    `State` makes the steps of its `run`; a program does not.
 
     Attributes:
         number: The number of the step, from 1.
