@@ -34,7 +34,7 @@ from mpitrain.parallel import ShardedParameters
 with mpitrain.init() as world:
     model, samples = gpt(Size(layers=8, width=512, heads=8, sequence=128)), load("topics", sequence=128)
     trainer = mpitrain.Trainer(
-        world, model, NEXT_BYTE, samples, AdamW, ShardedParameters, lr=1e-4, global_batch=8, steps=70
+        world, model, NEXT_BYTE, samples, AdamW, ShardedParameters, lr=1e-4, global_batch=8, steps=200
     )
     mpitrain.fit(trainer, "run")
 """
