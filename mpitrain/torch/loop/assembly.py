@@ -1,4 +1,4 @@
-"""From the arguments of `state.steps` to the passes of a loop: the rules, and what a resume must have in common."""
+"""Check the arguments of `State.steps`, compare them with a stored run, and build the passes of a PyTorch loop."""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
