@@ -535,3 +535,13 @@ def test_a_program_with_its_own_checkpoints_restarts_after_an_error_and_after_a_
     with SurvivingJob(tmp_path, "--max-restarts", most, "-n", 2, "own.py", faults=False) as job:
         assert (job.outcome() == 0) == (most == 2), job.output
         assert job.output.count("it goes on with 2 ranks") == most, job.output
+
+
+@pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")
+def test_a_program_with_its_own_checkpoints_restarts_on_a_spare(tmp_path):
+    lines = "import os, time, mpitrain", "print(f'size {mpitrain.init().size}', flush=True)"
+    (tmp_path / "own.py").write_text("\n".join([*lines, "time.sleep(999 * (os.environ.get('ON_HOST') == 'h2'))"]))
+    with SurvivingJob(tmp_path, "--max-restarts", 1, "own.py", hosts=(1, 1), spares=(1,), faults=False) as job:
+        job.wait(lambda: job.output.count("size 2") == 2)
+        job.kill("h2")
+        assert job.outcome() == 0 and job.output.count("size 2") == 4, job.output

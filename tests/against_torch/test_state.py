@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import signal
 from collections import Counter, deque
@@ -471,6 +472,54 @@ def test_a_resume_says_what_has_changed(caplog):
     loop(reproducible=True, epochs=3, threads=1, data=-POINTS, kind=lambda some, lr: torch.optim.Adam(some, 0.1))
     for line in ("with 1 thread: its bits will differ", "the data have changed", "lr=0.05 in optimiser has changed"):
         assert caplog.text.count(line) == 1
+
+
+@pytest.mark.parametrize("target", ["torch.__version__", "torch.backends.cpu.get_cpu_capability"])
+def test_a_resume_by_another_pytorch_or_processor_says_so(target, caplog):
+    loop(reproducible=True)
+    with patch(target, "9.9" if "version" in target else lambda: "9.9"):
+        loop(reproducible=True, epochs=2)
+    assert re.search(r"and continues by PyTorch .*9\.9.*: its bits will differ", caplog.text)
+
+
+def test_the_nodes_divide_a_large_state(monkeypatch):
+    monkeypatch.setattr("mpitrain.parallel.pieces.LEAST_PORTION", 64)
+    run = partial(loop, reproducible=True, reproducible_parts=17, seed=0)
+    virtual.run(lambda world: run(world=world), 17, network="cluster")
+    sizes = [
+        load_file(file)["state.model/0.weight"].numel() for file in Path("run/checkpoints/3").glob("*.safetensors")
+    ]
+    assert sizes == [4, 4, 4]
+    assert_same(on(2, run, epochs=2), run("whole", epochs=2))
+
+
+def test_tensorboard_reads_the_losses():
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+    from tensorboard.util.tensor_util import make_ndarray
+
+    loop(more=lambda: {"tensorboard": True})
+    events = EventAccumulator(str(next(Path("run").rglob("events.*")))).Reload()
+    series = [
+        [make_ndarray(one.tensor_proto).item() for one in events.Tensors(tag)] for tag in events.Tags()["tensors"]
+    ]
+    assert pytest.approx([line["loss"] for line in metrics("step")]) in series
+
+
+def test_a_compiled_model_resumes_without_compilation():
+    loop(make=lambda: torch.compile(linear(), backend="aot_eager"))
+    assert_same(loop(epochs=2), loop("whole", epochs=2))
+
+
+def test_a_group_that_is_added_in_the_loop_resumes():
+    def add_group(step, model, optimiser, state):
+        if step.number == 2:
+            optimiser.add_param_group({"params": model[0].parameters(), "lr": 0.01})
+        model.zero_grad()
+        usual(step, model, optimiser, state)
+
+    run = partial(loop, body=add_group, kind=lambda some, lr: torch.optim.Adam(list(some)[2:], lr))
+    run()
+    assert_same(run(epochs=2), run("whole", epochs=2))
 
 
 def test_weights_that_are_loaded_after_a_resume_are_refused():

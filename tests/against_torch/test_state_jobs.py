@@ -52,17 +52,16 @@ def undisturbed(names, epochs):
     return found
 
 
-def test_five_models_end_with_their_hashes_through_seeded_faults():
-    names, draw = ["cnn", "graph", "t5", "whisper", "lora"], random.Random(0)
-    expected, last = undisturbed(names, 12), 36
-    for name, count in zip(names, (6, 6, 2, 2, 2), strict=True):
-        for step in draw.sample(range(5, last, 5), count):
-            number = draw.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGUSR1, signal.SIGTERM])
-            Path(f"fault-{name}-{step}").write_text(f"{draw.randrange(5)} {number}")
-        sizes = [draw.choice([1, 2, 3, 5] if count > 2 else [1, 2]) for _ in range(count + 1)]
-        assert any(run(size, "--survive", LOOPS, name, 12, codes=(0, 75, 143)).returncode == 0 for size in sizes)
+@pytest.mark.parametrize(("name", "count"), [("cnn", 7), ("graph", 7), ("t5", 2), ("whisper", 1), ("lora", 1)])
+def test_a_model_ends_with_its_hash_through_seeded_faults(name, count):
+    expected, draw = undisturbed([name], 12), random.Random(name)
+    for step in draw.sample(range(5, 36, 5), count):
+        number = draw.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGUSR1, signal.SIGTERM])
+        Path(f"fault-{name}-{step}").write_text(f"{draw.randrange(5)} {number}")
+    sizes = [draw.choice([1, 2, 3, 5] if count > 2 else [1, 2]) for _ in range(count + 1)]
+    assert any(run(size, "--survive", LOOPS, name, 12, codes=(0, 75, 143)).returncode == 0 for size in sizes)
     assert not [*Path().glob("fault-*")]
-    assert [digest(name) for name in names] == expected
+    assert [digest(name)] == expected
 
 
 @pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")
@@ -163,6 +162,11 @@ def test_a_rank_that_leaves_while_the_others_wait_in_gloo_ends_the_job(monkeypat
         )
     )
     assert "rank 1 of 2 has left the loop in step 3" in run(2, "leaving.py", "1", "pass", codes=(1,)).stderr
+
+
+def test_a_refusal_without_a_launcher_gets_one_line():
+    Path("wrong.py").write_text("import mpitrain.torch\nmpitrain.torch.State('run', best=3)")
+    assert re.fullmatch(r"mpitrain: State: best= is of type int, .*\n", run(0, "wrong.py", codes=(2,)).stderr)
 
 
 def test_nccl_without_a_gpu_gets_one_line():

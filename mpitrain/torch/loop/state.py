@@ -2,6 +2,7 @@
 
 import math
 import os
+import sys
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
@@ -15,6 +16,7 @@ import torch.distributed as dist
 
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
+from mpitrain.engines.watch.endings import say_last
 from mpitrain.errors import UsageError
 from mpitrain.torch import _STARTER
 from mpitrain.torch.loop import randomness
@@ -276,9 +278,19 @@ def _world_of_job() -> World:
         from mpitrain.torch.engine import WORLD
 
         world = WORLD if WORLD.size == 1 else WORLD.split(0, WORLD.rank)
+    if isinstance(world, SoloWorld):
+        sys.excepthook = partial(_report_refusal, sys.excepthook)
     if world is None or size > world.size:
         raise UsageError(
             f"State: {_STARTER or 'the program'} has started {size} processes, which MPI cannot connect; expected "
             f"mpitrain run -n {size} exec --torch script.py"
         )
     return world
+
+
+def _report_refusal(earlier: Callable[..., Any], kind: type[BaseException], error: BaseException, trace: Any) -> None:
+    """End a script over an uncaught `UsageError` as a rank ends: with one line and code 2. Pass other errors on."""
+    if isinstance(error, UsageError) and not (sys.flags.inspect or hasattr(sys, "ps1")):
+        say_last(f"mpitrain: {error}")
+        raise SystemExit(2)
+    earlier(kind, error, trace)
