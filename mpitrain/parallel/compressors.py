@@ -56,7 +56,7 @@ class Compressor:
 
     def nbytes(self, ranks: int) -> float:
         """What each of so many ranks sends for a mean."""
-        return self.layout.count and (ranks - 1) * self.pack(np.zeros(self.layout.count, np.float32)).size
+        return self.layout.size and (ranks - 1) * self.pack(np.zeros(self.layout.count, np.float32)).size
 
     def state(self) -> dict[str, Array]:
         """What it remembers from one vector to the next."""

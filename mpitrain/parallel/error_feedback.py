@@ -11,6 +11,7 @@ import numpy as np
 from mpitrain.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
+from mpitrain.ops.cast import widened
 from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK, without_later_copies
 from mpitrain.world import World
 
@@ -29,10 +30,11 @@ class ErrorFeedback:
 
     def mean(self, vector: Array) -> Array:
         """The mean over all ranks of what they send of `vector` and the error. Collective."""
-        if not vector.size:  # a stage without parameters
+        layout = getattr(self.compressor, "layout", None)
+        if not (vector.size and getattr(layout, "size", 1)):  # a stage or a shard without parameters
             return vector
-        self.error += vector
-        if (layout := getattr(self.compressor, "layout", None)) is not None:
+        self.error += widened(vector)
+        if layout is not None:
             without_later_copies(self.error, layout)
         return self.compressor.mean(self.world, self.error)
 

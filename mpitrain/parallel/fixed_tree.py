@@ -53,6 +53,16 @@ def homes_of(ranks: "Tree", tree: range) -> dict[int, range]:
     return homes_of(more, larger) | homes_of(fewer, smaller)
 
 
+def nested(outer: "Tree", inner: "Tree") -> "Tree":
+    """Return the tree of all ranks if groups of neighbours sum by the tree `inner`, and then the groups by `outer`."""
+
+    def replaced(tree: "Tree", leaf: Callable[[int], "Tree"]) -> "Tree":
+        return leaf(tree) if isinstance(tree, int) else tuple(replaced(half, leaf) for half in tree)
+
+    size = _count(inner)
+    return replaced(outer, lambda group: replaced(inner, lambda rank: group * size + rank))
+
+
 def _count(ranks: "Tree") -> int:
     return 1 if isinstance(ranks, int) else sum(map(_count, ranks))
 

@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.device import Device
-from mpitrain.engines.agreement import TREE, texts
+from mpitrain.engines.agreement import TREE, differs, first_rank, texts
 from mpitrain.engines.shared.node_memory import node_memory
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -30,7 +30,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.notes import Converting, notes_on
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
-from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh
+from mpitrain.parallel.mesh import INSIDE, OWN_PARAMETERS, REPLICAS, Mesh, sharding_sides
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
 from mpitrain.tensor_files import release_pages
@@ -87,13 +87,18 @@ BUFFER = " buffer"
 def node_among_replicas(mesh: Mesh) -> tuple[int, int]:
     """Return the number of this rank's node among those of its replicas, and how many these are. Collective.
 
-    The nodes are those of the whole world, by which ranks share memory, in the order of their first replicas.
+    The nodes are those of the whole world, by which ranks share memory, in the order of their first replicas. On a mesh
+    with `shard`, only those of this replica count; or just one, unless each group has as many nodes to itself.
     """
-    replicas, table = mesh[REPLICAS], None
+    replicas, table = mesh[sharding_sides(mesh.sides["shard"])], None
     if (found := replicas.gather(np.array([mesh.world.node]), algorithm=TREE)) is not None:
         numbers = {node: number for number, node in enumerate(dict.fromkeys(found.tolist()))}
         table = np.array([(numbers[node], len(numbers)) for node in found.tolist()], np.int64)
     node, nodes = replicas.scatter(table, np.empty(2, np.int64), algorithm=TREE).tolist()
+    if mesh.sides["shard"] > 1:
+        is_mixed = mesh[INSIDE].node_size < mesh.world.node_size
+        if differs(mesh.world, nodes) or first_rank(mesh.world, is_mixed) is not None:
+            return 0, 1
     return node, nodes
 
 
@@ -124,6 +129,8 @@ class FrozenWeights:
     ):
         self.whole, self.layout, self.shape = partition.whole, partition.frozen, (partition.frozen.count,)
         self._mesh, self._stage = mesh, partition.stage
+        self._dividing = sharding_sides(mesh.sides["shard"])
+        self._saving = ("data",) if partition.copying_sides else REPLICAS
         self._world: World = getattr(mesh.world, "host", mesh.world)
         self._device, self._dtype, self._slots = device, dtype, {slot.name: slot for slot in self.layout.slots}
         self._may_divide = sharded and bool(types) and device.on_host and self._world.node_size < self._world.size
@@ -167,13 +174,13 @@ class FrozenWeights:
             self.in_use.clear()
         elif not self.in_use:  # only once, since CUDA graphs know the addresses
             self.in_use |= self.layout.named(self._device.xp.zeros(self.layout.count, self._dtype))
-        divides, place = self._may_divide and self.is_constant, self._mesh.place(REPLICAS)
+        divides, place = self._may_divide and self.is_constant, self._mesh.place(self._dividing)
         node, nodes = node_among_replicas(self._mesh) if divides else (0, 1)
         division, sizes = self._sizes(node, nodes)
         is_shared = self._lay_out(sizes, share=self.is_constant)
         if divides and self._world.allreduce(np.array([int(not is_shared)]), "max")[0]:
             node = place  # each rank stands for a node
-            division, sizes = self._sizes(node, self._mesh.size(REPLICAS))
+            division, sizes = self._sizes(node, self._mesh.size(self._dividing))
             self._lay_out(sizes, share=False)
         if (unfilled := self._filled_here.pop(BUFFER, None)) is not None:
             unfilled[...] = 0
@@ -185,7 +192,7 @@ class FrozenWeights:
                 used = np.empty(view.shape, self._dtype) if needs_copy(view.dtype, self._dtype, True) else view
                 self.in_use[name] = used.reshape(self._slots[name].shape)
         if division is not None and buffer is not None:
-            gathers = self._gathers = NodeGathers(self._mesh[REPLICAS], node, division, self._arrays, buffer)
+            gathers = self._gathers = NodeGathers(self._mesh[self._dividing], node, division, self._arrays, buffer)
             for block in range(len(self._blocks)):
                 self._gathered.append({n: a.reshape(self._slots[n].shape) for n, a in gathers.arrays(block).items()})
                 for array in self._gathered[-1].values():
@@ -291,14 +298,14 @@ class FrozenWeights:
         """Yield what this rank saves of its `pieces`: all replicas together save each number once. Collective."""
         if self._gathers is not None:
             node, nodes = self._gathers.node, self._gathers.division.nodes
-            for name, piece in self.pieces():
+            for name, piece in self.pieces() if "data" in self._dividing or not self._mesh.at["data"] else ():
                 if name in self._starts and self._gathers.is_first:
                     yield name, piece._replace(even=EvenShare(0, math.prod(self._slots[name].shape), node, nodes))
                 elif self._mesh.place(REPLICAS) == 0:
                     yield name, piece
             return
         least = min((array.itemsize for array in self._arrays.values()), default=0)
-        number, count = portion_of(self._mesh[REPLICAS], self.layout.count * least)
+        number, count = portion_of(self._mesh[self._saving], self.layout.count * least)
         for name, piece in self.pieces() if number is not None else ():
             offset = self._slots[name].offset
             yield name, piece.shared(EvenShare(-offset, self.layout.count - offset, number or 0, count))

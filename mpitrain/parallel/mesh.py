@@ -17,20 +17,28 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.world import World
 
-SIDES = ("data", "pipeline", "expert", "sequence", "tensor", "space")
+SIDES = ("data", "pipeline", "shard", "expert", "sequence", "tensor", "space")
 """From the outermost, whose ranks may be far from each other, to the innermost, whose ranks talk most."""
 
-OWN_SAMPLES = ("data", "expert", "tensor")
+OWN_SAMPLES = ("data", "shard", "expert", "tensor")
 """The sides along which ranks have different samples."""
 
 OWN_PARAMETERS = ("pipeline", "expert", "tensor")
 """The sides along which ranks have different parts of the network."""
 
-REPLICAS = ("data", "sequence", "space")
-"""The other sides: these ranks have the same parameters, and the strategy works between them."""
+REPLICAS = ("data", "shard", "sequence", "space")
+"""The other sides: these ranks compute with the same parameters, and sum their gradients."""
+
+INSIDE = SIDES[1:]
+"""The sides within a replica."""
 
 SHORT = {"dp": "data", "pp": "pipeline", "ep": "expert", "cp": "sequence", "tp": "tensor"}
 """What other tools call them."""
+
+
+def sharding_sides(shard: int) -> tuple[str, ...]:
+    """Return the sides whose ranks divide what is sharded, on a mesh whose side `shard` has this size."""
+    return REPLICAS[1:] if shard > 1 else REPLICAS
 
 
 def sides_of(text: str) -> dict[str, int]:
@@ -48,7 +56,7 @@ def sides_of(text: str) -> dict[str, int]:
 
 
 def meshes(ranks: int) -> list[dict[str, int]]:
-    """Return the sizes of the sides of every mesh with this many ranks. Space ranks stand only beside data ranks."""
+    """Return the sizes of the sides of every mesh with this many ranks. Space ranks need the whole model."""
     sizes = [size for size in range(1, ranks + 1) if ranks % size == 0]
     found = [{"data": ranks}]
     for side in SIDES[1:]:
@@ -56,7 +64,7 @@ def meshes(ranks: int) -> list[dict[str, int]]:
             mesh | {"data": mesh["data"] // size, side: size}
             for mesh in found
             for size in sizes
-            if mesh["data"] % size == 0 and (side != "space" or size == 1 or mesh["data"] == ranks)
+            if mesh["data"] % size == 0 and (side != "space" or size == 1 or mesh["data"] * mesh["shard"] == ranks)
         ]
     return found
 
@@ -68,13 +76,13 @@ def nearest(
 ) -> str:
     """Return the mesh that `fits` and differs least from the one `asked` for, as --mesh takes it.
 
-    It has expert, sequence or space ranks only if those were asked for.
+    It has shard, expert, sequence or space ranks only if those were asked for.
     """
 
     def distance(found: Mapping[str, int]) -> float:
         return sum(abs(log(found[side] / asked.get(side, 1))) * (1 if side == "data" else 2) for side in SIDES)
 
-    unasked = [side for side in ("expert", "sequence", "space") if asked.get(side, 1) == 1]
+    unasked = [side for side in ("shard", "expert", "sequence", "space") if asked.get(side, 1) == 1]
     near = sorted((sides for sides in possible if all(sides[side] == 1 for side in unasked)), key=distance)
     return shown(next(filter(fits, near)))
 
@@ -112,8 +120,8 @@ class Mesh:
 
     Args:
         world: All ranks.
-        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence`, `tensor` and `space`. An omitted dimension has
-            size 1, except `data`, which gets the ranks that are left.
+        **sides: The sizes of `data`, `pipeline`, `shard`, `expert`, `sequence`, `tensor` and `space`. An omitted
+            dimension has size 1, except `data`, which gets the ranks that are left.
 
     Raises:
         UsageError: If the product of the sizes is not the number of ranks.

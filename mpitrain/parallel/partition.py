@@ -19,7 +19,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.parallel.copies import Sharing
 from mpitrain.parallel.expert import expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
-from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
+from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
@@ -37,6 +37,9 @@ class ModelPartition:
 
     `inputs` are a sample, on which to count what each layer costs: stages are to take equally long. `empty` gives
     memory for what travels between them.
+
+    Replicas lie along the `replica_sides`. Unless they have `one_model` or are sharded, the strategy does not sum over
+    sequence and space ranks: these `copying_sides` hold copies of all parameters, as tensor ranks do of some.
     """
 
     def __init__(
@@ -47,7 +50,10 @@ class ModelPartition:
         inputs: Any,
         empty: Callable[..., Array],
         frozen: Collection[str] = (),
+        one_model: bool = True,
     ):
+        self.replica_sides = REPLICAS if one_model and mesh.sides["shard"] == 1 else ("data",)
+        self.copying_sides = () if one_model or mesh.sides["shard"] > 1 else ("sequence", "space")
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
         groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
         self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
@@ -78,15 +84,16 @@ class ModelPartition:
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
         self.slabs = Slabs(mesh["space"], self.stage.wait) if mesh.sides["space"] > 1 else None
         # Whose gradients of a parameter are summed, by whether it is cut, and whether it is an expert's.
-        summing = {(False, False): mesh["expert", "tensor"], (True, False): mesh["expert"], (False, True): self.group}
+        summing = {(False, False): ("expert", "tensor"), (True, False): ("expert",), (False, True): ("tensor",)}
         self._summing = [
             (world, {slot.name for slot in self.layout.slots if (slot.cut is not None, slot.name in experts) == kind})
-            for kind, world in summing.items()
-            if world.size > 1
+            for kind, sides in (summing | {(True, True): ()}).items()
+            if (world := mesh[*sides, *self.copying_sides]).size > 1
         ]
-        worlds = {id(world): world for world, _ in self._summing}.values()
+        timed = mesh["sequence"], mesh["space"]  # the stage notes its waits for these
+        worlds = {id(world): world for world, _ in self._summing if world not in timed}.values()
         self._unobserve = [world.observe(self._heard) for world in worlds]
-        within = mesh[OWN_PARAMETERS]  # the ranks that have one network together
+        within = mesh[*OWN_PARAMETERS, *self.copying_sides]  # the ranks that have one network together
         self.owners = ParameterOwners(self.whole, held, within) if within.size > 1 else None
         self.sharings: list[Sharing] = [*self._summing, *((world, {name}) for name, world in self.tied.items())]
         if self.owners is not None:

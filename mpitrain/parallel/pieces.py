@@ -7,6 +7,7 @@ parameter.
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from math import prod
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
 from mpitrain.engines.agreement import rows
+from mpitrain.memory import give_back
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
 from mpitrain.nn.layout import Layout
@@ -37,6 +39,15 @@ class Shard(NamedTuple):
     def of(self, span: slice) -> slice:
         """Where what is own of this span lies in the own vectors."""
         return slice(self.before(span.start), self.before(span.stop))
+
+    def portion(self, own: slice) -> "Shard":
+        """Return the smaller shard that lies in this range of the shard's vectors."""
+        found, before = [], 0
+        for piece in self.pieces:
+            start, stop = (min(piece.start + max(0, at - before), piece.stop) for at in (own.start, own.stop))
+            found += [slice(start, stop)] * (start < stop)
+            before += piece.stop - piece.start
+        return Shard(tuple(found))
 
     def take(self, vector: Array, own: Array) -> None:
         """Its own elements of a whole vector."""
@@ -106,6 +117,44 @@ def pieces(own: Array, layout: Layout, part: Shard | None) -> Iterator[tuple[str
         if place.start < place.stop:
             start = next(max(0, piece.start - slot.offset) for piece in part.pieces if piece.stop > slot.offset)
             yield slot.name, Piece(own[place], layout.parameters[slot.name].shape, slot.cut, start)
+
+
+LARGE = 1 << 24
+"""Bytes; to look for memory that can be given back takes a while, for each virtual rank."""
+
+
+def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
+    """Fill `own` with the initial values of that part."""
+    if layout.padding:
+        own[...] = 0
+    for name, piece in pieces(own, layout, part):
+        layout.initialise_part(name, piece.array, seed, piece.start)
+    if own.nbytes > LARGE:
+        give_back()  # what the draws took
+    return own
+
+
+class ShardLayout(Layout):
+    """The layout of a rank's `part` of the vectors of a `source` layout: a flat slot for each piece of a parameter."""
+
+    source: Layout
+    part: Shard
+
+    @classmethod
+    def of_part(cls, source: Layout, part: Shard) -> "ShardLayout":
+        """Make the layout of a part. Parameters of which it has nothing get no slot."""
+        spans = ((slot, part.of(slot.span)) for slot in source.slots)
+        slots = (slot._replace(offset=span.start, shape=(span.stop - span.start,)) for slot, span in spans)
+        layout = cls(tuple(slot for slot in slots if slot.shape[0]), source.parameters)
+        vars(layout).update(source=source, part=part, _later_copies=source._later_copies)
+        return layout
+
+    @cached_property
+    def count(self) -> int:
+        return self.part.size
+
+    def initialise(self, values: Array, seed: int, start: int = 0) -> None:
+        drawn(self.source, self.part, seed, values)
 
 
 class LazyArray:

@@ -15,6 +15,7 @@ from mpitrain.parallel.fixed_tree import Loan, TreeSum, Turns, homes_of, loans, 
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import TiedParameters
+from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.sharded import ShardedGradients
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.world import Work, World
@@ -32,8 +33,10 @@ class TreeAccumulator(GradientAccumulator):
     The number of microbatches is a `multiple` of this: empty ones come first.
     """
 
-    def __init__(self, partition: ModelPartition, strategy: Strategy, ranks: "Tree", parts: int, multiple: int):
-        self.world, homes = strategy.world, homes_of(ranks, range(parts))
+    def __init__(
+        self, partition: ModelPartition, strategy: Strategy, world: World, ranks: "Tree", parts: int, multiple: int
+    ):
+        self.world, homes = world, homes_of(ranks, range(parts))
         rank, every = self.world.rank, loans(homes, parts)
         self._sum = TreeSum(partial(np.empty_like, strategy.gradients))
         self._sent: dict[int, Loan] = {}  # by the number of the summand that completes it
@@ -91,14 +94,19 @@ class TreeAccumulator(GradientAccumulator):
 
 
 class ShardedTreeAccumulator(GradientAccumulator):
-    """Deals the parts for a strategy that exchanges after each microbatch, and lets it sum the results in the tree."""
+    """Deals the parts for a strategy that exchanges after each microbatch, and lets it sum the results in the tree.
 
-    def __init__(self, partition: ModelPartition, strategy: ShardedGradients, ranks: "Tree", parts: int):
-        passes = list(subtrees(range(parts), partial(one_each, ranks)))
-        own = [homes_of(ranks, tree)[strategy.world.rank] for tree in passes]
+    The `ranks` that shard the gradients compute the subtree `home` of all `parts`.
+    """
+
+    def __init__(self, partition: ModelPartition, strategy: Strategy, ranks: "Tree", parts: int, home: range):
+        sharded = strategy.inner if isinstance(strategy, Hybrid) else strategy
+        assert isinstance(sharded, ShardedGradients)
+        passes = list(subtrees(home, partial(one_each, ranks)))
+        own = [homes_of(ranks, tree)[sharded.world.rank] for tree in passes]
         self.turns = Turns(parts, [tree.start if tree else None for tree in own])
-        strategy.tree = TreeSum(partial(np.empty, strategy.part.size, strategy.gradients.dtype))
-        strategy.tree.plan(range(parts), passes, {}, last=True)
+        sharded.tree = TreeSum(partial(np.empty, sharded.part.size, sharded.gradients.dtype))
+        sharded.tree.plan(home, passes, {}, last=True)
         super().__init__(partition, strategy, len(own), in_order=True)
 
     def finished(self, number: int, unit: str) -> None:

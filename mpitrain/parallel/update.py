@@ -64,9 +64,12 @@ class Update:
         gathered: Callable[[Array, slice], Array] | None = None,
         settings: Mapping[str, GroupSettings] | None = None,
         reproducible: bool = False,
+        peers: World | None = None,
     ):
         """`gathered`, for a `part`: a range of the layout's vector, of which each rank has its part. `settings`: by
-        name, for the parameters that belong to a group. Collective."""
+        name, for the parameters that belong to a group. `peers`: ranks that apply the same gradients to the same
+        `part`. Collective."""
+        self._peers = peers if peers is not None and peers.size > 1 else None
         self.world, self.copy, self.part, self.clip = world, copy, part, clip
         self._partition, self._values, self._gathered = partition, values, gathered
         self._reproducible = reproducible
@@ -86,10 +89,12 @@ class Update:
             ]
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
         if self._needs.whole_matrices:
-            check_same_products(world, f"the optimiser {type(self.plain).__name__}", namespace(values))
+            check_same_products(self._peers or world, f"the optimiser {type(self.plain).__name__}", namespace(values))
         self.repeats_passes = getattr(self.plain, "_needs", self._needs).repeated_passes
         if self.repeats_passes:
-            vars(self.plain)["_sum"] = partial(sum_products, world, is_sharded=part is not None, exact=reproducible)
+            vars(self.plain)["_sum"] = partial(
+                sum_products, world, is_sharded=part is not None, exact=reproducible, peers=self._peers
+            )
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -164,7 +169,11 @@ class Update:
         """Add up `sums`, one for each layer on the last axis, over all ranks that have parts of the layers."""
         if self.group is not None:
             sums = self.group.allreduce(sums * namespace(sums).asarray(held))
-        return sums if self.part is None else self.world.allreduce(sums)
+        return sums if self.part is None else self._of_first_peer(self.world.allreduce(sums))
+
+    def _of_first_peer(self, sums: Array) -> Array:
+        """Return the first replica's `sums` over its shards: other processors or groups may round differently."""
+        return sums if self._peers is None else self._peers.bcast(sums)
 
     @property
     def scale(self) -> float:
@@ -187,6 +196,13 @@ class Update:
         if self.average is not None:
             self.average.update()
         return True
+
+    def are_finite(self, gradients: Array) -> bool:
+        """Return whether all gradients of this replica are finite. Collective for its ranks."""
+        squares = sum_of_squares(gradients)
+        for ranks in filter(None, (self.within, self.part and self.world)):
+            ranks.allreduce(squares)
+        return bool(np.isfinite(to_host(squares)).all())
 
     def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
@@ -224,7 +240,8 @@ class Update:
             for rest, span in self._repeated:
                 squares = squares - rest * sum_of_squares(gradients[span])
             squares = self.within.allreduce(squares)
-        return squares if self.part is None else self.world.allreduce(squares)
+        squares = squares if self.part is None else self.world.allreduce(squares)
+        return squares if self.clip == math.inf else self._of_first_peer(squares)
 
     def state(self) -> dict[str, Array]:
         """By part and name; what a checkpoint keeps."""

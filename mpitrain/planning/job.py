@@ -66,6 +66,7 @@ class Sides(NamedTuple):
 
     data: int = 1
     pipeline: int = 1
+    shard: int = 1
     expert: int = 1
     sequence: int = 1
     tensor: int = 1

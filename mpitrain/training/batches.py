@@ -431,7 +431,7 @@ class PartBatches(Batches):
             return super().totals(step, of_replica)
         own = zip(self.turns.own, self._of_step, strict=True)
         counts = {part: count_targets(batch, self.predictions) for part, batch in own if part is not None}
-        return Totals(self.count(step), sum_of_parts(self.mesh["data"], counts, self.turns.parts, 1).item())
+        return Totals(self.count(step), sum_of_parts(self.mesh[OWN_SAMPLES], counts, self.turns.parts, 1).item())
 
 
 def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -> np.ndarray:
@@ -462,9 +462,10 @@ class StreamBatches(Batches):
             if (stages != stages[0]).any():
                 sides = (f"{side} ranks" for side in ("sequence", "space") if self.mesh.sides[side] > 1)
                 who = next(sides, "the stages of a pipeline")
+                also = ' and mesh.at["shard"]' * (self.mesh.sides["shard"] > 1)
                 raise UsageError(
                     f"{self.name}: {who} have different batches in step {step + 1}, expected the "
-                    f'same; seed them by mesh.at["data"], not by the rank'
+                    f'same; seed them by mesh.at["data"]{also}, not by the rank'
                 )
             self._counts = stages[0, :, 0].tolist()
         parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]

@@ -39,6 +39,7 @@ OPTIONS = {
     "model": tuple(MODELS),
     "data": (1, 2, 3),
     "pipeline": (1, 2, 3),
+    "shard": (1, 2, 3),
     "tensor": (1, 2, 3),
     "sequence": (1, 2, 3),
     "expert": (1, 2),
@@ -46,7 +47,8 @@ OPTIONS = {
     "schedule": ("1f1b", "gpipe", "zero_bubble", "interleaved"),
     "microbatches": (1, 2, 3),
     "recompute": (False, True),
-    "shard": (None, "optimiser", "gradients", "parameters"),
+    "sharded": (None, "optimiser", "gradients", "parameters", "shared"),
+    "buckets": (False, True),
     "strategy": STRATEGIES,
     "compress": (None, "bf16", "fp16", "topk(share=0.2)", "qsgd", "sign", "powersgd(rank=2)"),
     "algorithm": (None, "ring"),
@@ -64,7 +66,7 @@ OPTIONS = {
 """The values of each option. A failure shrinks towards the first."""
 
 PLAIN = {name: values[0] for name, values in OPTIONS.items()}
-COSTLY = ("microbatches", "recompute", "shard", "precision", "resume", "reproducible")
+COSTLY = ("microbatches", "recompute", "sharded", "precision", "resume", "reproducible")
 STEPS = 4
 
 TOLERANCES = {"fp64": 1e-6, "fp32": 2e-3, "fp16": 0.05, "bf16": 0.1}
@@ -97,9 +99,8 @@ def example(model, ties):
 
 def arguments(run):
     """Return the arguments of `Trainer` that follow the model."""
-    strategy = (
-        parallel.SHARDED[run["shard"]] if run["shard"] else parallel.strategy_named(run["strategy"], run["compress"])
-    )
+    strategy = parallel.strategy_named(run["strategy"], run["compress"])
+    strategy = partial(strategy, bucket_bytes=1) if run["buckets"] and has_one_model(run) else strategy
     strategy = partial(strategy, algorithm=run["algorithm"]) if run["algorithm"] else strategy
     data = MODELS[run["model"]].data
     return TASKS[data], Drawn(data, run["masks"]), optim.OPTIMISERS[run["optimiser"]], strategy
@@ -110,6 +111,7 @@ def keywords(run):
     return {name: run[name] for name in same} | {
         "mesh": ",".join(f"{side}={run[side]}" for side in SIDES),
         "pipeline": run["schedule"],
+        "weights" if run["sharded"] == "shared" else "shard": run["sharded"],
         "freeze": frozen_names(run["model"], run["ties"], run["freeze"]),
         "global_batch": run["batch"],
         **({"reproducible_parts": 4} if run["reproducible"] else {}),
@@ -119,11 +121,11 @@ def keywords(run):
 def is_allowed(run):
     """Return whether the mesh suits the model, and the run breaks no rule."""
     kind = MODELS[run["model"]]
-    if any(run[side] > 1 and side not in kind.sides for side in SIDES[2:]):
+    if any(run[side] > 1 and side not in kind.sides for side in SIDES[3:]):
         return False
     if run["pipeline"] * (2 if run["schedule"] == "interleaved" else 1) > kind.parts:
         return False
-    if run["shard"] and (run["strategy"], run["compress"]) != ("sync", None):  # a program has one argument for these
+    if run["sharded"] == "shared" and ranks_of(run) > 8:  # a node of the network `cluster`
         return False
     if run["algorithm"] and run["strategy"] not in STRATEGIES[:3]:  # the others have no such argument
         return False
@@ -150,7 +152,9 @@ def completed(pair):
     """Return a plain run that has this pair of options, with what these need; None if the pair is not allowed."""
     needs = {}, {"pipeline": 2}, {"pipeline": 2, "microbatches": 2}, {"pipeline": 3, "microbatches": 3}
     needs += ({"pipeline": 2, "reproducible": True},)
-    others = product(needs if "schedule" in dict(pair) else [{}], ("convolutions", "experts"), ("fp64", "fp32"))
+    others = product(
+        needs if "schedule" in dict(pair) else [{}, {"shard": 2}], ("convolutions", "experts"), ("fp64", "fp32")
+    )
     runs = (PLAIN | need | {"model": model, "precision": precision} | dict(pair) for need, model, precision in others)
     return next(filter(is_allowed, runs), None)
 
@@ -180,7 +184,7 @@ def on_other_mesh(run):
         random.Random(run["model"] + keywords(run)["mesh"]),
         run | dict.fromkeys(SIDES[1:], 1) | {"schedule": "1f1b"},
     )
-    for name in draw.sample([*SIDES[not has_one_model(run) :], "shard"], len(SIDES)):
+    for name in draw.sample([*SIDES[not has_one_model(run) :], "sharded"], len(SIDES)):
         changed = other | {name: draw.choice([one for one in OPTIONS[name] if one != run[name]])}
         other = changed if ranks_of(changed) <= max(3, 2 * run["data"]) and is_allowed(changed) else other
     return other
@@ -201,7 +205,7 @@ def train(run, folder, steps=STEPS):
         with mpitrain.Trainer(world, model, *arguments(run), lr=lr, steps=steps, **keywords(run)) as trainer:
             summary = mpitrain.fit(trainer, folder, progress="none")
             assert summary["replicas_alike"]
-            for slot in () if run["shard"] else trainer.layout.slots:
+            for slot in () if trainer.strategy.part else trainer.layout.slots:
                 bits = trainer.strategy.masters[slot.span].tobytes()
                 assert first_copies.setdefault((trainer.mesh.at["data"], slot.name, slot.cut), bits) == bits, slot.name
             batch = trainer.samples.test_batch(slice(None))
@@ -211,7 +215,7 @@ def train(run, folder, steps=STEPS):
                 skipped=int(world.allreduce(np.array([trainer.update.skipped]))[0]),
             )
 
-    return virtual.run(program, ranks_of(run)).results[0]
+    return virtual.run(program, ranks_of(run), network="cluster" if run["sharded"] == "shared" else "flat").results[0]
 
 
 def assert_close(found, expected, tolerance, what):
@@ -255,7 +259,7 @@ def _check(run, folder):
     if run["resume"] == "same mesh":
         np.testing.assert_array_equal(found.outputs, train(run, f"{folder}/whole").outputs, "a resume changes bits")
     if not (run["compress"] or found.skipped):  # float16 skips a step that overflows
-        plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "shard", "algorithm", "precision")}
+        plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "sharded", "algorithm", "precision")}
         expected = train(run | plain | ({} if has_one_model(run) else {"data": run["data"]}), f"{folder}/plain")
         assert_close(found.summary["train_loss"], expected.summary["train_loss"], tolerance, "the training loss")
         if not kind.local_statistics:

@@ -45,7 +45,7 @@ class BucketedStrategy(Strategy):
         """Make the plans, and memory for gradients unless they have some: then the header travels by itself."""
         self.buckets, world = buckets, self.world
         self._header_plan: Plan | None = None
-        if gradients is None and dtype.itemsize >= 4:
+        if gradients is None and dtype.itemsize >= 4 and buckets:
             message = world.empty(HEADER + self.layout.count, dtype)
             self.header, self.gradients = message[:HEADER], message[HEADER:]
             starts = [HEADER + bucket.span.start if number else 0 for number, bucket in enumerate(buckets)]

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.layout import Layout
+from mpitrain.ops.cast import cast, is_half
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
@@ -40,11 +41,21 @@ class CompressedGradients(Strategy):
         self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
+        update, scale = self.update, self.update.scale
+        overflows = update.loss_scale is not None and not update.are_finite(self.gradients)
         arrived = self.world.now()
-        sums = np.array([*map(float, self.sums), *self.asked], np.float64)
-        loss_sum, score_sum, *asked = self.world.allreduce(sums).tolist()
-        finite = math.isfinite(loss_sum)  # else no number of the error would be one any more
-        if finite:
+        sums = np.array([*map(float, self.sums), *self.asked, overflows], np.float64)
+        loss_sum, score_sum, *asked, overflows = self.world.allreduce(sums).tolist()
+        finite = math.isfinite(loss_sum)
+        if overflows:  # all ranks skip the step, and the error stays finite
+            self.gradients[...] = math.inf
+        elif finite and is_half(self.gradients.dtype):
+            cast(self.feedback.mean(self.gradients) * self.world.size, self.gradients)
+        elif finite:
             np.multiply(self.feedback.mean(self.gradients), self.world.size, out=self.gradients)
         exchanged = Exchanged(loss_sum, score_sum, 0.0, arrived, self.world.now(), tuple(asked))
-        return exchanged, finite and self.update.apply(self.gradients, lr)
+        moved = finite and update.apply(self.gradients, lr)
+        if update.scale != scale:  # the error is one of scaled gradients, and float16 may not have held them
+            error = self.feedback.error
+            error[...] = np.where(np.isfinite(error), error * (update.scale / scale), 0)
+        return exchanged, moved

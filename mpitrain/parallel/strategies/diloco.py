@@ -21,7 +21,7 @@ from mpitrain.data import share
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
-from mpitrain.parallel.pieces import held_before
+from mpitrain.parallel.pieces import ShardLayout, held_before
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
@@ -36,6 +36,7 @@ class DiLoCo(OwnModels):
 
     collectives = ("allreduce",)
     kept = ("start", "velocity", "sent", "message")
+    _more_vectors = 4
     recipe: ClassVar[Mapping[str, Any]] = {"optimiser": "adamw", "lr": 1e-3, "weight_decay": 0.01}
 
     def __init__(
@@ -60,7 +61,8 @@ class DiLoCo(OwnModels):
         self.message[...] = 0
         if compress is not None:
             self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
-        whole = layout._whole or layout
+        held = layout.source if isinstance(layout, ShardLayout) else layout
+        whole = held._whole or held
         count = 1 if compress is not None else min(fragments, every, max(1, whole.size))
         self.fragments = [_held_of(share(whole.size, number, count), whole, layout) for number in range(count)]
         self._plans_of = [
@@ -133,6 +135,10 @@ class DiLoCo(OwnModels):
 
 def _held_of(fragment: range, whole: Layout, layout: Layout) -> list[slice]:
     """Return the ranges of a rank's vector that belong to a `fragment` of the `whole` model's elements."""
+    if isinstance(layout, ShardLayout):
+        return [
+            span for span in map(layout.part.of, _held_of(fragment, whole, layout.source)) if span.start < span.stop
+        ]
     offsets = {slot.name: slot.offset for slot in whole.aligned(1).slots}
     spans: list[slice] = []
     for slot in layout.slots:

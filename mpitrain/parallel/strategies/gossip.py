@@ -25,6 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.parallel.compressors import Compressor, compressor_for, without_later_copies
+from mpitrain.parallel.pieces import ShardLayout
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import wide
@@ -90,6 +91,8 @@ class DPSGD(Gossip):
 
     The models are exchanged while the gradients are computed.
     """
+
+    _more_vectors = 1
 
     def __init__(
         self,
@@ -162,6 +165,10 @@ class SGP(Gossip):
         if self.average and (self.number + 1) % self.average == 0:
             self.weight[...] = 1  # as the mean of all weights is
 
+    def _is_vector(self, array: Array) -> bool:
+        is_weight = array is self.weight and isinstance(self.layout, ShardLayout)  # a shard may have one element, too
+        return super()._is_vector(array) and not is_weight
+
     def publish(self) -> None:
         if self.values is not self.masters:
             cast(self.masters if self.weight[0] == 1 else self.masters / self.weight, self.values)
@@ -185,6 +192,7 @@ class ChocoSGD(Gossip):
     """
 
     kept = ("shown", "heard")
+    _more_vectors = 1  # `shown` stands for the error of compression
 
     def __init__(
         self,
@@ -213,7 +221,7 @@ class ChocoSGD(Gossip):
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
-        if not self.layout.count:  # a stage on which nothing learns
+        if not self.layout.size:  # a stage on which nothing learns
             return moved
         with self.exchanging():
             world, own = self.world, self._weights

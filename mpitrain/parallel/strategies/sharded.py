@@ -28,21 +28,17 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.data import share
-from mpitrain.memory import give_back
 from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.outline import Inlined, divided_modules, with_conditions
-from mpitrain.ops.cast import add_up
+from mpitrain.ops.cast import add_up, cast
 from mpitrain.parallel.fixed_tree import TreeSum
-from mpitrain.parallel.pieces import Shard, pieces
+from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import Bucket, BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
-
-LARGE = 1 << 24
-"""Bytes; to look for memory that can be given back takes a while, for each virtual rank."""
 
 LINE = 32
 """Elements that fill whole cache lines in any type. A bucket begins at a multiple of them in its buffer."""
@@ -70,12 +66,13 @@ class ShardedOptimiser(BucketedStrategy):
     part: Shard
     keeps_values = True
     """Each rank holds all parameters all the time."""
+    _taken = 0  # buckets of this pass whose sums are in the own gradients
 
     def __init__(
         self,
         world: World,
         layout: Layout,
-        updating: Callable[..., Update],
+        updating: Callable[..., Update] | None,
         *,
         seed: int = 0,
         algorithm: str = "auto",
@@ -86,40 +83,53 @@ class ShardedOptimiser(BucketedStrategy):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
         buckets = cut_buckets(layout.units if self.keeps_gradients else layout.blocks, bucket_bytes, dtype.itemsize)
-
-        def room(whole: bool) -> Any:
-            return (
-                world.empty(layout.count, dtype) if whole
-                else BucketBuffers(world.empty, buckets, staying(layout, buckets), dtype)
-            )  # fmt: skip
-
-        self.exchange_by(buckets, algorithm, dtype, room(self.keeps_gradients))
-        self.values = room(self.keeps_values)
+        self.exchange_by(buckets, algorithm, dtype, self._vector(buckets, dtype, self.keeps_gradients))
         self._divided = [bucket.span for bucket in buckets]
         self.part = Shard(tuple(own_piece(span, world.rank, world.size) for span in self._divided))
+        self._padding = [span for span in map(self.part.of, layout.padding) if span.start < span.stop]
+        self._make_values(dtype, gather_algorithm or algorithm)
+        if updating is not None:  # else a `Hybrid` brings the shard's vectors
+            self._hold_part(updating, seed, dtype)
+
+    def _vector(self, buckets: Sequence[Bucket], dtype: np.dtype, is_whole: bool) -> Any:
+        """Return memory for all buckets, or for those that are in use at one time."""
+        if is_whole:
+            return self.world.empty(self.layout.count, dtype)
+        return BucketBuffers(self.world.empty, buckets, staying(self.layout, buckets), dtype)
+
+    def _make_values(self, dtype: np.dtype, algorithm: str) -> None:
+        """Make the vector that the model reads, and the plans that fill it."""
+        self.values = self._vector(self.buckets, dtype, self.keeps_values)
+        self.gathers = [self.world.plan("allgather", self.values[span], algorithm=algorithm) for span in self._divided]
+
+    def _hold_part(self, updating: Callable[..., Update], seed: int, dtype: np.dtype) -> None:
+        """Allocate and initialise this rank's masters, and make their update."""
         empty = namespace(self.header).empty
-        alone = self.keeps_values and world.size == 1  # then its part is the whole vector
+        alone = self.keeps_values and self.world.size == 1  # then its part is the whole vector
         half = dtype.itemsize < 4
         self.masters = self.values if alone and not half else empty(self.part.size, wide(dtype))
-        drawn(layout, self.part, seed, self.masters)
+        drawn(self.layout, self.part, seed, self.masters)
         if half:
             self.copy = self.values if alone else empty(self.part.size, dtype)
         if self.keeps_gradients and empty is np.empty:  # after the exchange, the other ranks' pieces are free
             self.own_gradients = self.gradients[: self.part.size]
         else:  # a wide type where many microbatches are added up
             self.own_gradients = empty(self.part.size, dtype if self.keeps_gradients else wide(dtype))
-        padding = [at for span in map(self.part.of, layout.padding) for at in range(span.start, span.stop)]
-        self._padding = namespace(self.header).asarray(padding, np.int64)
         self.update = updating(values=self.masters, copy=self.copy, part=self.part, gathered=self.whole)
-        algorithm = gather_algorithm or algorithm
-        self.gathers = [world.plan("allgather", self.values[span], algorithm=algorithm) for span, _ in buckets]
+        self.publish()
+
+    def _work_on(self, values: Array, gradients: Array) -> None:
+        """Publish another strategy's `values` of the shard from now on, and sum into its `gradients`. Collective."""
+        self.masters = values
+        self.own_gradients = gradients
+        if values.dtype != self.values.dtype:
+            self.copy = namespace(values).empty(self.part.size, self.values.dtype)
         self.publish()
 
     def _sum_gradients(self) -> Exchanged:
         exchanged = self.finish()
-        self._take_own()
-        if len(self._padding):  # in a room, another bucket's gradients have lain there
-            self.own_gradients[self._padding] = 0
+        self._take(len(self.buckets))
+        self._taken = 0
         return exchanged
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
@@ -134,9 +144,29 @@ class ShardedOptimiser(BucketedStrategy):
         seconds = self.world.now() - began
         return exchanged._replace(overlapped=exchanged.overlapped + seconds), True
 
-    def _take_own(self) -> None:
-        """From the sums that have arrived."""
-        self.part.take(self.gradients, self.own_gradients)
+    def _take(self, stop: int) -> None:
+        """Wait for the buckets before the number `stop`, and bring this rank's sums into `own_gradients`."""
+        for number in range(self._taken, stop):
+            self._under_way[number].wait()
+            piece = self.part.pieces[number]
+            span = self.part.of(piece)
+            self._keep(self.gradients[piece], span)
+            for gap in (gap for gap in self._padding if span.start <= gap.start < span.stop):
+                self.own_gradients[gap] = 0  # in a buffer, another bucket's gradients were there
+            self._taken = number + 1
+
+    def _keep(self, summed: Array, span: slice) -> None:
+        cast(summed, self.own_gradients[span])
+
+    def _take_earlier_buckets(self) -> int:
+        """In the last backward, take the header and all but the newest bucket. Return the elements summed so far."""
+        if (stop := len(self._under_way) - 1) < 1 or self._header_work is None:
+            return 0
+        entered = self.world.now()
+        self._header_work.wait()
+        self._take(stop)
+        self.overlapped += self.world.now() - entered
+        return self.part.before(self.buckets[stop].span.start)
 
     def _gather(self) -> None:
         """Everybody's new parameters to all."""
@@ -162,17 +192,6 @@ class ShardedOptimiser(BucketedStrategy):
         super().close()
         for plan in self.gathers:
             plan.free()
-
-
-def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
-    """Fill `own` with the initial values of that part."""
-    if layout.padding:
-        own[...] = 0
-    for name, piece in pieces(own, layout, part):
-        layout.initialise_part(name, piece.array, seed, piece.start)
-    if own.nbytes > LARGE:
-        give_back()  # what the draws took
-    return own
 
 
 def gathered(world: World, own: Array, part: Shard, spans: Sequence[slice], span: slice) -> Array:
@@ -276,7 +295,6 @@ class ShardedGradients(ShardedOptimiser):
     """
 
     keeps_gradients = False
-    _taken = 0  # buckets of this pass whose sums are in the own gradients
     _passes = 0  # of this step that have been exchanged
     tree: TreeSum | None = None  # adds the sums of the passes, if they must have one order
 
@@ -308,22 +326,18 @@ class ShardedGradients(ShardedOptimiser):
             self._under_way, self._taken, self._passes = [], 0, self._passes + 1
         self.overlapped += self.world.now() - entered
 
-    def _take(self, stop: int) -> None:
-        for number in range(self._taken, stop):
-            self._under_way[number].wait()
-            piece = self.part.pieces[number]
-            summed, span = self.gradients[piece], self.part.of(piece)
-            if self.tree is None:
-                add_up(summed, self.own_gradients[span], first=self._passes == 0)
-            else:
-                self.tree.fold(self._passes, summed, span)
-                if self._passes == len(self.tree.folds) - 1:
-                    add_up(summed, self.own_gradients[span], first=True)
-            self._taken = number + 1
+    def _keep(self, summed: Array, span: slice) -> None:
+        if self.tree is None:
+            add_up(summed, self.own_gradients[span], first=self._passes == 0)
+            return
+        self.tree.fold(self._passes, summed, span)
+        if self._passes == len(self.tree.folds) - 1:
+            cast(summed, self.own_gradients[span])
 
-    def _take_own(self) -> None:
-        self._take(len(self.buckets))
-        self._under_way, self._taken, self._passes = [], 0, 0
+    def _sum_gradients(self) -> Exchanged:
+        exchanged = super()._sum_gradients()
+        self._under_way, self._passes = [], 0
+        return exchanged
 
 
 class ShardedParameters(ShardedGradients):
@@ -341,7 +355,7 @@ class ShardedParameters(ShardedGradients):
 
     keeps_values = False
 
-    def __init__(self, world: World, layout: Layout, updating: Callable[..., Update], **options: Any):
+    def __init__(self, world: World, layout: Layout, updating: Callable[..., Update] | None, **options: Any):
         self._prefetcher = Prefetcher((), set(), self._start)  # for the first `publish`
         super().__init__(world, layout, updating, **options)
         self._staying = staying(layout, self.buckets)

@@ -23,9 +23,9 @@ from mpitrain.array import Array
 from mpitrain.memory import empty
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
-from mpitrain.parallel.pieces import Shard
+from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import HEADER
-from mpitrain.parallel.strategies.sharded import drawn, gathered, own_piece
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser, gathered, own_piece
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
@@ -124,3 +124,17 @@ class SharedWeights(Strategy):
 
     def close(self) -> None:
         self._header_plan.free()
+
+
+class SharedInGroup(ShardedOptimiser):
+    """Shared weights within the replica of a `Hybrid`. It sums in buckets, which can go on to other nodes early."""
+
+    def _make_values(self, dtype: np.dtype, algorithm: str) -> None:
+        self._memory = self.world.empty(self.layout.count if self.world.rank == 0 else 0, dtype)
+        self.values = self.world.reach(self._memory)[0]
+        self.gathers = []
+
+    def _gather(self) -> None:
+        self.world.barrier()  # all are done with the parameters as they were
+        super()._gather()
+        self.world.barrier()

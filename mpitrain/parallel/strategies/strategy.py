@@ -92,6 +92,9 @@ class Strategy:
     """No rank waits for others to take its next step. They meet to evaluate and to save."""
     keeps_gradients = True
     """Gradients accumulate over microbatches and are exchanged once a step. If False, after each microbatch."""
+    elementwise = False
+    """Set this in a custom strategy that treats each element of its vectors alone: no norm, shape or test of them
+    decides anything. Only then it runs on a mesh with `shard`, where its layout and its vectors are one shard."""
 
     values: Array
     gradients: Array
@@ -106,6 +109,7 @@ class Strategy:
     """The compressor and its error feedback, if the strategy compresses what it sends."""
     overlapped = 0.0
     """The seconds for which it has exchanged during the passes of this step so far."""
+    _more_vectors = 0  # like the masters, that it keeps besides those of the update and of compression
     _has_mixed = True  # the last step may have taken something from other replicas
     _averaged = False  # the masters and their moving average have changed places
 
@@ -133,6 +137,15 @@ class Strategy:
             self.values = self.copy = self.world.empty(self.layout.count, dtype)
             self.publish()
         self.update = updating(values=self.masters, copy=self.copy, **options)
+
+    @property
+    def _between_replicas(self) -> "Strategy":
+        """The strategy by which replicas learn from each other: this one, unless it only joins two others."""
+        return self
+
+    def _is_vector(self, array: Array) -> bool:
+        """Return whether an array of the state has a number for each of the masters."""
+        return bool(array.shape == self.masters.shape)
 
     @property
     def algorithms(self) -> str:

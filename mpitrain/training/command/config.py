@@ -204,7 +204,7 @@ class Config(Options):
             reproducible_parts=self.parts if self.reproducible_parts is None else self.reproducible_parts,
             device="cuda" if self.device == "gpu" else self.device,
             pipeline=self.pipeline or "1f1b",
-            shard=None if self.shard == "none" else self.shard,
+            shard=None if self.shard == "none" and not self.is_hybrid else self.shard,
             loss=None if self.loss == "huber" else self.loss,
             compress=None if self.compress == "none" else self.compress,
             microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
@@ -223,12 +223,10 @@ class Config(Options):
 
     @property
     def making(self) -> partial[Strategy]:
-        """What makes the strategy."""
-        if (self.strategy, self.compress) != ("sync", None):
+        """What makes the strategy; on a mesh with `shard`, the one between replicas."""
+        if (self.strategy, self.compress) != ("sync", None) or self.is_hybrid:
             return strategy_named(self.strategy, self.compress)
-        return partial(
-            SharedWeights if self.weights == "shared" else SHARDED[None if self.shard == "none" else self.shard]
-        )
+        return partial(SharedWeights if self.weights == "shared" else SHARDED[self.sharding])
 
     @property
     def strategy_kind(self) -> type[Strategy]:

@@ -445,7 +445,8 @@ class Options(DataOptions, Subject):
     mesh: str | None = option(
         PARALLELISM,
         None,
-        "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the model, "
+        "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: replicas, each with its samples. "
+        "shard: the ranks of a replica divide its samples and its parameters (HSDP). pipeline: the model, "
         "stage by stage. tensor: the large layers. sequence: the positions of each sequence (context parallel, by "
         "ring attention). expert: the experts. space: slabs of each field (domain decomposition). `mpitrain mesh` "
         "lists what is possible. auto: the fastest that fits into memory, with its --shard, --microbatches, "
@@ -480,7 +481,8 @@ class Options(DataOptions, Subject):
         PARALLELISM,
         None,
         "What the ranks divide among them. optimiser: its state. gradients: its state and the gradients. parameters: "
-        "all three; they are gathered layer by layer when they are needed. Default: every rank keeps all.",
+        "all three; they are gathered layer by layer when they are needed. On a mesh with shard, only the ranks of "
+        "a replica divide them, by default the parameters; on a pipeline, the optimiser. Else the default is none.",
         choices=("none", *filter(None, SHARDED)),
         resume=DROPPED,
     )
@@ -510,7 +512,7 @@ class Options(DataOptions, Subject):
         PARALLELISM,
         "own",
         "own: every rank has a copy of the parameters. shared: the ranks of one node have one copy in memory that all "
-        "of them reach, and each updates a part of it; no messages carry gradients.",
+        "of them reach, and each updates a part of it; on several nodes, that needs a mesh with shard.",
         choices=("own", "shared"),
         resume=DROPPED,
     )
@@ -668,6 +670,18 @@ class Options(DataOptions, Subject):
     def sides(self) -> dict[str, int]:
         """The sizes of the sides that the mesh names; none if the planner is to choose them."""
         return {} if self.mesh is None or self.mesh == AUTO else sides_of(self.mesh)
+
+    @property
+    def is_hybrid(self) -> bool:
+        """Whether the mesh has the side `shard`: weights are divided within each replica, not between replicas."""
+        return self.sides.get("shard", 1) > 1
+
+    @property
+    def sharding(self) -> str | None:
+        """What is sharded: the option `shard`, or the default of the mesh."""
+        if self.shard is None and self.is_hybrid and self.weights != "shared":
+            return "optimiser" if self.stages > 1 else "parameters"
+        return None if self.shard == "none" else self.shard
 
     @property
     def stages(self) -> int:

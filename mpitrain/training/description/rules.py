@@ -5,7 +5,7 @@ values one option takes is part of its declaration, in options.py.
 """
 
 from collections.abc import Callable, Iterator
-from math import prod
+from math import inf, prod
 from typing import Any, NamedTuple
 
 from mpitrain.collectives.algorithm import Algorithm
@@ -15,7 +15,7 @@ from mpitrain.models import Recipe
 from mpitrain.models.published.hub import TESTED
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim.optimiser import needs_of
-from mpitrain.parallel import SHARDED
+from mpitrain.parallel import SHARDED, Strategy
 from mpitrain.parallel.mesh import OWN_PARAMETERS, SIDES, misfit, shown
 from mpitrain.training.description.options import AUTO, OPTIONS, Options
 from mpitrain.training.description.run import Description
@@ -81,6 +81,7 @@ IN_PROGRAMS = {
     "none or optimiser": "DataParallel or ShardedOptimiser",
     "local": "BatchNorm",
     "--mesh pipeline=2": "mesh='pipeline=2'",
+    "--mesh shard=N": "mesh='shard=N'",
 }
 """What a program writes for the words of the command line that a message has in braces."""
 
@@ -153,17 +154,35 @@ def _data_ranks(run: Description) -> int:
     return max(1, run.ranks.size // prod(sides.values()))
 
 
+def _sample_ranks(run: Description) -> int:
+    """Return the number of ranks that divide the parts of a reproducible run."""
+    return _data_ranks(run) * run.options.sides.get("shard", 1)
+
+
+def _summing(run: Description) -> type[Strategy]:
+    """Return the synchronous strategy to which a run's --algorithm applies."""
+    return SHARDED[None if run.options.is_hybrid else run.options.sharding]
+
+
+def _between_replicas(trait: Trait) -> Trait:
+    """Return the trait that a run has this one, and a mesh that has no `shard` and is not left to the planner."""
+    return trait._replace(
+        label=f"{trait.label} on a mesh without `shard`",
+        holds=lambda run: trait.holds(run) and not (run.options.is_hybrid or (trait is SHARD and PLANNED.holds(run))),
+    )
+
+
 def _summing_in_tree(run: Description, names: list[str]) -> list[str]:
     """Return those of some algorithms that are proved to add the gradients in the fixed tree."""
     from mpitrain.analysis.sum_tree import sum_tree
 
-    collectives = SHARDED.get(run.options.shard, SHARDED[None]).collectives
+    collectives = _summing(run).collectives
     found = {name: find(collectives[0], name) for name in names}
     return [name for name, one in found.items() if isinstance(one, Algorithm) and sum_tree(one, _data_ranks(run))]
 
 
 def _in_tree_instead(run: Description) -> str:
-    collectives = SHARDED.get(run.options.shard, SHARDED[None]).collectives
+    collectives = _summing(run).collectives
     common = [name for name in CATALOGUE[collectives[0]] if all(name in CATALOGUE[one] for one in collectives)]
     plain = [name for name in common if not getattr(find(collectives[0], name), "parameters", None)]
     names = " or ".join(["auto", *sorted(_summing_in_tree(run, plain))])
@@ -310,6 +329,8 @@ LAYER_SIDES = with_sides("pipeline, tensor, sequence or space ranks", "pipeline"
 PARAMETER_SIDES = with_sides("pipeline, tensor or expert ranks", *OWN_PARAMETERS)
 EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other dimensions than `data`", *SIDES[1:])
+HYBRID = with_sides("a mesh with `shard`", "shard")
+CUT_PASSES = with_sides("a mesh with other dimensions than `data` and `shard`", *OWN_PARAMETERS, "sequence", "space")
 CUT_NETWORK = with_sides("pipeline, tensor, sequence or expert ranks", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 INTERLEAVED = among("pipeline", "`--pipeline interleaved`", "interleaved")
@@ -319,15 +340,26 @@ ODD_MICROBATCHES = Trait(
     lambda run: (run.options.microbatches or 0) % run.options.stages and not run.options.reproducible,
 )
 SHARD = given("shard", usual="none")
-SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
+SHARDED_GRADIENTS = Trait(
+    "`--shard gradients` or `parameters`",
+    "shard",
+    lambda run: not run.exchange.keeps_gradients or run.options.sharding in ("gradients", "parameters"),
+    lambda run: run.spelled("shard", run.options.sharding) if run.options.is_hybrid else run.given("shard"),
+)
 SHARDED_PARAMETERS = Trait("`--shard parameters`", "shard", lambda run: not run.exchange.keeps_values)
 SHARED = among("weights", "`--weights shared`", "shared")
+SHARD_OVER_ALL, SHARED_BY_ALL = _between_replicas(SHARD), _between_replicas(SHARED)
+UNSHARDED = Trait("`--shard none`", "shard", lambda run: run.options.shard == "none" and not SHARED.holds(run))
 
 STRATEGY = given("strategy", "another `--strategy` than `sync`", usual="sync")
 OWN_MODELS = Trait("a `--strategy` with a model for each replica", "strategy", lambda run: not run.exchange.one_model)
 OWN_PACE = Trait("an asynchronous `--strategy`", "strategy", lambda run: run.exchange.own_pace)
 COMPRESS = given("compress")
 TOP_K = Trait("`--compress topk`", "compress", lambda run: (run.options.compress or "").lower().startswith("topk"))
+POWER_SGD = Trait("`--compress powersgd`", "compress", lambda run: "powersgd" in (run.options.compress or "").lower())
+WHOLE_VECTORS = Trait(
+    "a custom strategy that is not `elementwise`", "strategy", lambda run: not run.exchange.elementwise
+)
 ALGORITHM = given("algorithm", "a named `--algorithm`", usual="auto")
 UNUSED_ALGORITHM = ALGORITHM._replace(
     label="a named `--algorithm`, where it chooses its own",
@@ -356,7 +388,7 @@ MISSING_RANKS = Trait(
     "fewer ranks than it names", None, lambda run: run.ranks and max(run.options.slowdowns, default=0) >= run.ranks.size
 )
 MORE_RANKS_THAN_PARTS = Trait(
-    "more data parallel ranks than parts", None, lambda run: _data_ranks(run) > (run.options.parts or _data_ranks(run))
+    "more data parallel ranks than parts", None, lambda run: _sample_ranks(run) > (run.options.parts or inf)
 )
 
 OF_SIDES = (
@@ -368,6 +400,8 @@ OF_SIDES = (
     SPACE,
     INNER_SIDES,
     MODEL_SIDES,
+    CUT_PASSES,
+    HYBRID,
     MORE_RANKS_THAN_PARTS,
     UNORDERED_ALGORITHM,
     ODD_MICROBATCHES,
@@ -379,6 +413,7 @@ ITS_OWN_SIZES = "none for a pretrained model: its config.json has its sizes"
 VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
 THE_REFERENCE = "none for {it}, whose reference is the {--model}; to go on from a run, export it, and give that folder"
 ONLY_DATA_RANKS = "data parallel ranks alone for {it}; sharding and LoRA save memory"
+WITHIN_REPLICAS = "or {--mesh shard=N}, which makes a replica of N ranks, such as those of a node"
 
 RULES = (
     needs(EXPERTS_OPTION, NO_GPT, "{--model} gpt with it"),
@@ -439,7 +474,7 @@ RULES = (
     needs(LINE_SEARCH, EXPERTS, "another optimiser with {it}: their routing makes the loss jump"),
     excludes(LINE_SEARCH, PARAMETER_SIDES, "no pipeline, tensor or expert ranks with {it}; sharding saves memory"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
-    excludes(GRAPH_SAMPLES, MODEL_SIDES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
+    excludes(GRAPH_SAMPLES, CUT_PASSES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
     excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a CUDA graph repeats one pass"),
     excludes(GRAPH_SAMPLES, WHOLE_BATCH, "a loss of each graph, node or edge alone with {it}"),
     excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
@@ -456,21 +491,30 @@ RULES = (
     ),
     needs(GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
     needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
-    excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
+    excludes(GRAPHS, CUT_PASSES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
     excludes(GRAPHS, SHARDED_GRADIENTS, "{none or optimiser} with {it}"),
     excludes(GRAPHS, SUMMED_STATISTICS, "{local} with {it}: a graph cannot sum over ranks between its layers"),
     excludes(SHARED, GPU, "cpu with {it}"),
-    excludes(SHARED, ALGORITHM, "auto with {it}, which sends no gradients"),
+    excludes(SHARED_BY_ALL, ALGORITHM, "auto with {it}, which sends no gradients"),
     excludes(SHARED, SHARD, "none with {it}, which divides the same"),
-    needs(SHARED, SEVERAL_NODES, "ranks of one node, which share their memory; found {it}"),
-    excludes(COMPRESS, SHARED, "own with {it}"),
-    excludes(COMPRESS, SHARD, "none with {it}"),
+    needs(
+        SHARED_BY_ALL, SEVERAL_NODES, f"ranks of one node, which share their memory; found {{it}}; {WITHIN_REPLICAS}"
+    ),
+    excludes(COMPRESS, SHARED_BY_ALL, f"own with {{it}}; {WITHIN_REPLICAS}"),
+    excludes(COMPRESS, SHARD_OVER_ALL, f"none with {{it}}; {WITHIN_REPLICAS}"),
     excludes(COMPRESS, UNUSED_ALGORITHM, "auto with {it}, which chooses its own"),
-    excludes(COMPRESS, HALF, "fp32 with {it}: the error that it keeps would be rounded, too", tolerated=True),
     excludes(TOP_K, FP64, "fp32 with {it}"),
-    excludes(STRATEGY, SHARED, "own with {it}"),
-    excludes(STRATEGY, SHARD, "none with {it}"),
+    excludes(STRATEGY, SHARED_BY_ALL, f"own with {{it}}; {WITHIN_REPLICAS}"),
+    excludes(STRATEGY, SHARD_OVER_ALL, f"none with {{it}}; {WITHIN_REPLICAS}"),
+    excludes(HYBRID, UNSHARDED, "optimiser, gradients or parameters with {it}; or a mesh without shard"),
+    excludes(HYBRID, POWER_SGD, "another compression with {it}, such as qsgd: PowerSGD needs whole matrices"),
+    excludes(
+        HYBRID,
+        WHOLE_VECTORS,
+        "one that works on a shard of the vectors with {it}; if yours treats each element alone, say so by "
+        "elementwise = True in its class",
+    ),
     excludes(STRATEGY, UNUSED_ALGORITHM, "auto with {it}, which chooses its own"),
     excludes(OWN_PACE, GPU, "cpu with {it}"),
     excludes(OWN_PACE, MODEL_SIDES, "data parallel ranks alone with {it}, each of which goes at its own pace"),
@@ -491,15 +535,13 @@ RULES = (
     needs(PIPELINE, WORLD_OF_SEVERAL_STAGES, "no pipeline with {it}; or give the module mesh['data']"),
     excludes(WHOLE_BATCH, OWN_MODELS, "sync with {it}, which needs one model for all samples"),
     excludes(WHOLE_BATCH, SEQUENCE, "a mesh without sequence with {it}, since a rank has only a part of each sample"),
-    excludes(SEQUENCE, OWN_MODELS, "sync with {it}, since the parts of a sequence need one model"),
     excludes(
         SEQUENCE,
         LOSS_OF_WHOLE_SEQUENCES,
         "a loss that is a sum over single positions with {it}, since a rank has only a part of each sequence; if yours "
         "is, say so by Task(..., positionwise=True)",
     ),
-    excludes(SPACE, CUT_NETWORK, "only data ranks beside space; to divide the parameters, shard them"),
-    excludes(SPACE, OWN_MODELS, "sync with {it}, since the slabs of a field need one model"),
+    excludes(SPACE, CUT_NETWORK, "only data and shard ranks beside space"),
     needs(SPACE, WHOLE_BATCH, "a mesh without space with {it}, since a rank has only a slab of each sample"),
     needs(SPACE, OWN_COLLECTIVES, "a mesh without space with {it}; such a module divides its fields itself"),
     needs(
@@ -512,15 +554,17 @@ RULES = (
     excludes(REPRODUCIBLE, STRATEGY, "sync with {it}: the results of others depend on the ranks"),
     excludes(REPRODUCIBLE, SHARED, "{own} with {it}"),
     excludes(REPRODUCIBLE, GPU, "cpu with {it}: no order of the sums is fixed on GPUs"),
-    excludes(REPRODUCIBLE, INNER_SIDES, "only data and pipeline ranks with {it}: others split the sums of a sample"),
+    excludes(
+        REPRODUCIBLE, INNER_SIDES, "only data, shard and pipeline ranks with {it}: others split the sums of a sample"
+    ),
     needs(REPRODUCIBLE, STREAM, "Samples with it, found {it}, which is another on each rank"),
     needs(
         REPRODUCIBLE,
         MORE_RANKS_THAN_PARTS,
         lambda run: (
-            f"a part for each data parallel rank, found {_data_ranks(run)} ranks for {run.options.parts} parts; start "
-            f"a run with {run.spelled('reproducible_parts', 1 << (_data_ranks(run) - 1).bit_length())}, or use fewer "
-            f"ranks"
+            f"a part for each data parallel rank, found {_sample_ranks(run)} ranks for {run.options.parts} parts; "
+            f"start a run with {run.spelled('reproducible_parts', 1 << (_sample_ranks(run) - 1).bit_length())}, or "
+            f"use fewer ranks"
         ),
     ),
     excludes(REPRODUCIBLE, UNORDERED_ALGORITHM, _in_tree_instead),

@@ -69,6 +69,7 @@ class Exchange(NamedTuple):
     keeps_gradients: bool = True
     takes_algorithm: bool = True
     keeps_values: bool = True
+    elementwise: bool = True  # it is ours, or says so; a function may hide that until it is made
 
     @classmethod
     def of(cls, making: Callable[..., Any], made: object = None) -> "Exchange":
@@ -84,6 +85,9 @@ class Exchange(NamedTuple):
             bool(getattr(known, "keeps_gradients", True)),
             "algorithm" in parameters or passes_on,
             bool(getattr(known, "keeps_values", True)),
+            (made is None and not isinstance(kind, type))
+            or known.__module__.startswith("mpitrain.")
+            or bool(getattr(known, "elementwise", False)),
         )
 
 
@@ -186,6 +190,8 @@ class Description:
 
     def given(self, name: str) -> str:
         """Return an option with the value that it has here, as the caller has written it."""
-        if self.caller == "program" and name in OF_THE_STRATEGY:
+        is_keyword = name in ("shard", "weights") and (self.options.is_hybrid or self.options.strategy != "sync")
+        is_keyword &= getattr(self.options, name) != getattr(Options, name)
+        if self.caller == "program" and name in OF_THE_STRATEGY and not is_keyword:
             return f"strategy={self.exchange.kind}"
         return self.spelled(name, getattr(self.options, name))

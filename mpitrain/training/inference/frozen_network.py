@@ -61,7 +61,7 @@ def placement_of(
             agreed=True,
         )
     shares = math.ceil(nbytes / max(1, USABLE * free))
-    sides = {side: size for side, size in trained_on.items() if side != "data" and size > 1}
+    sides = {side: size for side, size in trained_on.items() if side not in ("data", "shard") and size > 1}
     if asked is not None:
         sides = agreed(world, lambda: sides_of(asked))
     elif world.size % math.prod(sides.values()) or (shares <= 1 and "space" not in sides):

@@ -52,7 +52,8 @@ class HardwareChecks:
         self._compares_replicas = True
         self._compares_rates = trainer.description.caller == "program" and trainer.strategy.alike
         parts = [
-            (one.strategy, one.update.plain, getattr(one.strategy.feedback, "compressor", one)) for one in networks
+            (one.strategy._between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
+            for one in networks
         ]
         self._has_own_update = not all(is_built_in(type(part)) for some in parts for part in some)
         has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several

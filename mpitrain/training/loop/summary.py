@@ -55,7 +55,10 @@ def apart(trainer: BaseTrainer) -> float:
     own = to_host(trainer.strategy.masters).copy()
     with trainer.strategy.consensus():
         mean = to_host(trainer.strategy.masters)
-        distance = np.linalg.norm(np.subtract(own, mean, out=own)) / (np.linalg.norm(mean) or 1.0)
+        norms = np.array([np.linalg.norm(np.subtract(own, mean, out=own)), np.linalg.norm(mean)])
+    if trainer.strategy.part is not None:
+        norms = np.sqrt(trainer.strategy.world.allreduce(norms**2))
+    distance = norms[0] / (norms[1] or 1.0)
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
 
@@ -142,7 +145,7 @@ def summarise(
         "algorithm": trainer.strategy.algorithms,
         "algorithm_why": trainer.strategy.why if trainer.parts is None else "proved to sum in the fixed tree",
         "engine": trainer.strategy.engines if trainer.strategy.world.size > 1 else world.engine,
-        "strategy": type(trainer.strategy).__name__,
+        "strategy": type(trainer.strategy._between_replicas).__name__,
         "bytes_a_step": sum(one.strategy.nbytes for one in networks.values()),
         "exchanges": trainer.done // trainer.strategy.every,
         "replicas_alike": same,

@@ -14,7 +14,7 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
-from mpitrain.engines.agreement import agreed, first_text
+from mpitrain.engines.agreement import agreed, first_rank, first_text
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph
 from mpitrain.log import logger
@@ -33,15 +33,18 @@ from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of
+from mpitrain.parallel import SHARDED
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.frozen import FrozenWeights, Types, frozen_types
 from mpitrain.parallel.lockstep import Lockstep
-from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES, Mesh
+from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, Mesh, sharding_sides
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
 from mpitrain.parallel.sequence import check_subclasses
-from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.parallel.strategies.hybrid import Hybrid
+from mpitrain.parallel.strategies.shared_weights import SharedInGroup
+from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.parallel.update import GroupSettings, Update
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
@@ -96,6 +99,8 @@ class Ingredients(NamedTuple):
     decays: str = "all"
     slowdown: float = 1.0
     frozen: frozenset[str] | None = None
+    shard: str | None = None
+    weights: str = "own"
 
 
 class Assembly(NamedTuple):
@@ -179,28 +184,33 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
             agreed(world, lambda: rules.check(run))
             check_takes_graphs(model)
         partition = _partition(run, given, mesh, device, first.inputs, start.weights)
-        making = given.strategy
-        if options.reproducible:
-            learning = partition.whole.only(partition.whole.parameters.keys() - set(run.learners[0].frozen))
-            making = partial(making, **algorithm_for(making, mesh, learning))
+        making = _maker(run, given.strategy, mesh, partition)
         dtype = np.dtype(PRECISIONS[options.precision].dtype)
         types = frozen_types(partition.whole.only(set(run.learners[0].frozen)), start.weights, dtype)
         fields = activations_of(model, first.inputs, mesh, options, 0 if types else run.task.global_batch)
         strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types, fields)
-        run = _with_made(run, making, strategy)
+        run = _with_made(run, given.strategy, strategy)
         agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
-        sharded = not run.exchange.keeps_values
+        if not run.exchange.one_model and mesh.size(partition.replica_sides) > mesh.sides["data"]:
+            raise UsageError(
+                f"strategy={run.exchange.kind}: expected a class or a functools.partial on mesh {mesh}, with `alike` "
+                f"and `of_own_samples` as attributes of the class",
+                agreed=True,
+            )
+        sharded = not getattr(strategy, "keeps_values", True)
         frozen = FrozenWeights(mesh, partition, types, device, strategy.values.dtype, options.seed, sharded)
         kind = Replica if partition.slabs is None else SlabReplica
         replica = kind(partition, task_for(given.task, samples), strategy.values, device, frozen)
-        _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
+        _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), run)
     except InputMismatch as error:
         raise UsageError(f"the model does not take {name_of(samples)}: {error}", agreed=True) from error
     if world.rank == 0 and (name := drifting_algorithm(strategy)):
         logger.warning(
             "%s adds in different orders on its %d ranks, so their parameters will drift apart: expected an allreduce "
-            "for which `mpitrain prove` says `alike yes`; the training goes on", name, strategy.world.size,
-        )  # fmt: skip
+            "for which `mpitrain prove` says `alike yes`; the training goes on",
+            name,
+            strategy._between_replicas.world.size,
+        )
     if not run.own_step:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
     replica.counted_length = first.padded_length
@@ -220,6 +230,7 @@ def warn_without_integers(world: World, precision: str) -> None:
 
 def drifting_algorithm(strategy: Strategy) -> str:
     """Return the name of an allreduce that rounds differently on each rank, where replicas should stay identical."""
+    strategy = strategy._between_replicas
     used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike and strategy.world.size > 1]
     if not (sums := [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]):
         return ""
@@ -240,7 +251,7 @@ def _needs_probe(loss: Loss, options: Options, mesh: Mesh) -> bool:
 def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
     """Return the class of a run's passes. The rules let no run ask for two."""
     if run.options.reproducible:
-        return partial(ReproduciblePasses, algorithm=unwrapped(making)[1]["algorithm"])
+        return partial(ReproduciblePasses, making=making)
     if run.options.balance:
         return BalancedPasses
     return GraphedPasses if run.options.graphs else OwnPace if run.exchange.own_pace else Passes
@@ -288,7 +299,7 @@ def _with_made(run: Description, making: Callable[..., Strategy], strategy: Stra
     learner = run.learners[0]._replace(
         optimiser=Component(type(made).__name__, settings), repeated_passes=strategy.update.repeats_passes
     )
-    return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy))
+    return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy._between_replicas))
 
 
 def task_for(task: Task, samples: Any) -> Task:
@@ -323,7 +334,7 @@ def _partition(
     """Cut the network for this rank, and lay its parameters out for the device."""
     inputs = placed(find("cpu"), own_part(sample, mesh, first=True), np.dtype(np.float32))
     schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
-    partition = ModelPartition(given.model, mesh, schedule, inputs, device.xp.empty, frozen)
+    partition = ModelPartition(given.model, mesh, schedule, inputs, device.xp.empty, frozen, run.exchange.one_model)
     check_subclasses(given.model, sample, mesh["sequence"])
     if initial:
         partition.layout = partition.layout.starting(initial)
@@ -337,6 +348,35 @@ def _partition(
     return partition
 
 
+def _maker(
+    run: Description, asked: Callable[..., Strategy], mesh: Mesh, partition: ModelPartition
+) -> Callable[..., Strategy]:
+    """Return what makes the strategy: the `asked` one, or on a mesh with `shard` a `Hybrid` around it. Collective."""
+    options, whole = run.options, partition.whole
+
+    def in_order(making: Callable[..., Strategy], side: str) -> Any:
+        if not options.reproducible:
+            return making
+        learning = whole.only(whole.parameters.keys() - set(run.learners[0].frozen))
+        return partial(making, **algorithm_for(making, mesh, learning, side))
+
+    outer: Callable[..., Strategy] = in_order(asked, "data")
+    if mesh.sides["shard"] == 1:
+        return outer
+    group, is_shared = mesh[sharding_sides(mesh.sides["shard"])], options.weights == "shared"
+    if is_shared and (rank := first_rank(mesh.world, group.node_size < group.size)) is not None:
+        raise UsageError(
+            f"{run.given('weights')}: on mesh {mesh}, rank {rank} would share them with another node; expected a "
+            f"number of ranks on each node that is a multiple of {mesh.size(SIDES[2:])}",
+            agreed=True,
+        )
+    kind: Callable[..., Strategy] = SharedInGroup if is_shared else SHARDED[options.sharding]
+    inner = partial(kind, bucket_bytes=unwrapped(asked)[1].get("bucket_bytes", options.bucket_bytes))
+    dtype = PRECISIONS[options.precision].dtype
+    outer_dtype = dtype if options.reproducible else wide(dtype)  # the fixed tree rounds each of its sums
+    return partial(Hybrid, peers=mesh["data"], inner=in_order(inner, "shard"), outer=outer, outer_dtype=outer_dtype)
+
+
 def _strategy(
     options: Options,
     given: Ingredients,
@@ -348,9 +388,10 @@ def _strategy(
 ) -> Strategy:
     """Make the strategy, which makes the vectors and the optimiser."""
     precision = PRECISIONS[options.precision]
+    world = mesh[partition.replica_sides if partition.copying_sides else sharding_sides(mesh.sides["shard"])]
     updating = partial(
         Update,
-        world=mesh[REPLICAS],
+        world=world,
         partition=partition,
         optimiser=given.optimiser,
         decays=given.decays,
@@ -364,7 +405,7 @@ def _strategy(
         check_memory(
             mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0, frozen, fields
         )
-    strategy = given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
+    strategy = given.strategy(world, partition.layout, updating, seed=options.seed, dtype=precision.dtype)
     if not device.on_host and isinstance(strategy.values, np.ndarray):
         raise UsageError(
             f"device={device.name!r}: expected a world that has memory of this device, found one of the host; "
@@ -374,10 +415,12 @@ def _strategy(
     return strategy
 
 
-def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample: Inputs, recompute: bool) -> None:
+def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample: Inputs, run: Description) -> None:
     """Bind the layers to the strategy's vectors, and wrap them as the options and the strategy need it."""
-    partition = replica.partition
-    sides = tuple(side for side in SIDES if side != "pipeline" and not (side == "data" and strategy.of_own_samples))
+    partition, network = replica.partition, run.learners[0].network
+    joins_replicas = network.ranks > 1 or (network.sums_statistics and not run.options.reproducible)
+    are_apart = strategy.of_own_samples or (mesh.sides["shard"] > 1 and not joins_replicas)
+    sides = tuple(side for side in SIDES if side != "pipeline" and not (side == "data" and are_apart))
     replica.terms.has_modules = has_module(whole)
     if replica.terms.has_modules and mesh.size(sides) > 1:
         partition.lockstep = Lockstep(mesh[sides], mesh.world)
@@ -387,7 +430,7 @@ def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample
         replica.supervise(
             log=replica.terms.log, missed=replica.missed, warns=mesh.size(sides) == 1 or mesh[sides].rank == 0
         )
-    if recompute:
+    if run.options.recompute:
         replica.recompute()
     replica.forget_below_lowest()
     partition.stage.parts = [replica.frozen.asking(strategy.asking(part)) for part in partition.stage.parts]

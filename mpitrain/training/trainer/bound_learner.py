@@ -73,7 +73,9 @@ class BoundLearner:
         self.frozen = frozenset(self._run.learners[0].frozen)
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
-        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        self._vectors = {
+            name: getattr(self.strategy._between_replicas, name) for name in ("values", "gradients", "masters")
+        }
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
@@ -83,15 +85,17 @@ class BoundLearner:
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
         strategy, sharings = self.strategy, self.partition.sharings
-        self._unifies_always = every or not (is_built_in(type(strategy)) and is_built_in(type(self.update.plain)))
+        between = strategy._between_replicas
+        self._unifies_always = every or not (is_built_in(type(between)) and is_built_in(type(self.update.plain)))
         sums_norms = self.update._needs.norms and (strategy.part is not None or self.partition.group.size > 2)
-        if not (self._unifies_always or strategy.feedback or hasattr(strategy, "compressor")):
-            has_orders = (strategy.world.size > 2 or sums_norms) and not self.options.reproducible  # a + b is b + a
+        if not (self._unifies_always or strategy.feedback or hasattr(between, "compressor")):
+            has_orders = max(strategy.world.size, between.world.size) > 2 or sums_norms  # a + b is b + a
+            has_orders &= not self.options.reproducible
             algorithm = "" if sums_norms or not strategy.alike else strategy.algorithms
             sharings = misaligned(sharings, self.partition.layout, algorithm) if has_orders else []
         copies = self.copies(sharings) if sharings else None
         self._unifies_always |= sums_norms
-        self.update.copies = copies if strategy.alike else None
+        self.update.copies = copies if strategy.alike or (between is not strategy and strategy.world.size > 2) else None
         self._drifting = copies if self._unifies_always or not strategy.alike else None
 
     def copies(self, sharings: Sequence[Sharing]) -> Copies:
@@ -141,10 +145,11 @@ class BoundLearner:
 
     def check_vectors(self) -> None:
         """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them."""
+        strategy = self.strategy._between_replicas
         for name, vector in self._vectors.items():
-            if getattr(self.strategy, name) is not vector:
+            if getattr(strategy, name) is not vector:
                 raise UsageError(
-                    f"strategy {type(self.strategy).__name__}: self.{name} is another array now: expected a change in "
+                    f"strategy {type(strategy).__name__}: self.{name} is another array now: expected a change in "
                     f"place, as in self.{name}[...] = new"
                 )
 
@@ -190,6 +195,11 @@ class BoundLearner:
         buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
         for name, array in self.partition.whole.named_buffers(buffers).items():
             yield name, array.ravel()
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether each replica has masters for the same parameters as this rank. They may be a shard."""
+        return self.strategy.part is None or self.mesh.sides["shard"] > 1
 
     @property
     def learns(self) -> bool:

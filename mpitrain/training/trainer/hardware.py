@@ -37,7 +37,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import rows_of
 from mpitrain.ops.product_precision import Products
-from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
+from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, SIDES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened, is_array
@@ -154,15 +154,16 @@ class Comparisons:
         self.trainer = trainer
 
     def of_replicas(self) -> Dissent | None:
-        """Compare what all replicas hold alike. Sharded vectors, and models of their own, cannot be compared."""
-        if self.trainer.mesh.size(REPLICAS) == 1 or not self.trainer.strategy.alike:
+        """Compare what all replicas hold alike. A shard that exists once, or a model of its own, has no peer."""
+        sides = self.trainer.partition.replica_sides
+        if self.trainer.mesh.size(sides) == 1 or not self.trainer.strategy.alike:
             return None
-        return self._vote(REPLICAS, {0: hash_of(self._replicated())})
+        return self._vote(sides, {0: hash_of(self._replicated())})
 
     def _replicated(self) -> Iterator[Array]:
         for one in self.trainer._learners.values():
             strategy, frozen = one.strategy, one.replica.frozen
-            if strategy.part is None:
+            if one.is_replicated:
                 yield from map(one.device.xp.asarray, strategy.state().values())
             if is_array(strategy.values) and strategy.values is not strategy.masters:
                 yield strategy.values
@@ -194,7 +195,7 @@ class Comparisons:
             repeats += again is not None and not set(again.ranks).isdisjoint(found.ranks)
         is_named = _rank_in_job(world) in found.ranks
         if found.outvoted:  # the other ranks of its replica get the numbers of a wrong core
-            replica = self.trainer.mesh[tuple(side for side in SIDES if side != "data")]
+            replica = self.trainer.mesh[INSIDE]
             is_spoiled = first_rank(replica, is_named) is not None
             is_telling = first_rank(world, not is_steady and not is_spoiled) is None
         else:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -28,7 +29,7 @@ Group = TypeVar("Group")
 
 SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
 
-OBJECTS = ("device", "mesh", "groups", "decays", "slowdown")
+OBJECTS = ("device", "mesh", "groups", "decays", "slowdown", "shard", "weights")
 """The keywords that are `Ingredients`."""
 
 KEYWORDS = {*OBJECTS, *(name for name, declaration in OPTIONS.items() if declaration.keyword)}
@@ -61,6 +62,9 @@ class Parallelism:
 
     Attributes:
         mesh: A `Mesh`, or its sizes such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
+        shard: What the ranks divide, as --shard: "optimiser", "gradients" or "parameters". On a mesh with the dimension
+            `shard`, the ranks of each replica do so, and the strategy runs between the replicas.
+        weights: "shared" for one copy of the parameters in the memory of a node, as --weights.
         pipeline: The schedule of the pipeline's stages, such as "1f1b" or "gpipe".
         microbatches: Into how many parts each rank's samples are cut; their gradients are added.
         recompute: Keep only the input of each block for the backward, and compute the rest again.
@@ -72,6 +76,8 @@ class Parallelism:
     """
 
     mesh: Mesh | str | None = None
+    shard: str | None = None
+    weights: str = "own"
     pipeline: str = "1f1b"
     microbatches: int = 1
     recompute: bool = False
@@ -125,7 +131,7 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
         mesh=mesh if isinstance(mesh, Mesh) else None, groups=tuple(given.groups or ()), decays=given.decays or "all"
     )
     values = {name: _plain(value) for name, value in keywords.items() if name not in OBJECTS}
-    values |= _of_strategy(given.strategy) | {
+    values |= _of_strategy(given) | {
         "data": name_of(given.samples),
         "lr": None if callable(given.lr) else _plain(given.lr),
         "steps": values["steps"] or None,
@@ -139,8 +145,10 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
     }
     if not values["reproducible"] and values["reproducible_parts"] == PARTS:
         values["reproducible_parts"] = None
-    run = Description(caller="program", options=Options(**values), exchange=Exchange.of(given.strategy))
-    check_ranges(run)
+    options = Options(**values)
+    check_ranges(Description(caller="program", options=options))
+    given = given._replace(strategy=_placed(given.strategy, options))
+    run = Description(caller="program", options=options, exchange=Exchange.of(given.strategy))
     if mesh == AUTO:
         raise UsageError("mesh='auto': expected sizes such as 'data=2,tensor=2'; `mpitrain mesh` lists the fastest")
     if isinstance(given.device, str):
@@ -172,10 +180,24 @@ def _takes_two_arguments(function: Callable[..., Any]) -> bool:
     return True
 
 
-def _of_strategy(making: Callable[..., Any]) -> dict[str, Any]:
-    """Return the options of the command line that stand for a strategy."""
+def _placed(making: Callable[..., Any], options: Options) -> Callable[..., Any]:
+    """Return the class of the synchronous strategy that the options ask for, with its arguments; others unchanged."""
     kind, arguments = unwrapped(making)
-    found: dict[str, Any] = {"shard": next((shard for shard, one in SHARDED.items() if one is kind), None)}
+    wanted = SharedWeights if options.weights == "shared" else SHARDED[options.sharding]
+    wanted = SHARDED[None] if options.is_hybrid else wanted
+    if kind is wanted or kind not in (*SHARDED.values(), SharedWeights):
+        return making
+    taken = () if wanted is SharedWeights else ("algorithm", "bucket_bytes")
+    return partial(wanted, **{name: arguments[name] for name in taken if name in arguments})
+
+
+def _of_strategy(given: Ingredients) -> dict[str, Any]:
+    """Return the options of the command line that stand for a strategy, and for where it keeps the weights."""
+    kind, arguments = unwrapped(given.strategy)
+    shard = next((shard for shard, one in SHARDED.items() if one is kind), None)
+    if shard and given.shard not in (None, shard):
+        raise UsageError(f"shard={given.shard!r}: expected none with strategy={kind.__name__}, which says the same")
+    found: dict[str, Any] = {"shard": shard or given.shard, "weights": given.weights}
     if kind is SharedWeights:
         found["weights"] = "shared"
     elif kind not in SHARDED.values():

@@ -21,7 +21,7 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
 from mpitrain.parallel.gradients import GradientAccumulator
-from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh
+from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.robust import TrimmedMean
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
@@ -56,7 +56,7 @@ class Passes:
     def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy):
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
         self.world, self.partition = mesh.world, replica.partition
-        self.together = mesh[OWN_PARAMETERS] if strategy.of_own_samples else mesh.world
+        self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
         self.probe: CouplingProbe | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
@@ -124,7 +124,7 @@ class Passes:
         if self.probe is None and not self.replica.terms.has_modules:
             return {}
         alike = self.strategy.alike
-        everyone = self.world if alike else self.mesh[OWN_PARAMETERS]
+        everyone = self.world if alike else self.mesh[INSIDE]
         if self.probe is not None and samples > 1:
             probe, self.probe = self.probe, None
             probe.judge(self.mesh[OWN_SAMPLES if alike else OWN_SAMPLES[1:]], everyone, self.world)
@@ -181,13 +181,13 @@ class Passes:
         """
         if self.partition.complete:
             return exchanged
-        strategy = self.strategy
+        strategy, between = self.strategy, self.strategy._between_replicas
         summing = self.world if strategy.alike else self.together
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
         if math.isnan(loss):
             self.partition.stage.raise_fault(summing)
-        if isinstance(strategy, TrimmedMean):
-            loss, score = strategy._totals(self.together.allreduce(np.array([*map(float, self.own_sums)])))
+        if isinstance(between, TrimmedMean):
+            loss, score = between._totals(self.together.allreduce(np.array([*map(float, self.own_sums)])))
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
 

@@ -24,11 +24,13 @@ from mpitrain.log import logger
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.product_precision import Products
-from mpitrain.parallel import ShardedGradients, Strategy
+from mpitrain.parallel import Strategy
+from mpitrain.parallel.fixed_tree import homes_of, nested
 from mpitrain.parallel.footprint import unwrapped
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
+from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumulator
 from mpitrain.training.batches import Batches, PartBatches, Totals, sum_of_parts
@@ -67,12 +69,12 @@ def _arithmetic(precision: str) -> str:
     return instruction_set(precision == "fp64") + (", int16" if Products(precision).on_integers else "")
 
 
-def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout) -> dict[str, Any]:
+def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout, side: str = "data") -> dict[str, Any]:
     """Return the strategy's arguments for an algorithm that sums in the fixed tree: the one that it names, or the best.
 
     `layout` is that of the whole network: all stages of a pipeline need the same tree. Collective.
     """
-    (kind, options), world = unwrapped(strategy), mesh["data"]
+    (kind, options), world = unwrapped(strategy), mesh[side]
     collective, asked = kind.collectives[0], options.get("algorithm", "auto")
     if asked != "auto":
         tree_of([_found(collective, asked)], world, kind, asked)
@@ -124,16 +126,24 @@ def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> "Tr
     return trees.pop()
 
 
+def _tree_of_strategy(strategy: Strategy, making: Callable[..., Strategy]) -> "Tree":
+    """Return the tree in which a strategy adds the gradients of its ranks."""
+    found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
+    # A stage on which nothing learns has no plans, but it must have the same parts as the others.
+    found = found or [_found(strategy.collectives[0], unwrapped(making)[1]["algorithm"])]
+    return tree_of(found, strategy.world, type(strategy), strategy.algorithms)
+
+
 class ReproduciblePasses(Passes):
     """Passes over the parts of each step: their gradients, their losses, and what they add to the running statistics.
 
-    The strategy sums by this `algorithm`. `turns` say which parts this rank has.
+    `making` has made the strategy, with its algorithms. `turns` say which parts this rank has.
     """
 
     gradients: TreeAccumulator | ShardedTreeAccumulator
 
-    def __init__(self, *arguments: Any, algorithm: str):
-        self._algorithm = algorithm
+    def __init__(self, *arguments: Any, making: Callable[..., Strategy]):
+        self._making = making
         super().__init__(*arguments)
         self.turns, self._buffers = self.gradients.turns, self.replica.buffers
         self.instruction_set = _arithmetic(self.options.precision)
@@ -143,14 +153,17 @@ class ReproduciblePasses(Passes):
 
     def _accumulator(self) -> TreeAccumulator | ShardedTreeAccumulator:
         strategy, partition, parts = self.strategy, self.partition, self.options.parts or 1
-        found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
-        # A stage on which nothing learns has no plans, but it must have the same parts as the others.
-        found = found or [_found(strategy.collectives[0], self._algorithm)]
-        tree = tree_of(found, strategy.world, type(strategy), strategy.algorithms)
-        if isinstance(strategy, ShardedGradients):
-            return ShardedTreeAccumulator(partition, strategy, tree, parts)
+        if isinstance(strategy, Hybrid):
+            makers = unwrapped(self._making)[1]
+            inner = _tree_of_strategy(strategy.inner, makers["inner"])
+            outer = _tree_of_strategy(strategy.outer, makers["outer"])
+            home = homes_of(outer, range(parts))[self.mesh.at["data"]]
+        else:
+            inner, outer, home = _tree_of_strategy(strategy, self._making), 0, range(parts)
+        if not strategy.keeps_gradients:
+            return ShardedTreeAccumulator(partition, strategy, inner, parts, home)
         multiple = partition.stage.world.size if len(partition.stage.parts) > 1 else 1
-        return TreeAccumulator(partition, strategy, tree, parts, multiple)
+        return TreeAccumulator(partition, strategy, self.mesh[OWN_SAMPLES], nested(outer, inner), parts, multiple)
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         self._watch: RandomnessWatch | None = RandomnessWatch(self.replica.model, samples)
@@ -192,6 +205,6 @@ class ReproduciblePasses(Passes):
         """Move the running statistics by the mean of all parts, and sum their losses and scores. Collective."""
         exchanged = super().summed(exchanged)
         if self._buffers.size:
-            self._buffers += sum_of_parts(self.mesh["data"], self._moves, self.turns.parts, self._buffers.size)
+            self._buffers += sum_of_parts(self.mesh[OWN_SAMPLES], self._moves, self.turns.parts, self._buffers.size)
         loss_sum, score_sum = sum_of_parts(self.world, self._sums, self.turns.parts, 2).tolist()
         return exchanged._replace(loss_sum=loss_sum, score_sum=score_sum)

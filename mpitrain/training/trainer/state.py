@@ -13,6 +13,7 @@ What all replicas have alike is written once and read once: by the first of them
 each node if it is large (`portion_of`). They broadcast what they have read.
 """
 
+import json
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,7 +28,7 @@ from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
-from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
+from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
@@ -88,23 +89,24 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 
 
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
-    partition, strategy = learner.partition, learner.strategy
-    first, replica = learner.world.rank == 0, learner.mesh.place(REPLICAS)
+    strategy, replicas = learner.strategy, learner.mesh[learner.partition.replica_sides]
     state = _statistics(learner, statistics_differ)
     own = strategy.own_state()
     frozen = learner.replica.frozen
     state |= _first_held(learner, FROZEN, frozen.first_pieces())
-    common, number, count = strategy.state(), 0 if replica == 0 or strategy.part is not None else None, 1
-    if strategy.part is None and strategy.alike:
-        vectors = (array for array in common.values() if array.shape == strategy.masters.shape)
-        number, count = portion_of(learner.mesh[REPLICAS], sum(array.nbytes for array in vectors))
+    common, number, count = strategy.state(), 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
+    if learner.is_replicated and strategy.alike:
+        number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy._is_vector(one)))
+        if strategy.part is not None:  # all shards are cut into as many portions
+            number, count = json.loads(text_of(strategy.world, json.dumps([number, count])))
     if number is not None:
-        state |= _named(learner, common, first, number, count)
-    named = _named(learner, own, partition.first)
-    if not partition.first:
-        others = {name: array for name, array in own.items() if array.shape != strategy.masters.shape}
+        state |= _named(learner, common, learner.world.rank == 0, number, count)
+    is_first = not any(learner.mesh.at[side] for side in _sides_within(learner))
+    named = _named(learner, own, is_first)
+    if not is_first:
+        others = {name: array for name, array in own.items() if not strategy._is_vector(array)}
         named |= {f"{name}/{_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
-    return state | {f"{replica}:{name}": array for name, array in named.items()}
+    return state | {f"{replicas.rank}:{name}": array for name, array in named.items()}
 
 
 def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
@@ -131,12 +133,16 @@ def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
     return {f"{STATISTICS}/{name}": array for name, array in rows.items() if world.rank == 0}
 
 
+def _sides_within(learner: BoundLearner) -> list[str]:
+    """Return the sides along which ranks belong to one replica."""
+    return [side for side in SIDES if side not in learner.partition.replica_sides]
+
+
 def _place(learner: BoundLearner) -> str:
     """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
     at, sides = learner.mesh.at, learner.mesh.sides
-    return ",".join(
-        f"{side} {at[side]} of {sides[side]}" for side in OWN_PARAMETERS if side != "expert" or sides[side] > 1
-    )
+    named = (side for side in _sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
+    return ",".join(f"{side} {at[side]} of {sides[side]}" for side in named)
 
 
 def _named(
@@ -144,41 +150,39 @@ def _named(
 ) -> dict[str, Any]:
     """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so.
 
-    Of whole vectors it takes one of so many `portions`.
+    Of each vector it takes one of so many `portions`.
     """
-    strategy, found = learner.strategy, dict[str, Any]()
-    whole = slice(0, learner.partition.layout.count)
+    found = dict[str, Any]()
     for name, array in kept.items():
-        if array.shape == strategy.masters.shape and strategy.part is not None:
-            division = strategy._divided, strategy.world.rank, strategy.world.size
-            found |= _first_held(learner, name, _shares(learner, array, strategy.part, *division))
-        elif array.shape == strategy.masters.shape:
-            own = own_piece(whole, portion, portions)
-            found |= _first_held(learner, name, _shares(learner, array[own], Shard((own,)), [whole], portion, portions))
+        if learner.strategy._is_vector(array):
+            shares = _shares(learner, array, portion, portions)
+            found |= _first_held(learner, name, ((key, one._replace(array=to_host(one.array))) for key, one in shares))
         elif numbers:
             found[name] = np.array(to_host(array))
     return found
 
 
-def _shares(
-    learner: BoundLearner, own: Array, part: Shard, spans: Sequence[slice], number: int, count: int
-) -> Iterator[tuple[str, Piece]]:
-    """Yield the pieces of a vector's `part`, on the host. That is the share `number` of `count` of each of the `spans`.
+def _shares(learner: BoundLearner, own: Array, portion: int, portions: int) -> Iterator[tuple[str, Piece]]:
+    """Yield the pieces in one of so many `portions` of a vector like the masters.
 
     Each parameter gets a piece, if only an empty one, so that the files of all shares are of one kind.
     """
-    layout, own = learner.partition.layout, to_host(own)
-    held = dict(pieces(own, layout, part))
+    layout, strategy = learner.partition.layout, learner.strategy
+    spans, number, count = [slice(0, layout.count)], portion, portions
+    if strategy.part is not None:
+        spans, number, count = [*strategy._divided], strategy.world.rank * count + number, strategy.world.size * count
+    held = dict(pieces(own, layout, strategy.part))
     if count == 1 or not spans:
         yield from held.items()
         return
     for slot in (slot for slot in layout.slots if math.prod(slot.shape)):
         span = next(span for span in spans if span.stop > slot.offset)
-        piece = held.get(slot.name, Piece(own[:0], layout.parameters[slot.name].shape, slot.cut))
-        yield (
-            slot.name,
-            piece._replace(even=EvenShare(span.start - slot.offset, span.stop - slot.offset, number, count)),
-        )
+        even = EvenShare(span.start - slot.offset, span.stop - slot.offset, number, count)
+        piece = Piece(own[:0], layout.parameters[slot.name].shape, slot.cut, even=even)
+        if wanted := even.within(math.prod(slot.shape)):
+            array = held[slot.name].array[wanted.start - held[slot.name].start :][: len(wanted)]
+            piece = piece._replace(array=array, start=wanted.start)
+        yield slot.name, piece
 
 
 def _first_held(learner: BoundLearner, name: str, held: Iterable[tuple[str, Piece]]) -> dict[str, Any]:
@@ -236,14 +240,19 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[st
     learner.passes.continue_at(done)
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}
-    copies = [name for name, array in others_kept.items() if _is_copy(array, strategy.masters)]
+    copies = [
+        name for name, array in others_kept.items() if strategy._is_vector(kept[name]) and _is_copy(learner, array)
+    ]
     found = _read(learner, kept, sources)
     strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
     return {vector_of(key) for key in saved.keys} - {*found, *BESIDES}
 
 
-def _is_copy(array: np.ndarray, masters: Array) -> bool:
-    return array.shape == masters.shape and bool(array.any()) and np.array_equal(array, to_host(masters))
+def _is_copy(learner: BoundLearner, vector: np.ndarray) -> bool:
+    """Return whether a vector equals the masters, and is not all zeros. Collective for the shards of a replica."""
+    found = np.array([vector.any(), not np.array_equal(vector, to_host(learner.strategy.masters))], np.int32)
+    has_numbers, differs = learner.strategy.world.allreduce(found) if learner.mesh.sides["shard"] > 1 else found
+    return bool(has_numbers and not differs)
 
 
 def _saved_buffers(learner: BoundLearner, saved: SavedState) -> list[SavedArray]:
@@ -324,16 +333,16 @@ def _sources(
 
     `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
     """
-    strategy, mesh, found = learner.strategy, learner.mesh, {}
+    mesh, sides, found = learner.mesh, learner.partition.replica_sides, {}
     for name, like in kept.items():
         replicas = saved.replicas(key for key in saved.keys if key.partition("/")[0] == EACH + name)
-        is_own = name in own and len(replicas) == mesh.size(REPLICAS) == replicas[-1] + 1
+        is_own = name in own and len(replicas) == mesh.size(sides) == replicas[-1] + 1
         places = [(name, 0)] if any(key.partition("/")[0] == name for key in saved.keys) else []
-        places += [(EACH + name, one) for one in ([mesh.place(REPLICAS)] if is_own else replicas.tolist())]
-        if like.shape == strategy.masters.shape:
+        places += [(EACH + name, one) for one in ([mesh.place(sides)] if is_own else replicas.tolist())]
+        if learner.strategy._is_vector(like):
             if places:
                 arrays = _saved_parameters(learner, places, like, saved)
-                found[name] = Source(arrays, alike=not is_own and strategy.part is None)
+                found[name] = Source(arrays, alike=not is_own and learner.is_replicated)
             continue
         here = [(f"{key}/{_place(learner)}", replica) for key, replica in places]
         places = here if any(key in saved.keys for key, _ in here) else places
@@ -370,25 +379,29 @@ def _saved_parameters(
 
 def _read(learner: BoundLearner, kept: Mapping[str, Array], sources: Mapping[str, Source]) -> dict[str, Array]:
     """Return the arrays of the `sources`, read block by block, and where possible into those `kept`. Collective."""
-    strategy, layout, replicas = learner.strategy, learner.partition.layout, learner.mesh[REPLICAS]
+    strategy, layout, replicas = (
+        learner.strategy,
+        learner.partition.layout,
+        learner.mesh[learner.partition.replica_sides],
+    )
     found = {name: _buffer(learner, name, kept[name]) for name in sources}
     common = repr([(name, found[name].shape, found[name].dtype) for name, one in sources.items() if one.alike])
     if first_rank(replicas, common != text_of(replicas, common)) is not None:  # a strategy keeps other arrays on some
         sources = {name: source._replace(alike=False) for name, source in sources.items()}
     vectors = [name for name, source in sources.items() if source.alike and "" not in source.arrays]
     number, count = portion_of(replicas, sum(found[name].nbytes for name in vectors))
-    portions = [own_piece(slice(0, layout.count), one, count) for one in range(count)]
+    portions = [own_piece(slice(0, len(strategy.masters)), one, count) for one in range(count)]
 
     def read() -> None:
         for name, (arrays, alike) in sources.items():
-            vector, part = found[name], strategy.part
+            vector, part = found[name], strategy.part or Shard((slice(0, layout.count),))
             if "" in arrays:
                 if replicas.rank == 0 or not alike:
                     vector[...] = np.asarray(arrays[""])
                 continue
             if alike:
                 portion = slice(0, 0) if number is None else portions[number]
-                vector, part = vector[portion], Shard((portion,))
+                vector, part = vector[portion], part.portion(portion)
             for parameter, piece in pieces(vector, layout, part):
                 read_part(arrays[parameter], piece.array, piece.cut, piece.start)
 
@@ -405,7 +418,7 @@ def _read(learner: BoundLearner, kept: Mapping[str, Array], sources: Mapping[str
 
 def _buffer(learner: BoundLearner, name: str, like: Array) -> Array:
     """Return the array into which to read one that the strategy keeps: that itself, if it is this rank's alone."""
-    if like.shape != learner.strategy.masters.shape:
+    if not learner.strategy._is_vector(like):
         return np.empty(like.shape, like.dtype)
     in_place = like is learner.strategy.masters or name.startswith(OF_THE_UPDATE)
     return like if in_place else namespace(like).zeros(like.shape, like.dtype)

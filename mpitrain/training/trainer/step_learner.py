@@ -120,6 +120,7 @@ class StepLearner(BoundLearner):
             frozen=frozenset(joined(name, one) for one in frozen),
         )
         own = replace(own, groups=[one._replace(patterns=_below(name, one.patterns)) for one in own.groups])
+        keywords = keywords if self.learns else {**keywords, "shard": None, "weights": "own"}
         run, given = agreed(world, lambda: translated(given, {**keywords, **vars(own)}))
         super().__init__(world, replace(run, own_step=True), given)
 
