@@ -43,8 +43,7 @@ from mpitrain.models import pretrained, save_pretrained
 from mpitrain.nn.cost import counting
 from mpitrain.nn.layer import Call
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.strategies.buckets import cut_buckets
-from mpitrain.parallel.strategies.sharded import rooms, staying
+from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 
 MIB = 1 << 20
 PROMISE = 1.25

@@ -20,7 +20,7 @@ from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool
 from mpitrain.nn.cost import counting, owned
 from mpitrain.outputs import check_outputs
-from mpitrain.parallel.strategies.sharded import BucketBuffers
+from mpitrain.parallel.strategies.buckets import BucketBuffers
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole

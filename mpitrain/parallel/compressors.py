@@ -16,9 +16,11 @@ import numpy as np
 
 from mpitrain.array import Array, assign, namespace, to_host
 from mpitrain.nn.layout import Layout
+from mpitrain.ops.cast import cast, widened
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.matmul import matmul, reproducible_product
+from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.world import World
 
 ROW = 4
@@ -104,7 +106,7 @@ def without_later_copies(vector: Array, layout: Layout) -> Array:
 
 
 class Half(Compressor):
-    """Rounded to a half type, which is also how they are summed."""
+    """Rounded to a half type, which is also how few ranks sum them. Of many, each sums a block in float32."""
 
     kind = "bfloat16"
 
@@ -122,7 +124,12 @@ class Half(Compressor):
     def mean(self, world: World, vector: Array) -> Array:
         sent = vector.astype(self.kind)
         vector -= sent.astype(np.float32)
-        return world.allreduce(sent, "mean").astype(np.float32)
+        if sum_type(sent.dtype, world.size) == sent.dtype:
+            return world.allreduce(sent, "mean").astype(np.float32)
+        blocks = namespace(sent).zeros((world.size, -(-sent.size // world.size)), sent.dtype)
+        blocks.reshape(-1)[: sent.size] = sent
+        cast(widened(world.alltoall(blocks)).reshape(blocks.shape).mean(axis=0), blocks[world.rank])
+        return widened(world.allgather(blocks).reshape(-1)[: sent.size])
 
     def nbytes(self, ranks: int) -> float:
         return 2 * (ranks - 1) / ranks * 2 * self.layout.count

@@ -18,9 +18,9 @@ import numpy as np
 
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
-from mpitrain.parallel.strategies.buckets import cut_buckets
+from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.sharded import ShardedOptimiser, rooms, staying
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 

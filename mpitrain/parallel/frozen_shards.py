@@ -23,8 +23,8 @@ from mpitrain.memory import ALIGNMENT
 from mpitrain.nn.container import Sequential, Wrapper, joined, leaves, owners_of, with_layers
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.strategies.buckets import Bucket
-from mpitrain.parallel.strategies.sharded import GatherOnUse, Place, Prefetcher, own_piece, rooms
+from mpitrain.parallel.strategies.buckets import Bucket, Place, rooms
+from mpitrain.parallel.strategies.sharded import GatherOnUse, Prefetcher, own_piece
 from mpitrain.world import Work, World
 
 Blocks = Mapping[str, Sequence[str]]

@@ -16,6 +16,7 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.ops.cast import converted
 from mpitrain.parallel.copies import Sharing
 from mpitrain.parallel.expert import expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
@@ -26,6 +27,7 @@ from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.parallel.sequence import check_divisible
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
+from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.world import Event, World
 
 
@@ -150,9 +152,8 @@ class ModelPartition:
                 stages.allreduce(gradients[shared[name]])
         for world, names in self._summing:
             if spans := [slot.span for slot in slots if slot.name in names]:
-                together = world.allreduce(
-                    namespace(gradients[spans[0]]).concatenate([gradients[span] for span in spans])
-                )
+                together = namespace(gradients[spans[0]]).concatenate([gradients[span] for span in spans])
+                together = world.allreduce(converted(together, sum_type(together.dtype, world.size)))
                 for span in spans:
                     gradients[span][...] = together[: span.stop - span.start]
                     together = together[span.stop - span.start :]

@@ -18,8 +18,7 @@ from mpitrain.parallel.frozen_shards import Division
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, SIDES
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.parallel.pipeline_timeline import Costs, stage_ends
-from mpitrain.parallel.strategies.buckets import cut_buckets
-from mpitrain.parallel.strategies.sharded import rooms, staying
+from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.machine import Group, Machine, Price
 from mpitrain.planning.stages import Cuts, Row, Stage

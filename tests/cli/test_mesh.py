@@ -16,7 +16,7 @@ from mpitrain.models import CLASSES, mlp
 from mpitrain.optim import Adam
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint
-from mpitrain.parallel.strategies.sharded import BucketBuffers
+from mpitrain.parallel.strategies.buckets import BucketBuffers
 from mpitrain.training.trainer import Trainer
 
 POINTS = np.random.default_rng(0).standard_normal((40, 64)).astype(np.float32)

@@ -17,7 +17,7 @@ from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED, partition
 from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.strategies import strategy
-from mpitrain.parallel.strategies.sharded import BucketBuffers
+from mpitrain.parallel.strategies.buckets import BucketBuffers
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.summary import digest
 from mpitrain.training.store import checkpoint, rank_files

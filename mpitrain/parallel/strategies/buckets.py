@@ -7,13 +7,18 @@ along with the first bucket:
                          bucket 0         bucket 1              2       each goes out once backward is past it
 """
 
-from collections.abc import Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import to_host
+from mpitrain.array import Array, to_host
+from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy, wide
+from mpitrain.parallel.wide_sums import WidenedSum, sum_type
 from mpitrain.world import Plan, Work
 
 HEADER = 16
@@ -38,6 +43,68 @@ def cut_buckets(units: Mapping[str, slice], bucket_bytes: int, itemsize: int) ->
     return buckets
 
 
+LINE = 32
+"""Elements that fill whole cache lines in any type. A bucket begins at a multiple of them in its buffer."""
+
+
+class Place(NamedTuple):
+    """The buffer in which a bucket lies, and its range there."""
+
+    room: int
+    span: slice
+
+    def overlaps(self, other: "Place") -> bool:
+        """Return whether two buckets have memory in common."""
+        return self.room == other.room and self.span.start < other.span.stop and other.span.start < self.span.stop
+
+
+def rooms(buckets: Sequence[Bucket], stay: set[int]) -> tuple[list[Place], dict[int, int]]:
+    """Return the place of each bucket, and the length of each buffer; see `BucketBuffers`."""
+    sizes = [span.stop - span.start for span, _ in buckets]
+    turns = {number: -(-size // LINE) * LINE for number, size in enumerate(sizes) if number not in stay}
+    lengths = {0: max(map(sum, pairwise([0, *turns.values()])))} if turns else {}
+    places = {number: Place(1 + number, slice(0, sizes[number])) for number in sorted(stay)}
+    lengths |= {room: span.stop for room, span in places.values()}
+    for turn, (number, length) in enumerate(turns.items()):
+        start = lengths[0] - length if turn % 2 else 0
+        places[number] = Place(0, slice(start, start + sizes[number]))
+    return [places[number] for number in range(len(buckets))], lengths
+
+
+def staying(layout: Layout, buckets: Sequence[Bucket]) -> set[int]:
+    """Buckets with parameters that layers far from each other use."""
+    tied = [slot.offset for slot in layout.slots if slot.name in layout.tied]
+    return {n for n, (span, _) in enumerate(buckets) if any(span.start <= at < span.stop for at in tied)}
+
+
+class BucketBuffers:
+    """A flat vector with double buffering: only two neighbouring buckets have memory, and those that must stay.
+
+    bucket   0  1  2  3  4        `stay`: 4
+    buffer   A  A  A  A  B
+
+    Buckets take the beginning and the end of A in turns, so it is only as long as the largest pair of neighbours.
+    """
+
+    def __init__(self, empty: Callable[[int, np.dtype], Array], buckets: Sequence[Bucket], stay: set[int], dtype: Any):
+        self.dtype, self.starts = np.dtype(dtype), [bucket.span.start for bucket in buckets]
+        self.shape = (buckets[-1].span.stop if buckets else 0,)
+        self.places, lengths = rooms(buckets, stay)
+        self.rooms = {room: empty(length, self.dtype) for room, length in lengths.items()}
+        for memory in self.rooms.values():
+            memory[...] = 0
+
+    @property
+    def nbytes(self) -> int:
+        return sum(memory.nbytes for memory in self.rooms.values())
+
+    def __getitem__(self, span: slice) -> Array:
+        """A range within a bucket."""
+        number = bisect_right(self.starts, span.start) - 1
+        start, place = self.starts[number], self.places[number]
+        return self.rooms[place.room][place.span][span.start - start : span.stop - start]
+
+
 class BucketedStrategy(Strategy):
     """Gradient bucketing: sum the gradients over all ranks, bucket by bucket, while the backward still runs."""
 
@@ -58,11 +125,21 @@ class BucketedStrategy(Strategy):
             self._header_plan = world.plan("allreduce", self.header, op="sum")
             messages = [self.gradients[bucket.span] for bucket in buckets]
         self.header[...] = 0
-        self.plans = [world.plan(self.collectives[0], message, algorithm=algorithm) for message in messages]
+        self.plans = self._plans_for(messages, algorithm, dtype)
         self._under_way: list[Work] = []
         self._header_work: Work | None = None
         self.overlapped = 0.0
         self._in_header = NOTHING
+
+    def _plans_for(self, messages: Sequence[Array], algorithm: str, dtype: np.dtype) -> list[Any]:
+        """Return a plan for each bucket. If they sum in a wider type, two of them have a buffer at a time."""
+        plan = partial(self.world.plan, self.collectives[0], algorithm=algorithm)
+        if (summed := sum_type(dtype, self.world.size, algorithm)) == dtype:
+            return list(map(plan, messages))
+        buffers, plans = BucketBuffers(self.world.empty, self.buckets, set(), summed), list[WidenedSum]()
+        for (span, _), message in zip(self.buckets, messages, strict=True):
+            plans.append(WidenedSum(plan(buffers[span]), message, buffers[span], plans[-2:-1]))
+        return plans
 
     def explain(self) -> str:
         """Return a line for each bucket: what runs, why, and what is next best."""

@@ -21,8 +21,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
-from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -35,13 +34,10 @@ from mpitrain.nn.modules.outline import Inlined, divided_modules, with_condition
 from mpitrain.ops.cast import add_up, cast
 from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, drawn
-from mpitrain.parallel.strategies.buckets import Bucket, BucketedStrategy, cut_buckets
+from mpitrain.parallel.strategies.buckets import Bucket, BucketBuffers, BucketedStrategy, Place, cut_buckets, staying
 from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
-
-LINE = 32
-"""Elements that fill whole cache lines in any type. A bucket begins at a multiple of them in its buffer."""
 
 
 class ShardedOptimiser(BucketedStrategy):
@@ -218,64 +214,6 @@ def _overlap(span: slice, other: slice) -> slice:
     """An empty one within `other`, where they have nothing in common."""
     start = min(max(span.start, other.start), other.stop)
     return slice(start, max(start, min(span.stop, other.stop)))
-
-
-class Place(NamedTuple):
-    """The buffer in which a bucket lies, and its range there."""
-
-    room: int
-    span: slice
-
-    def overlaps(self, other: "Place") -> bool:
-        """Return whether two buckets have memory in common."""
-        return self.room == other.room and self.span.start < other.span.stop and other.span.start < self.span.stop
-
-
-def rooms(buckets: Sequence[Bucket], stay: set[int]) -> tuple[list[Place], dict[int, int]]:
-    """Return the place of each bucket, and the length of each buffer; see `BucketBuffers`."""
-    sizes = [span.stop - span.start for span, _ in buckets]
-    turns = {number: -(-size // LINE) * LINE for number, size in enumerate(sizes) if number not in stay}
-    lengths = {0: max(map(sum, pairwise([0, *turns.values()])))} if turns else {}
-    places = {number: Place(1 + number, slice(0, sizes[number])) for number in sorted(stay)}
-    lengths |= {room: span.stop for room, span in places.values()}
-    for turn, (number, length) in enumerate(turns.items()):
-        start = lengths[0] - length if turn % 2 else 0
-        places[number] = Place(0, slice(start, start + sizes[number]))
-    return [places[number] for number in range(len(buckets))], lengths
-
-
-def staying(layout: Layout, buckets: Sequence[Bucket]) -> set[int]:
-    """Buckets with parameters that layers far from each other use."""
-    tied = [slot.offset for slot in layout.slots if slot.name in layout.tied]
-    return {n for n, (span, _) in enumerate(buckets) if any(span.start <= at < span.stop for at in tied)}
-
-
-class BucketBuffers:
-    """A flat vector with double buffering: only two neighbouring buckets have memory, and those that must stay.
-
-    bucket   0  1  2  3  4        `stay`: 4
-    buffer   A  A  A  A  B
-
-    Buckets take the beginning and the end of A in turns, so it is only as long as the largest pair of neighbours.
-    """
-
-    def __init__(self, empty: Callable[[int, np.dtype], Array], buckets: Sequence[Bucket], stay: set[int], dtype: Any):
-        self.dtype, self.starts = np.dtype(dtype), [bucket.span.start for bucket in buckets]
-        self.shape = (buckets[-1].span.stop if buckets else 0,)
-        self.places, lengths = rooms(buckets, stay)
-        self.rooms = {room: empty(length, self.dtype) for room, length in lengths.items()}
-        for memory in self.rooms.values():
-            memory[...] = 0
-
-    @property
-    def nbytes(self) -> int:
-        return sum(memory.nbytes for memory in self.rooms.values())
-
-    def __getitem__(self, span: slice) -> Array:
-        """A range within a bucket."""
-        number = bisect_right(self.starts, span.start) - 1
-        start, place = self.starts[number], self.places[number]
-        return self.rooms[place.room][place.span][span.start - start : span.stop - start]
 
 
 class ShardedGradients(ShardedOptimiser):

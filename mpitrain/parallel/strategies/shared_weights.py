@@ -23,11 +23,13 @@ from mpitrain.array import Array
 from mpitrain.memory import empty
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
+from mpitrain.ops.cast import converted
 from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser, gathered, own_piece
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
 from mpitrain.parallel.update import Update
+from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.world import World
 
 
@@ -98,9 +100,9 @@ class SharedWeights(Strategy):
         """The own part of everybody's gradients, in the order of ranks, into the own ones."""
         first, *others = (gradients[self._own] for gradients in self._everyones)
         own = self.summed()
-        scratch = empty((flat.tile_of(len(own)),), own.dtype)
+        scratch = empty((flat.tile_of(len(own)),), sum_type(own.dtype, self.world.size))
         for tile in flat.tiles(len(own)) if others else ():
-            total = first[tile]
+            total = converted(first[tile], scratch.dtype)
             for other in others:
                 total = np.add(total, other[tile], out=own[tile] if other is others[-1] else scratch[: len(total)])
         self.world.compute(flops=len(others) * len(own))
