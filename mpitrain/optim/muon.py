@@ -12,7 +12,8 @@ The factor gives X the size of AdamW's moves, so that one learning rate serves b
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -60,7 +61,8 @@ class Muon(AdamW):
             number from each rank's own part of a vector.
     """
 
-    _needs = Needs(weights=True, whole_matrices=True)
+    _needs = Needs(weights=True, owned_matrices=True)
+    _owners: Callable[..., Iterator[tuple[int, Array]]] | None = None
 
     def __init__(
         self,
@@ -82,21 +84,30 @@ class Muon(AdamW):
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         self.steps += 1
-        for number, matrix in enumerate(self.matrices):
-            self._move_matrix(matrix, number, gradients, lr, scale)
+        apply = self._owners or self._apply_here
+        for number, moved in apply(partial(self._nesterov, gradients, scale), orthogonal):
+            matrix = self.matrices[number]
+            value = self.values[matrix.own]
+            value *= 1 - lr * self.weight_decay
+            value -= (lr * 0.2 * math.sqrt(max(matrix.shape))) * moved
             if copy is not None:
                 copy[matrix.own] = self.values[matrix.own]
         for part, decayed in self.others:
             self.move(part, decayed, gradients, lr, scale, copy)
 
-    def _move_matrix(self, matrix: Matrix, number: int, gradients: Array, lr: float, scale: float | Array) -> None:
-        own, beta = matrix.own, self.values.dtype.type(self.momentum)
+    def _nesterov(self, gradients: Array, scale: float | Array, number: int) -> Array:
+        """Update the momentum of this rank's part of a matrix, and return its move."""
+        own, beta = self.matrices[number].own, self.values.dtype.type(self.momentum)
         slope = gradients[own].astype(self.values.dtype) * scale
         mean = self.mean[own]
         mean += (1 - beta) * (slope - mean)
-        move = slope + beta * (mean - slope)
-        whole = move if self.gathered is None else self.gathered(move, number)
-        moved = orthogonal(whole.reshape(matrix.shape)).ravel()[matrix.start :][: len(move)]
-        value = self.values[own]
-        value *= 1 - lr * self.weight_decay
-        value -= (lr * 0.2 * math.sqrt(max(matrix.shape))) * moved
+        return slope + beta * (mean - slope)
+
+    def _apply_here(
+        self, part_of: Callable[[int], Array], function: Callable[[Array], Array]
+    ) -> Iterator[tuple[int, Array]]:
+        """Yield the number of each matrix and this rank's part of a `function` of it, all computed on this rank."""
+        for number, matrix in enumerate(self.matrices):
+            part = part_of(number)
+            whole = part if self.gathered is None else self.gathered(part, number)
+            yield number, function(whole.reshape(matrix.shape)).ravel()[matrix.start :][: len(part)]

@@ -36,6 +36,8 @@ class Needs(NamedTuple):
         exact_norms: In a reproducible run, its attribute `whole` is set to a function that gathers a parameter.
         repeated_passes: The loss and the gradient of a step's batch at values of its choice. Its `search` is called
             in the place of `step`, and its attribute `_sum` is set to a function that sums inner products over ranks.
+        owned_matrices: As `whole_matrices`, but also on tensor ranks. If ranks hold parts of the matrices, its
+            attribute `_owners` is set to their `MatrixOwners`.
     """
 
     weights: bool = False
@@ -43,6 +45,7 @@ class Needs(NamedTuple):
     whole_matrices: bool = False
     exact_norms: bool = False
     repeated_passes: bool = False
+    owned_matrices: bool = False
 
 
 def needs_of(making: Callable[..., "Optimiser"]) -> Needs:

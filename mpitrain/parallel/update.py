@@ -14,6 +14,7 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
 from mpitrain.engines.cores import check_same_products
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.layout import Slot
@@ -24,6 +25,7 @@ from mpitrain.optim.lbfgs import Evaluate, Searched
 from mpitrain.optim.muon import Matrix
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.copies import Copies
+from mpitrain.parallel.matrix_owners import MatrixOwners
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
@@ -88,7 +90,7 @@ class Update:
                 for own, some, span in self._segments(settings)
             ]
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
-        if self._needs.whole_matrices:
+        if self._needs.whole_matrices or self._needs.owned_matrices:
             check_same_products(self._peers or world, f"the optimiser {type(self.plain).__name__}", namespace(values))
         self.repeats_passes = getattr(self.plain, "_needs", self._needs).repeated_passes
         if self.repeats_passes:
@@ -132,10 +134,15 @@ class Update:
             options["reduce"] = partial(self._summed, held)
         if needs.weights and (decays == "weights" or needs.norms):
             options["weights"] = [self._own(slot.span, span.start) for slot in weights]
-        if needs.whole_matrices:
-            options |= self._matrices(weights, span.start)
+        if needs.whole_matrices or needs.owned_matrices:
+            options |= self._matrices(self._hidden(weights), span.start)
         whole = span == slice(0, len(self._values))
         made = optimiser(self._values if whole else self._values[span], **options)
+        if needs.owned_matrices and options["matrices"] and (self.part is not None or self.group is not None):
+            shards = SoloWorld() if self.part is None else self.world
+            matrices = [self._partition.layout.parameters[slot.name] for slot in self._hidden(weights)]
+            lengths = [one.own.stop - one.own.start for one in options["matrices"]]
+            vars(made)["_owners"] = MatrixOwners(shards, self._partition.group, matrices, lengths)
         if self._reproducible and "reduce" in options:
             if not getattr(made, "_needs", needs).exact_norms:
                 raise UsageError(
@@ -152,17 +159,21 @@ class Update:
         vector[self._own(slots[number].span)] = own
         return self._gathered(vector, slots[number].span)
 
-    def _matrices(self, weights: Sequence[Slot], start: int) -> dict[str, Any]:
-        """Return the arguments for the hidden matrices among `weights`: not embeddings, nor the last layer."""
-        partition, part = self._partition, self.part
+    def _hidden(self, weights: Sequence[Slot]) -> list[Slot]:
+        """Return the hidden matrices among `weights`: not embeddings, nor the last layer."""
+        partition = self._partition
         last = partition.whole.slots[0].unit if partition.whole.slots else ""
-        slots = [s for s in weights if s.unit != last and s.name.rpartition(".")[0] not in partition.embeddings]
-        matrices = []
+        return [s for s in weights if s.unit != last and s.name.rpartition(".")[0] not in partition.embeddings]
+
+    def _matrices(self, slots: Sequence[Slot], start: int) -> dict[str, Any]:
+        """Return the arguments by which an optimiser whose values begin at `start` knows these matrices."""
+        part, matrices = self.part, []
         for slot in slots:
             first = 0
             if part is not None:
                 first = next((max(0, p.start - slot.offset) for p in part.pieces if p.stop > slot.offset), 0)
-            matrices.append(Matrix(self._own(slot.span, start), first, (slot.shape[0], math.prod(slot.shape[1:]))))
+            shape = self._partition.layout.parameters[slot.name].shape
+            matrices.append(Matrix(self._own(slot.span, start), first, (shape[0], math.prod(shape[1:]))))
         return {"matrices": matrices} | ({} if part is None else {"gathered": partial(self._whole, slots)})
 
     def _summed(self, held: np.ndarray, sums: Array) -> Array:

@@ -242,7 +242,7 @@ SUMMED_STATISTICS = Trait(
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
-WHOLE_MATRICES = _optimiser_with("whole_matrices", "an optimiser that needs whole matrices, such as `muon`")
+WHOLE_MATRICES = _optimiser_with("whole_matrices", "a custom optimiser that takes `matrices`")
 LINE_SEARCH = _optimiser_with("repeated_passes", "`--optimiser lbfgs`")
 CLIP = given("clip")
 GROUPS = Trait("parameter groups", None, lambda run: any(one.groups for one in run.learners), lambda run: "groups=")
