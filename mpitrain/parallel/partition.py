@@ -12,7 +12,6 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, box_shape, boxes
 from mpitrain.nn.container import copied, leaves
-from mpitrain.nn.cost import cost
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
@@ -37,7 +36,7 @@ class ModelPartition:
     `model` is that part, and `whole` the layout of the whole network. The part's parameters lie in two vectors:
     `layout` has those that learn, and is all that a strategy sees; `frozen` has the others. Collective to make.
 
-    `inputs` are a sample, on which to count what each layer costs: stages are to take equally long. `empty` gives
+    `costs` returns the operations of each layer of the first level: stages are to take equally long. `empty` gives
     memory for what travels between them.
 
     Replicas lie along the `replica_sides`. Unless they have `one_model` or are sharded, the strategy does not sum over
@@ -49,7 +48,7 @@ class ModelPartition:
         model: Layer,
         mesh: Mesh,
         pipeline: str,
-        inputs: Any,
+        costs: Callable[[], Mapping[str, float]],
         empty: Callable[..., Array],
         frozen: Collection[str] = (),
         one_model: bool = True,
@@ -67,7 +66,7 @@ class ModelPartition:
         try:
             if self.ring is not None:  # before it gets a part of the inputs
                 check_divisible(model)
-            flops = costs(model, inputs) if stages.size > 1 else {}
+            flops = costs() if stages.size > 1 else {}
             model, cutting = cut(model, flops, groups, stages.size, entry.parts)
         except UsageError as error:
             other = nearest(mesh.sides, meshes(mesh.world.size), partial(fits, model, parts=entry.parts))
@@ -231,12 +230,3 @@ def fits(model: Layer, sides: Mapping[str, int], parts: int = 1) -> bool:
     except UsageError:
         return False
     return True
-
-
-def costs(model: Layer, inputs: Any) -> dict[str, float]:
-    """Floating-point operations of each layer, for a sample on the host: a device may have no room for all of it."""
-    model = copied(model)
-    layout = Layout.of(model)
-    vector = np.zeros(layout.count, np.float32)  # of which nothing is written, so that it takes no memory
-    layout.bind(model, vector, vector)
-    return dict(cost(model, inputs).layers)

@@ -23,7 +23,7 @@ from mpitrain.parallel.frozen_shards import Division, frozen_blocks
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline import PipelineSplit
 from mpitrain.planning.job import Job, Sides
-from mpitrain.planning.survey import survey, takes_slabs
+from mpitrain.planning.survey import survey, takes_slabs, top_flops
 from mpitrain.planning.work import BUSIEST, Gradients, Work, slab_share, work_of
 from mpitrain.tape.traced import flattened
 
@@ -99,10 +99,7 @@ class Cuts:
         self.normalises = any(isinstance(layer, SyncBatchNorm) for layer in self._layers.values())
         self._recomputed = set(recomputed_blocks(job.network))
         self.nested = bool(self._recomputed)
-        self.flops: dict[str, float] = {}
-        for seen in self.surveyed:
-            name = seen.path.partition(".")[0]
-            self.flops[name] = self.flops.get(name, 0.0) + seen.flops + seen.fixed_flops
+        self.flops = top_flops(self.surveyed)
         self._length = next((seen.y_shape[1] for seen in self.surveyed if len(seen.y_shape) > 1), 0)
         self._inner, self._rows, self._stages = cache(self._cut), cache(self._make_rows), cache(self._make_stages)
         self._divisible, self._divisions = cache(self._takes_sequence), cache(self._divide)

@@ -9,16 +9,21 @@ field it gets a thin slab, if it takes one, since the whole may fit into no memo
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.engines.agreement import from_rank_0
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
+from mpitrain.generators import put_back
 from mpitrain.nn.container import copied, descendants, leaves, mark_frozen
 from mpitrain.nn.cost import (
+    InputMismatch,
     arrays_of,
+    cost,
     explicit_layers,
     try_forward,
     watching,
@@ -30,10 +35,12 @@ from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
+from mpitrain.nn.notes import rebind
 from mpitrain.parallel.space.layers import on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.tape.tape import Step
 from mpitrain.tape.traced import flattened, is_array, mapped, plain
+from mpitrain.world import World
 
 LARGE_FIELD, SLAB_ROWS = 1 << 20, 16
 """Numbers in a sample from which only a slab is surveyed, and the least rows of that."""
@@ -108,6 +115,42 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
         taken, flops = sum(map(size, arrays_of(x))), by_path[path].flops(*shapes)
         layers.append(Surveyed(path, *shapes, taken, size(y), fresh, kept, flops))
     return layers
+
+
+def top_flops(surveyed: Iterable[Surveyed]) -> dict[str, float]:
+    """Return the operations of one sample's forward in each layer of the first level."""
+    flops: dict[str, float] = {}
+    for seen in surveyed:
+        name = seen.path.partition(".")[0]
+        flops[name] = flops.get(name, 0.0) + float(seen.flops + seen.fixed_flops)
+    return flops
+
+
+def stage_costs(network: Layer, sample: Any, stages: World) -> dict[str, float]:
+    """Return the `top_flops` by which a pipeline is balanced, without memory for the parameters. Collective.
+
+    Modules need a real `sample`, and so does a custom layer that fails on a batch of none. Then only the first of the
+    `stages` computes it.
+    """
+
+    def count() -> dict[str, float] | str:
+        if not _has_modules(network):
+            with suppress(Exception):  # if the empty batch is not the cause, the error comes again below
+                return top_flops(survey(network, sample, 4))
+        own = copied(network)
+        layout = Layout.of(own)
+        largest = np.zeros(max((math.prod(slot.shape) for slot in layout.slots), default=0), np.float32)
+        zeros = {slot.name: largest[: math.prod(slot.shape)].reshape(slot.shape) for slot in layout.slots}
+        layout.initialise_buffers(running := np.empty(layout.buffer_count, np.float32))
+        rebind(own, zeros, zeros, layout.named_buffers(running))
+        try:
+            return dict(cost(own, sample).layers)
+        except InputMismatch as error:
+            return str(error)
+
+    if isinstance(found := from_rank_0(stages, put_back()(count)), str):
+        raise InputMismatch(found)
+    return dict(found)
 
 
 def takes_slabs(network: Layer, inputs: Any) -> bool:

@@ -5,6 +5,7 @@ So it has no gradients, a half type stays as it is stored, the ranks of a node s
 
 import math
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,7 @@ from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
 from mpitrain.parallel.sequence import check_subclasses
+from mpitrain.planning.survey import stage_costs
 from mpitrain.sizes import format_size
 from mpitrain.training.trainer.capacity import USABLE, memory_for_each_rank
 from mpitrain.training.trainer.prediction import Inference
@@ -115,7 +117,8 @@ def _frozen_replica(
 ) -> Replica:
     names = {one.name for one in model.parameters()}
     first = placed(find("cpu"), own_part(example, mesh, first=True), FLOAT32)
-    partition = ModelPartition(model, mesh, "1f1b", first, device.xp.empty, names)
+    costs = partial(stage_costs, model, first, mesh["pipeline"])
+    partition = ModelPartition(model, mesh, "1f1b", costs, device.xp.empty, names)
     check_subclasses(model, example, mesh["sequence"])
     partition.layout = partition.layout.starting(weights)  # which has only the buffers
     partition.frozen = partition.frozen.starting({name: unconverted(weights[name]) for name in names})

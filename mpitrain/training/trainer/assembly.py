@@ -46,6 +46,7 @@ from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.parallel.update import GroupSettings, Update
+from mpitrain.planning.survey import stage_costs
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
 from mpitrain.training.description import rules
@@ -334,7 +335,8 @@ def _partition(
     """Cut the network for this rank, and lay its parameters out for the device."""
     inputs = placed(find("cpu"), own_part(sample, mesh, first=True), np.dtype(np.float32))
     schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
-    partition = ModelPartition(given.model, mesh, schedule, inputs, device.xp.empty, frozen, run.exchange.one_model)
+    costs = partial(stage_costs, given.model, inputs, mesh["pipeline"])
+    partition = ModelPartition(given.model, mesh, schedule, costs, device.xp.empty, frozen, run.exchange.one_model)
     check_subclasses(given.model, sample, mesh["sequence"])
     if initial:
         partition.layout = partition.layout.starting(initial)
