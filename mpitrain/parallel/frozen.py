@@ -280,11 +280,17 @@ class FrozenWeights:
             self._gathers.close()
 
     def __getitem__(self, span: slice) -> np.ndarray:
-        """Return a range of the vector in full precision. It must lie within one parameter. Collective if divided."""
+        return self.read(span, to_all=True)
+
+    def read(self, span: slice, to_all: bool) -> np.ndarray:
+        """Return a range of the vector in full precision. It must lie within one parameter. Collective if divided.
+
+        Unless it goes `to_all`, only the first of the ranks that divide it gets any numbers.
+        """
         slot = self.layout.slots[bisect_right(self.layout.slots, span.start, key=lambda slot: slot.offset) - 1]
         span = slice(span.start - slot.offset, span.stop - slot.offset)
         if self._gathers is not None and slot.name in self._starts:
-            return converted(self._gathers.read(slot.name, span), wide_type(self._dtype))
+            return converted(self._gathers.read(slot.name, span, to_all), wide_type(self._dtype))
         return converted(self._arrays[slot.name][span], wide_type(self._dtype))
 
     def pieces(self) -> Iterator[tuple[str, Piece]]:

@@ -173,13 +173,16 @@ class NodeGathers:
             works.append(self._firsts.start_allgather(whole.view(f"u{whole.itemsize}")))
         return works
 
-    def read(self, name: str, span: slice) -> np.ndarray:
-        """Return a copy of a range of a flat matrix. Collective."""
+    def read(self, name: str, span: slice, to_all: bool) -> np.ndarray:
+        """Return a copy of a range of a flat matrix, `to_all` or to the first rank. Collective."""
         shard = self._shards[name]
         own = self.division.part(self.division.divided[name] // shard.itemsize, self.node)
         start, stop = max(own.start, span.start), min(own.stop, span.stop)
         given = shard[start - own.start : stop - own.start] if self.is_first and start < stop else shard[:0]
         counts = rows(self._replicas, np.array([given.nbytes]))[:, 0].tolist()
+        if not to_all:
+            every = self._replicas.gather(given.view(np.uint8), counts=counts)
+            return shard[:0] if every is None else every.view(shard.dtype)
         found = np.empty(span.stop - span.start, shard.dtype)
         found[start - span.start :][: given.size] = given
         self._replicas.allgather(found.view(np.uint8), counts)

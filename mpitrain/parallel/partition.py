@@ -55,6 +55,9 @@ class ModelPartition:
     ):
         self.replica_sides = REPLICAS if one_model and mesh.sides["shard"] == 1 else ("data",)
         self.copying_sides = () if one_model or mesh.sides["shard"] > 1 else ("sequence", "space")
+        self._leads = not any(
+            mesh.at[side] for side in REPLICAS if side not in self.copying_sides
+        )  # has the first shard
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
         groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
         self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
@@ -158,18 +161,19 @@ class ModelPartition:
                     together = together[span.stop - span.start :]
 
     def blocks(
-        self, own: Array, of: Callable[[slice], Array], frozen: Any, but: Collection[str] = ()
+        self, own: Array, of: Callable[[slice], Array], frozen: Any, but: Collection[str] = (), to_all: bool = True
     ) -> Iterator[tuple[str, np.ndarray]]:
         """Yield the parameters of the whole network, `but` for some, in order. Collective, to the end.
 
         Each comes with its name, in flat blocks on the host, which may be views of the vectors. `own` is this rank's
         vector of those that learn, of which `of` gives a range of the layout. `frozen` gives those of the others.
+        Unless they go `to_all`, only rank 0 of the mesh gets them.
         """
         offsets = {slot.name: slot.offset for slot in (*self.layout.slots, *self.frozen.slots)}
 
-        def held(name: str, span: slice) -> Array:
+        def held(name: str, span: slice | range) -> Array:
             span = slice(offsets[name] + span.start, offsets[name] + span.stop)
-            return namespace(own).asarray(frozen[span]) if name in self.frozen.parameters else of(span)
+            return namespace(own).asarray(frozen.read(span, to_all)) if name in self.frozen.parameters else of(span)
 
         for name, _, shape, *_ in (slot for slot in self.whole.slots if slot.name not in but):
             span = slice(0, 0)
@@ -178,9 +182,13 @@ class ModelPartition:
             for box in boxes(shape, 0, math.prod(shape), BLOCK):
                 span = slice(span.stop, span.stop + math.prod(box_shape(box)))
                 if self.owners is None:
-                    yield name, to_host(held(name, span))
+                    block = held(name, span)
                 else:
-                    yield name, self.owners.block(name, box, span, partial(held, name), own).ravel()
+                    _, part = self.owners.ranges(name, span).get(self.owners.world.rank, (None, range(0)))
+                    block = held(name, part) if part else own[:0]
+                    block = self.owners.block(name, box, span, block, to_all) if to_all or self._leads else None
+                if to_all or (self._leads and self.first):
+                    yield name, to_host(block).ravel()
 
     def gathered_buffers(self, own: Array) -> Array:
         """The same for buffers, of which each stage has its own. Collective."""

@@ -6,7 +6,7 @@ parameter.
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from math import prod
 from typing import Any, NamedTuple
@@ -264,22 +264,34 @@ class ParameterOwners:
         self.shares = {name: 1 / having[name].count(tuple(cut)) for name, cut in own.items()}
         self.first = {name: self._holders[name][tuple(cut)] == world.rank for name, cut in own.items()}
 
-    def block(self, name: str, box: Box, span: slice, own: Callable[[slice], Array], like: Array) -> np.ndarray:
+    def block(self, name: str, box: Box, span: slice, own: Array, to_all: bool) -> np.ndarray | None:
         """Return a box of a whole parameter on the host; it is the range `span` of the flattened one. Collective.
 
-        `own` gives a range of what this rank has of the parameter, in the type of `like`.
+        `own` has this rank's `ranges` of it. Unless it goes `to_all`, only rank 0 gets it, and the others None.
         """
-        shape, lengths, held = self.whole.parameters[name].shape, [0] * self.world.size, {}
-        for row, rank in self._holders[name].items():
-            cut = None if row == UNCUT else Cut(*row)
-            start, stop = (held_before(cut, shape, index) for index in (span.start, span.stop))
-            held[rank], lengths[rank] = (cut, start), stop - start
-        every, rank = namespace(like).empty(sum(lengths), like.dtype), self.world.rank
+        held, shape = self.ranges(name, span), self.whole.parameters[name].shape
+        lengths = [len(held[rank][1]) if rank in held else 0 for rank in range(self.world.size)]
         starts = np.cumsum([0, *lengths]).tolist()
-        if lengths[rank]:
-            every[starts[rank] : starts[rank + 1]] = own(slice(held[rank][1], held[rank][1] + lengths[rank]))
-        every = to_host(self.world.allgather(every, lengths))
-        return Joined([Piece(every[starts[one] : starts[one + 1]], shape, *held[one]) for one in held]).read(box)
+        if to_all:
+            every = namespace(own).empty(starts[-1], own.dtype)
+            every[starts[self.world.rank] :][: len(own)] = own
+            self.world.allgather(every, lengths)
+        elif (every := self.world.gather(own, counts=lengths)) is None:
+            return None
+        every = to_host(every)
+        found = [
+            Piece(every[starts[rank] :][: len(part)], shape, cut, part.start) for rank, (cut, part) in held.items()
+        ]
+        return Joined(found).read(box)
+
+    def ranges(self, name: str, span: slice) -> dict[int, tuple[Cut | None, range]]:
+        """Return by its first holder each cut of a parameter, and the range of it that lies in a `span` of the whole."""
+        shape = self.whole.parameters[name].shape
+        cuts = {rank: None if row == UNCUT else Cut(*row) for row, rank in self._holders[name].items()}
+        return {
+            rank: (cut, range(held_before(cut, shape, span.start), held_before(cut, shape, span.stop)))
+            for rank, cut in cuts.items()
+        }
 
 
 def held_before(cut: Cut | None, shape: tuple[int, ...], index: int) -> int:

@@ -35,7 +35,7 @@ from mpitrain.ops.cast import add_up, cast
 from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import Bucket, BucketBuffers, BucketedStrategy, Place, cut_buckets, staying
-from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
+from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, sent, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
@@ -202,6 +202,16 @@ def gathered(world: World, own: Array, part: Shard, spans: Sequence[slice], span
             found[mine.start - inside.start : mine.stop - inside.start] = own[part.of(mine)]
             world.allgather(found, np.diff(borders.clip(inside.start, inside.stop)).tolist())
     return vector
+
+
+def gathered_on_first(strategy: Strategy, own: Array, span: slice) -> Array | None:
+    """Return a range within one parameter of a sharded vector on the strategy's rank 0; else None. Collective."""
+    world = strategy.world
+    if strategy.part is None or not strategy._divided:  # it is whole, or a custom strategy has divided it
+        return strategy.whole(own, span)
+    bucket = next(one for one in strategy._divided if one.stop > span.start)
+    borders = bucket.start + np.arange(world.size + 1) * (bucket.stop - bucket.start) // world.size
+    return world.gather(own[strategy.part.of(span)], counts=np.diff(borders.clip(span.start, span.stop)).tolist())
 
 
 def own_piece(span: slice, rank: int, size: int) -> slice:

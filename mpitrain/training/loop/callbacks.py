@@ -195,12 +195,12 @@ class KeepBest(Monitor):
         about = {**self._about, "loss": standing.loss}
 
         def write() -> None:
-            weights = trainer._weight_blocks(omitted_names(run._omitted))
+            weights = trainer._weight_blocks(omitted_names(run._omitted), to_all=False)
             try:
                 if run.world.rank == 0:
                     write_best(run.files.best, trainer._shapes, weights, about, run._omitted, run.files.write_or_keep)
             finally:
-                for _ in weights:  # all ranks gather them, also if the disk is full
+                for _ in weights:  # all ranks send their parts, also if the disk is full
                     pass
 
         agreed(run.world, write)

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import to_host
 from mpitrain.data.wording import counted
-from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_rank_0, rows
+from mpitrain.engines.agreement import TREE, different_texts, differs, first_rank, from_rank_0, rows, text_of
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.ops.product_precision import lack_of_integers
@@ -24,6 +24,7 @@ from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
+from mpitrain.training.trainer.hardware import hash_of
 
 if TYPE_CHECKING:
     from mpitrain.console import Console
@@ -36,18 +37,20 @@ WORTH_A_HINT = 0.15
 
 
 def digest(trainer: BaseTrainer) -> str:
-    """SHA-256 of the parameters, as 64 hexadecimal digits. Collective."""
+    """Return the SHA-256 of the first replica's parameters, which only rank 0 gathers. Collective."""
     found = hashlib.sha256()
     for learner in trainer._learners.values():
-        for _, block in learner.parameter_blocks():
+        for _, block in learner.parameter_blocks(to_all=False):
             found.update(block.data)
-    return found.hexdigest()
+    return text_of(trainer.world, found.hexdigest())
 
 
-def replicas_alike(trainer: BaseTrainer, known: str | None = None) -> bool:
-    """Return whether all ranks hold the same bits. `known`: this rank's `digest`. Collective."""
-    own = np.frombuffer(bytes.fromhex(known or digest(trainer)), np.uint8)
-    return first_rank(trainer.world, bool((trainer.world.bcast(own.copy(), algorithm=TREE) != own).any())) is None
+def replicas_alike(trainer: BaseTrainer) -> bool:
+    """Return whether all ranks that hold the same parameters have the same bits of them. Collective."""
+    arrays = [one.strategy.masters for one in trainer._learners.values() if one.is_replicated]
+    for frozen in (one.replica.frozen for one in trainer._learners.values()):
+        arrays += [] if frozen.is_divided else [piece.array for _, piece in frozen.pieces()]
+    return first_rank(trainer.world, differs(trainer.mesh[trainer.partition.replica_sides], hash_of(arrays))) is None
 
 
 def apart(trainer: BaseTrainer) -> float:
@@ -102,7 +105,7 @@ def summarise(
         own["loss_terms"] = list(held_out.terms)
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         found = digest(trainer)
-    same = replicas_alike(trainer, found)
+        same = replicas_alike(trainer)
     has_skipped = any(one.passes.has_skipped for one in trainer._learners.values())
     flops, skipping = world.allreduce(np.array([trainer.flops, has_skipped], np.float64), "mean").tolist()
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics

@@ -207,8 +207,8 @@ class BaseTrainer(ABC):
         """
         return join_blocks(self._weight_blocks(), self._shapes)
 
-    def _weight_blocks(self, but: Collection[str] = ()) -> Blocks:
-        """Yield the `weights` in blocks, `but` for some parameters. A subclass may have its own `consensus`."""
+    def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
+        """Yield the `weights` as `BoundLearner.weight_blocks` does. A subclass may have its own `consensus`."""
         with ExitStack() as stack:
             for learner in self._learners.values():
                 stack.enter_context(learner.statistics_kept())
@@ -218,7 +218,7 @@ class BaseTrainer(ABC):
                 stack.callback(setattr, self, "_gives_weights", False)
             stack.enter_context(BaseTrainer.consensus(self) if is_nested else self.consensus())
             for learner in self._learners.values():
-                yield from learner.weight_blocks(but)
+                yield from learner.weight_blocks(but, to_all)
 
     def gradients(self) -> dict[str, np.ndarray]:
         """Return the gradients of each model's last update by name, on the host. Frozen parameters have none."""

@@ -19,6 +19,7 @@ from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
+from mpitrain.parallel.strategies.sharded import gathered_on_first
 from mpitrain.rank_names import numbered
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_in, task_for
@@ -184,14 +185,18 @@ class BoundLearner:
         own = np.array([name in self.layout.parameters and name not in missed for name in names], np.int32)
         return [name for name, reached in zip(names, self.world.allreduce(own, "max"), strict=True) if not reached]
 
-    def parameter_blocks(self, own: Array | None = None, but: Collection[str] = ()) -> Blocks:
-        """Yield the parameters of the whole network, `but` for some, from a vector like `masters`."""
-        own = self.strategy.masters if own is None else own
-        return self.partition.blocks(own, partial(self.strategy.whole, own), self.replica.frozen, but)
+    def parameter_blocks(self, own: Array | None = None, but: Collection[str] = (), to_all: bool = True) -> Blocks:
+        """Yield the parameters, `but` for some, from a vector like `masters`: `to_all` ranks, or only to rank 0."""
+        strategy = self.strategy
+        own = strategy.masters if own is None else own
+        if not to_all and self.mesh.at["data"] and self.mesh.sides["shard"] > 1:  # the first replica has all
+            return iter(())
+        of = partial(strategy.whole, own) if to_all else partial(gathered_on_first, strategy, own)
+        return self.partition.blocks(own, of, self.replica.frozen, but, to_all)
 
-    def weight_blocks(self, but: Collection[str] = ()) -> Blocks:
+    def weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the parameters, `but` for some, and the buffers. Within `consensus`, they are those to evaluate."""
-        yield from self.parameter_blocks(but=but)
+        yield from self.parameter_blocks(but=but, to_all=to_all)
         buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
         for name, array in self.partition.whole.named_buffers(buffers).items():
             yield name, array.ravel()
