@@ -34,7 +34,8 @@ def draw(
     ----------
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
-        or pipeline; or sequence, for ring attention; or space, for the halos of a convolution.
+        or pipeline; or sequence, for ring attention; or space, for the halos of a convolution; or shard, for hybrid
+        sharding.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, my_ring.py:my_allreduce, or MSCCL's
         ring.xml. Several: ring,my_ring.py. Default: all.
@@ -58,8 +59,8 @@ def draw(
     if collective == "pipeline":
         draw_pipelines(algorithm, ranks_for([], ranks, 4), microbatches, html, code)
         return
-    if collective == "space":
-        draw_halos(ranks_for([], ranks, 4), algorithm, html)
+    if collective in ("space", "shard"):
+        draw_dimension(collective, ranks_for([], ranks, 4), algorithm, html)
         return
     from mpitrain.analysis.prove import applicable
 
@@ -135,14 +136,31 @@ def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path 
         write_page(html, films("pipelines", [pipeline(name, stages, microbatches) for name in names], code))
 
 
-def draw_halos(ranks: int, algorithm: str | None, html: Path | None) -> None:
-    """Print which rows space ranks hold and fetch."""
+def draw_dimension(name: str, ranks: int, algorithm: str | None, html: Path | None) -> None:
+    """Print what the ranks along the dimension space or shard of a mesh hold and exchange."""
     from mpitrain.parallel.space.picture import drawn
 
     if algorithm is not None or html is not None:
-        raise UsageError("draw space: expected no --algorithm and no --html; it prints one exchange, as text")
+        raise UsageError(f"draw {name}: expected no --algorithm and no --html; it prints one exchange, as text")
     check_ranks(ranks, 64)
-    print(drawn(ranks))
+    print(drawn(ranks) if name == "space" else drawn_groups(ranks))
+
+
+def drawn_groups(ranks: int) -> str:
+    """Return a table of who exchanges with whom in a step, for each mesh of `data` and `shard` on so many ranks."""
+    tables = []
+    for size in [size for size in range(2, ranks) if ranks % size == 0] or [ranks]:
+        lines = [f"--mesh data={ranks // size},shard={size}", " " * 12 + "".join(f"shard {n:<4}" for n in range(size))]
+        for first in range(0, ranks, size):
+            lines += [" " * 12 + "  |       " * size] * (first > 0)
+            lines.append(f"replica {first // size:<4}" + " = ".join(f"rank {first + n:<2}" for n in range(size)))
+        tables.append("\n".join(map(str.rstrip, lines)))
+    legend = (
+        f"hybrid sharding, {ranks} rank{'s' * (ranks > 1)}\n"
+        "  =   within a replica: a reduce-scatter of the gradients, and an allgather of the parameters\n"
+        "  |   between replicas, in between these two: the --strategy, on one shard"
+    )
+    return "\n\n".join([legend, *tables])
 
 
 def write_page(path: Path, text: str, option: str = "--html") -> None:

@@ -28,7 +28,7 @@ from mpitrain.models.published.hub import config_folder
 from mpitrain.models.published.source import Published
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.mesh import REPLICAS, sides_of
+from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.partition import cut
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
@@ -107,7 +107,7 @@ def mesh(
     survive
         Count the memory for the snapshots of run --survive, on several hosts.
     """
-    mesh, network, memory, shard = options.mesh, options.network, options.memory, options.shard
+    mesh, network, memory = options.mesh, options.network, options.memory
     sides = None if mesh in (None, AUTO) else Sides(**sides_of(str(mesh)))
     drawing = (network, memory, options.global_batch) == (None, None, None)
     if sides is not None and ranks is not None and not drawing:
@@ -126,7 +126,7 @@ def mesh(
     title, console = " ".join(filter(None, (options.model, options.size))), Console(highlight=False)
     if sides is not None:
         if drawing:
-            console.print(picture(title, planner, sides, None if shard == "none" else shard))
+            console.print(picture(title, planner, sides, options.sharding))
             return
         _held(planner, sides, 0, 0)  # says why, if the network cannot be cut so
         allows = planner.freedom.allows
@@ -236,8 +236,8 @@ def picture(title: str, planner: Planner, sides: Sides, shard: str | None) -> Gr
     """A row for each layer, a column for each rank, and there the part of the layer that the rank has, in percent."""
     kind = {None: "parameters", "parameters": "parameters", "gradients": "gradients and state", "optimiser": "state"}
     parts = {own: _held(planner, sides, *own) for own in product(range(sides.expert), range(sides.tensor))}
-    columns = [parts[expert, sharing][stage] for _, stage, expert, _, sharing, _ in product(*map(range, sides))]
-    found, share = Table(), 100 / (sides.size(REPLICAS) if shard else 1)
+    columns = [parts[expert, sharing][stage] for _, stage, _, expert, _, sharing, _ in product(*map(range, sides))]
+    found, share = Table(), 100 / (sides.size(sides.sharding) if shard else 1)
     found.add_column("rank", no_wrap=True)
     for rank in range(len(columns)):
         found.add_column(str(rank), justify="right")

@@ -7,6 +7,7 @@
     ShardedParameters    b + n / p        b + n / p        k n / p
 
 p: the data parallel ranks. b: the buckets that have memory at one time. n / p of the parameters are the masters.
+In a `Hybrid`, p is the ranks of one replica, and the outer strategy's vectors count as state.
 """
 
 import inspect
@@ -20,9 +21,11 @@ from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.parallel.strategies.data_parallel import DataParallel
+from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser
-from mpitrain.parallel.strategies.shared_weights import SharedWeights
+from mpitrain.parallel.strategies.shared_weights import SharedInGroup, SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.parallel.wide_sums import sum_type
 
 
 class Footprint(NamedTuple):
@@ -47,22 +50,34 @@ def footprint(
     not in the table above, this is a lower bound.
     """
     kind, options = unwrapped(strategy)
+    state += strategy_numbers(options.get("outer", strategy) if kind is Hybrid else strategy)
+    if is_hybrid := kind is Hybrid:
+        kind, options = unwrapped(options["inner"])
     count, own, size, master = layout.count, layout.count // ranks, np.dtype(dtype).itemsize, wide(dtype).itemsize
     whole, half = count * size, size < master
     if _is(kind, SharedWeights):  # one rank of the node has the parameters of all
         return Footprint(own * (size + half * master), whole, state * own * master, whole + own * size)
-    if not _is(kind, ShardedOptimiser):
-        parameters = whole + half * count * master
-        if _is(kind, DataParallel):
-            return Footprint(parameters, whole, state * count * master, parameters + whole)
-        return Footprint(parameters, whole, 0, parameters + whole)
-    usual = inspect.signature(ShardedOptimiser).parameters["bucket_bytes"].default
-    buckets = cut_buckets(layout.blocks, options.get("bucket_bytes", usual), size)
-    at_one_time = sum(rooms(buckets, staying(layout, buckets))[1].values()) * size
-    values, gradients = (whole if keeps else at_one_time for keeps in (kind.keeps_values, kind.keeps_gradients))
+    parameters = whole + half * count * master
+    if not (_is(kind, ShardedOptimiser) or _is(kind, DataParallel)):
+        is_known = _is(kind, Strategy) and kind.__module__.startswith("mpitrain.") and not kind.own_pace
+        return Footprint(parameters, whole, is_known * state * count * master, parameters + whole)
+    bucket_bytes = options.get("bucket_bytes", inspect.signature(DataParallel).parameters["bucket_bytes"].default)
+    buckets = cut_buckets(layout.units if kind.keeps_gradients else layout.blocks, bucket_bytes, size)
+    is_widened = sum_type(dtype, ranks, options.get("algorithm", "auto")).itemsize > size
+    buffers = sum(rooms(buckets, set())[1].values()) * master if is_widened else 0
+    if _is(kind, DataParallel):
+        return Footprint(parameters, whole + buffers, state * count * master, parameters + whole + buffers)
+    gradients = whole if kind.keeps_gradients else sum(rooms(buckets, staying(layout, buckets))[1].values()) * size
+    values = own * size if kind is SharedInGroup else whole if kind.keeps_values else gradients
     masters = own * (master + half * size - (size if kind.keeps_values and ranks == 1 else 0))
-    sums = 0 if kind.keeps_gradients else own * master
-    return Footprint(values + masters, gradients + sums, state * own * master, values + gradients)
+    sums = 0 if kind.keeps_gradients and not is_hybrid else own * master
+    return Footprint(values + masters, gradients + buffers + sums, state * own * master, values + gradients + buffers)
+
+
+def strategy_numbers(strategy: Callable[..., Strategy]) -> int:
+    """Return how many numbers a strategy keeps at least for each parameter, besides those of the optimiser."""
+    kind, options = unwrapped(strategy)
+    return getattr(kind, "_more_vectors", 0) + (options.get("compress") is not None)
 
 
 def snapshot_bytes(layout: Layout, ranks: int, state: int, dtype: Any, several_nodes: bool) -> int:

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, shown, sides_of
+from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, sharding_sides, shown, sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 
 
@@ -23,7 +23,8 @@ class Job:
         inputs: A batch of inputs, of which only the shapes and types are read.
         global_batch: The samples of a step.
         dtype: The type in which the network computes.
-        state: The numbers that the optimiser keeps for each parameter.
+        state: The numbers that the optimiser and the strategy keep for each parameter.
+        one_model: Whether all replicas have the same state.
         frozen: The names of the parameters that do not learn.
         published_type: The type in which its matrices are published, if they are going to be loaded.
         on_host: Whether the ranks compute on CPUs.
@@ -38,6 +39,7 @@ class Job:
     global_batch: int
     dtype: np.dtype[Any]
     state: int = 2
+    one_model: bool = True
     frozen: frozenset[str] = frozenset()
     published_type: np.dtype[Any] | None = None
     on_host: bool = True
@@ -45,6 +47,10 @@ class Job:
     algorithm: str = "auto"
     parts: int | None = None
     survives: str = ""
+
+    def algorithm_on(self, sides: "Sides") -> str:
+        """Return the algorithm of the ranks that shard, or could. With the side `shard`, the job's is for replicas."""
+        return "auto" if sides.shard > 1 else self.algorithm
 
     def most_samples(self, arrangement: "Arrangement") -> int:
         """Return the samples of the largest microbatch on the rank that has most."""
@@ -75,6 +81,11 @@ class Sides(NamedTuple):
     def size(self, sides: tuple[str, ...] = SIDES) -> int:
         """Return the number of ranks that differ only along these `sides`."""
         return math.prod(getattr(self, side) for side in sides)
+
+    @property
+    def sharding(self) -> tuple[str, ...]:
+        """The sides whose ranks divide what is sharded."""
+        return sharding_sides(self.shard)
 
     def __str__(self) -> str:
         return shown(self._asdict())

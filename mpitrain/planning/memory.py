@@ -19,6 +19,7 @@ from mpitrain.parallel.footprint import footprint, snapshot_bytes
 from mpitrain.parallel.frozen import needs_copy
 from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.parallel.pipeline_schedules import Backward, BackwardInput, BackwardWeights, Forward, named
+from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.machine import Machine
@@ -72,11 +73,10 @@ class Gauge:
         sides, shard, microbatches, recompute, pipeline = arrangement
         samples = self.cuts.job.most_samples(arrangement)
         keeping = Keeping(samples, recompute, gathers=shard == "parameters")
-        activations = self._all_activations(sides._replace(data=1), pipeline, microbatches, keeping)
+        activations = self._all_activations(sides._replace(data=1, shard=1), pipeline, microbatches, keeping)
         sums = microbatches if self.cuts.job.parts else min(2, microbatches)
-        vectors = self._all_vectors(
-            sides._replace(data=sides.size(REPLICAS), sequence=1, space=1), named(pipeline).parts, shard, sums
-        )
+        merged = sides._replace(**{sides.sharding[0]: sides.size(sides.sharding)}, sequence=1, space=1)
+        vectors = self._all_vectors(merged, named(pipeline).parts, shard, sums)
         frozen = self._all_frozen(sides, named(pipeline).parts, keeping.gathers)
         stages = zip(vectors, frozen, activations, strict=True)
         return max((Memory(own[0] + more, own[1], own[2], peak, own[3]) for own, more, peak in stages), key=sum)
@@ -88,7 +88,7 @@ class Gauge:
         def sharing(inner: tuple[str, ...]) -> int:
             return min(self._machine.group(sides, REPLICAS + inner).node_sizes) if cuts.nodes_share else 1
 
-        nodes = len(self._machine.group(sides, REPLICAS).node_sizes) if gathers and cuts.nodes_share else 1
+        nodes = len(self._machine.group(sides, sides.sharding).node_sizes) if gathers and cuts.nodes_share else 1
         division = cuts.division(sides, nodes)
         divided, buffer = ((), 0) if division is None else (division.divided, division.buffer)
         found = []
@@ -109,15 +109,18 @@ class Gauge:
         job, keeps_gradients = self.cuts.job, SHARDED[shard].keeps_gradients
         size, master = job.dtype.itemsize, wide(job.dtype).itemsize
         strategy: Callable[..., Strategy] = SHARDED[shard]
+        strategy = partial(strategy, bucket_bytes=job.bucket_bytes, algorithm=job.algorithm_on(sides))
+        if sides.shard > 1:
+            strategy = partial(Hybrid, inner=strategy, outer=SHARDED[None])
+        ranks = sides.size(sides.sharding)
+        saving = sides.size(REPLICAS) if job.one_model else sides.shard
         # Vectors of sums: one on each level of a reproducible run's tree, or one in float32 beside a half type.
         sums: float = (microbatches - 1).bit_length() if job.parts or (size < master and keeps_gradients) else 0
-        sums /= 1 if keeps_gradients else sides.data
+        sums /= 1 if keeps_gradients else ranks
         found: list[tuple[int, ...]] = []
         for stage in self.cuts.stages(sides, parts):
-            own = footprint(
-                stage.layout, sides.data, partial(strategy, bucket_bytes=job.bucket_bytes), job.state, job.dtype
-            )
-            kept = snapshot_bytes(stage.layout, sides.data, job.state, job.dtype, job.survives == "hosts")
+            own = footprint(stage.layout, ranks, strategy, job.state, job.dtype)
+            kept = snapshot_bytes(stage.layout, saving, job.state, job.dtype, job.survives == "hosts")
             gradients = own.gradients + round(sums * stage.layout.count) * master
             found.append((own.parameters, gradients, own.state, kept if job.survives and job.on_host else 0))
         return found

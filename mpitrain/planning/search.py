@@ -11,7 +11,7 @@ from itertools import product
 from typing import NamedTuple
 
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, meshes
+from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES, meshes
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.planning.machine import Machine
@@ -27,6 +27,7 @@ class Freedom:
     Attributes:
         allows: Says whether a mesh may be taken.
         shards: The values of --shard.
+        shards_replicas: Whether these may go across replicas, on a mesh without `shard`.
         recompute: The values of --recompute.
         pipelines: The schedules. GPipe is as slow as 1F1B and needs more memory, so it is tried only if asked for.
         microbatches: Returns the number of microbatches on a mesh; None if that is open.
@@ -34,9 +35,15 @@ class Freedom:
 
     allows: Callable[[Sides], bool] = lambda sides: True
     shards: tuple[str | None, ...] = tuple(SHARDED)
+    shards_replicas: bool = True
     recompute: tuple[bool, ...] = (False, True)
     pipelines: tuple[str, ...] = ("1f1b", "zero_bubble", "interleaved")
     microbatches: Callable[[Sides], int | None] = lambda sides: None
+
+    def shards_on(self, sides: Sides) -> list[str | None]:
+        """Return the values of --shard that go with a mesh."""
+        shards = [one for one in self.shards if sides.pipeline == 1 or SHARDED[one].keeps_gradients]
+        return [one for one in shards if (one if sides.shard > 1 else one is None or self.shards_replicas)]
 
 
 class Forecast(NamedTuple):
@@ -101,7 +108,7 @@ class Planner:
         (sides, shard, microbatches, recompute, pipeline), freedom = arrangement, self.freedom
         return (
             freedom.allows(sides)
-            and shard in freedom.shards
+            and shard in freedom.shards_on(sides)
             and freedom.microbatches(sides) in (None, microbatches)
             and recompute in freedom.recompute
             and (sides.pipeline == 1 or pipeline in freedom.pipelines)
@@ -118,13 +125,17 @@ class Planner:
     def arrangements(self, ranks: int, freedom: Freedom | None = None) -> Iterator[Arrangement]:
         """Yield all that suit the network. Meshes with ranks that get no sample are left out, if others suit."""
         freedom = freedom or self.freedom
-        suiting = [sides for mesh in meshes(ranks) if freedom.allows(sides := Sides(**mesh)) and self.cuts.suits(sides)]
-        if not any(SHARDED[shard].keeps_gradients for shard in freedom.shards):
-            suiting = [sides for sides in suiting if sides.pipeline == 1]
+
+        def suits(sides: Sides) -> bool:
+            return bool(freedom.shards_on(sides)) and freedom.allows(sides) and self.cuts.suits(sides)
+
+        every = [Sides(**mesh) for mesh in meshes(ranks)]
+        promising = filter(self._is_promising, every) if freedom.shards_replicas else ()
+        suiting = list(filter(suits, promising)) or list(filter(suits, every))
         busy = [sides for sides in suiting if sides.size(OWN_SAMPLES) <= self.job.global_batch]
         recompute = freedom.recompute if self.cuts.nested else freedom.recompute[:1]
         for sides in busy or suiting:
-            shards = [one for one in freedom.shards if sides.pipeline == 1 or SHARDED[one].keeps_gradients]
+            shards = freedom.shards_on(sides)
             for pipeline in freedom.pipelines if sides.pipeline > 1 else ("1f1b",):
                 parts = named(pipeline).parts
                 counts = [one for one in self._microbatches(sides, freedom) if parts == 1 or one % sides.pipeline == 0]
@@ -133,6 +144,10 @@ class Planner:
                         shards if sides.size(REPLICAS) > 1 else shards[:1], recompute, counts
                     ):
                         yield Arrangement(sides, shard, count, again, pipeline)
+
+    def _is_promising(self, sides: Sides) -> bool:
+        """Return False for a mesh with `shard`, unless it has several replicas whose groups each fill a node."""
+        return sides.shard == 1 or (sides.data > 1 and sides.size(SIDES[2:]) == self.machine.ranks_per_node)
 
     def _microbatches(self, sides: Sides, freedom: Freedom) -> list[int]:
         """Return the numbers of microbatches to try, ascending: for 1, 2, 4, ... samples in each, and all divisors."""
@@ -159,7 +174,14 @@ def _rounded(seconds: float) -> float:
 
 def _intricacy(arrangement: Arrangement) -> tuple[int, ...]:
     sides, shard, microbatches, recompute, pipeline = arrangement
-    return recompute, -sides.data, list(SHARDED).index(shard), microbatches, pipeline != "1f1b"
+    return (
+        recompute,
+        -sides.data * sides.shard,
+        sides.shard,
+        list(SHARDED).index(shard),
+        microbatches,
+        pipeline != "1f1b",
+    )
 
 
 def _order(forecast: Forecast) -> tuple[float, ...]:

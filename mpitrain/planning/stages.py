@@ -109,13 +109,15 @@ class Cuts:
         """Return whether the network can be cut for a mesh whose stages have so many `parts`."""
         if sides.sequence > 1 and not (self._divisible() and 2 * sides.sequence <= self._length):
             return False
-        if sides.space > 1 and not (sides.size(("data", "space")) == sides.size() and self._has_slabs_for(sides.space)):
+        if sides.space > 1 and not (
+            sides.size(("data", "shard", "space")) == sides.size() and self._has_slabs_for(sides.space)
+        ):
             return False
         return bool(self.stages(sides, parts))
 
     def rows(self, sides: Sides) -> Sequence[Row]:
         """Return all rows of the network on a rank of that mesh."""
-        return self._rows(sides._replace(data=1, pipeline=1))
+        return self._rows(sides._replace(data=1, pipeline=1, shard=1))
 
     def stages(self, sides: Sides, parts: int = 1) -> Sequence[Stage]:
         """Return the stages of that mesh; none if the network cannot be cut so."""

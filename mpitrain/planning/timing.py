@@ -4,7 +4,7 @@
 2. A pipeline's schedule says when each stage ends its last backward (`parallel/pipeline_timeline.py`).
 3. During that backward, buckets of gradients go out. With sharded gradients they do so for each microbatch, and the
    backward waits for the bucket before; sharded parameters are gathered one bucket ahead, and so are frozen ones
-   between nodes.
+   between nodes. With the side `shard`, each summed shard of the last microbatch goes on to the other replicas.
 4. All ranks wait for the last bucket, agree on the gradient's norm, update, and gather what they have sharded.
 """
 
@@ -15,10 +15,12 @@ from typing import NamedTuple
 from mpitrain.nn.layer import Transfer
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.frozen_shards import Division
-from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, SIDES
+from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, SIDES
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.parallel.pipeline_timeline import Costs, stage_ends
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
+from mpitrain.parallel.strategies.strategy import wide
+from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.machine import Group, Machine, Price
 from mpitrain.planning.stages import Cuts, Row, Stage
@@ -100,7 +102,7 @@ class Timer:
             self._play_last_backwards(arrangement, plays)
         else:
             plays[0].play_all()
-        agreeing: list[tuple[str, ...]] = [OWN_PARAMETERS, *[REPLICAS] * (arrangement.shard is not None)]
+        agreeing: list[tuple[str, ...]] = [OWN_PARAMETERS, *[sides.sharding] * (arrangement.shard is not None)]
         agreeing += [SIDES] * (sides.size(OWN_PARAMETERS) > 1)
         agreed = sum(self._price("allreduce", sides, along, 32).duration.seconds for along in agreeing)
         seconds = max(play.clock.now for play in plays) + agreed + max(play.update() for play in plays)
@@ -257,7 +259,9 @@ class StagePlay:
         self.stage, self._job, self._machine, self._arrangement = stage, timer.cuts.job, timer.machine, arrangement
         rows, layout = timer.cuts.rows(arrangement.sides), stage.layout
         self._rows = [(rows[number], passes[number]) for part in stage.parts for number in part]
-        self.replicas = self._group(REPLICAS)
+        self.replicas = self._group(arrangement.sides.sharding)
+        self._peers = self._group(("data",)) if arrangement.sides.shard > 1 else None
+        self._summed: list[float] = []  # when each bucket of this pass was summed within the replica
         self._strategy = SHARDED[arrangement.shard]
         self.clock = Clock(0.0, self._machine.progress(self.replicas))
         self.spent = total(
@@ -304,9 +308,11 @@ class StagePlay:
                 self._need(row, bucket, -1)
                 self._spend(passes.forward)
             self._backward(splits=False)
-            self.finish()
-        self.clock.now += max(0, count - 2) * (self.clock.now - before)
+            self._finish_pass()
+        others = max(0, count - 2) * (self.clock.now - before)
         self.sent += max(0, count - 2) * (self.sent - sent)
+        self._sum_between_replicas()
+        self.clock.now += others
 
     def sum_tied(self, met: float) -> None:
         """Sum the gradients that two stages have, once both have `met`."""
@@ -314,11 +320,32 @@ class StagePlay:
         self._block(self._machine.pair(self._arrangement.sides), self.stage.tied)
 
     def finish(self) -> None:
+        """Play what is left of the exchange after the last backward."""
+        self._finish_pass()
+        self._sum_between_replicas()
+
+    def _sum_between_replicas(self) -> None:
+        """Wait for the allreduce of each shard of the last pass. It began when the bucket after it had started."""
+        if self._peers is None or self._peers.size == 1 or not self._buckets:
+            return
+        overlaps = self._machine.progress(self._peers) == "thread" and len(self.replicas.node_sizes) == 1
+        free, nbytes = 0.0 if overlaps else self.clock.now, 0
+        for (span, _), ready in zip(self._buckets, self._summed, strict=True):
+            nbytes += (span.stop - span.start) * wide(self._job.dtype).itemsize // self.replicas.size
+            if nbytes >= self._job.bucket_bytes or span is self._buckets[-1].span:
+                price = self._machine.price("allreduce", self._peers, nbytes, self._job.algorithm)
+                free = max(free, ready) + price.duration.seconds
+                self.sent += price.sent
+                nbytes = 0
+        self.clock.now = max(self.clock.now, free)
+
+    def _finish_pass(self) -> None:
         """Start the buckets that are left, and wait for all."""
         while len(self._started) < len(self._buckets):
             self._start_bucket()
         for exchange in self._started:
             self.clock.wait(exchange)
+        self._summed = [*(self.clock.exchanges[one][0] for one in self._started[1:]), self.clock.now]
         self._started = []
 
     def update(self) -> float:
@@ -360,7 +387,7 @@ class StagePlay:
             if self._buckets[len(self._started)].last_unit not in units:
                 return
             self._start_bucket()
-            if not self._strategy.keeps_gradients and len(self._started) > 1:
+            if (self._peers or not self._strategy.keeps_gradients) and len(self._started) > 1:
                 self.clock.wait(self._started[-2])
 
     def _start_bucket(self) -> None:
@@ -416,8 +443,11 @@ class StagePlay:
 
     def _start(self, collective: str, bucket: int) -> int:
         span = self._buckets[bucket].span
-        nbytes = (span.stop - span.start) * self._job.dtype.itemsize
-        price = self._machine.price(collective, self.replicas, nbytes, self._job.algorithm)
+        algorithm, dtype = self._job.algorithm_on(self._arrangement.sides), self._job.dtype
+        if collective != "allgather" and not self._job.parts:
+            dtype = sum_type(dtype, self.replicas.size, algorithm)
+        nbytes = (span.stop - span.start) * dtype.itemsize
+        price = self._machine.price(collective, self.replicas, nbytes, algorithm)
         self.sent += price.sent
         self.clock.compute(self._machine.seconds(0.0, calls=WAIT_CALLS))
         return self.clock.start(price.duration, nbytes)

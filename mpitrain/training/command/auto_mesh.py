@@ -7,6 +7,7 @@ answer as long as it suits the ranks and the options. Else the planner is asked 
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -26,7 +27,7 @@ from mpitrain.nn.selection import frozen_parameters
 from mpitrain.ops.cast import is_half
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.footprint import state_numbers
+from mpitrain.parallel.footprint import state_numbers, strategy_numbers
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.sizes import parse_size
 from mpitrain.training.command.config import Config
@@ -69,7 +70,8 @@ def planner_for(
         inputs=inputs,
         global_batch=global_batch,
         dtype=PRECISIONS[config.precision].dtype,
-        state=state_numbers(optimiser) + (config.average > 0),
+        state=state_numbers(optimiser) + (config.average > 0) + strategy_numbers(config.making),
+        one_model=config.strategy_kind.alike,
         frozen=frozen_parameters(network, config.freeze or ()),
         published_type=_published_type(network) if config.takes_weights else None,
         on_host=config.device == "cpu",
@@ -106,11 +108,12 @@ def freedom_of(config: Config) -> "Freedom":
         return not any(rule.head in rules.OF_SIDES or rule.other in rules.OF_SIDES for rule in found)
 
     def microbatches(sides: Sides) -> int | None:
-        return config.microbatches if parts is None else math.ceil(parts / sides.data)
+        return config.microbatches if parts is None else math.ceil(parts / (sides.data * sides.shard))
 
     return Freedom(
         allows=allows,
         shards=tuple(_shards(config)),
+        shards_replicas=(config.strategy, config.compress) == ("sync", None),
         recompute=(True,) if config.recompute else usual.recompute,
         pipelines=usual.pipelines if config.pipeline is None else (config.pipeline,),
         microbatches=microbatches,
@@ -143,9 +146,11 @@ def choices(
     free = same = planner.freedom
     if planner.job.network.buffers():
         same = replace(same, microbatches=lambda sides: free.microbatches(sides) or 1)
-    if config.strategy != "sync" or config.compress is not None:
-        same = replace(same, allows=lambda sides: sides.data == ranks and free.allows(sides))
-    found = [] if same is free else planner.fastest(ranks, limit, count, same)
+    found = [] if same is free or not free.shards_replicas else planner.fastest(ranks, limit, count, same)
+    for replicas in () if free.shards_replicas else (one for one in range(ranks, 0, -1) if ranks % one == 0):
+        allows = partial(lambda data, sides: sides.data == data and free.allows(sides), replicas)
+        if found := planner.fastest(ranks, limit, count, replace(same, allows=allows)):
+            break
     if not (found := found or planner.fastest(ranks, limit, count)):
         raise UsageError(nothing_fits(planner, ranks, limit, limited_by))
     return found

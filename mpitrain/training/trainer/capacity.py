@@ -27,18 +27,20 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.optim import Optimiser
-from mpitrain.parallel import SHARDED
+from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.footprint import footprint, snapshot_bytes, state_numbers, unwrapped
 from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
-from mpitrain.parallel.mesh import REPLICAS, Mesh
+from mpitrain.parallel.mesh import REPLICAS, Mesh, sharding_sides, shown
 from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.planning.survey import survey
 from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
+from mpitrain.training.description.run import Exchange
 from mpitrain.world import World
 
 CHECKED_FROM = 1 << 21
@@ -80,9 +82,9 @@ class Activations(NamedTuple):
 
 def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, samples: int) -> Activations:
     """Return what a step of so many `samples` keeps of large fields; nothing where that is not known for sure."""
-    found = Activations(0, samples // mesh.sides["data"], options.parts or options.microbatches or 1)
+    found = Activations(0, samples // mesh.size(("data", "shard")), options.parts or options.microbatches or 1)
     numbers = sum(math.prod(one.shape) for one in flattened(sample)[0] if getattr(one, "ndim", 0) > 2)
-    is_plain = mesh.size(("data", "space")) == mesh.world.size and not (options.recompute or options.balance)
+    is_plain = mesh.size(("data", "shard", "space")) == mesh.world.size and not (options.recompute or options.balance)
     if not is_plain or found._replace(each=numbers).of_rank(1) < LARGE_FIELDS:
         return found._replace(samples=0)
     if not all(is_built_in(layer) for _, layer in descendants(network)):
@@ -217,7 +219,7 @@ def _needs(
     mesh: Mesh, partition: ModelPartition, strategy: Callable[..., Strategy], state: int, dtype: np.dtype, types: Types
 ) -> dict[str, Need]:
     """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
-    layout, ranks, master = partition.layout, mesh.size(REPLICAS), wide(dtype).itemsize
+    layout, ranks, master = partition.layout, mesh.size(sharding_sides(mesh.sides["shard"])), wide(dtype).itemsize
     nodes = node_among_replicas(mesh)[1] if types else 1
     blocks = frozen_blocks(partition.model, partition.frozen) if types else {}
     frozen = cache(partial(_frozen_need, mesh, partition, blocks, types, dtype))
@@ -226,19 +228,49 @@ def _needs(
     used, taken = arena.figures()
     attempt = current_attempt()
 
-    def need(strategy: Callable[..., Strategy], times: int = 1) -> Need:
-        found = footprint(layout, ranks * times, strategy, state, dtype)
+    outer = _half_of(strategy, "outer")
+    is_alike = getattr(unwrapped(outer)[0], "alike", True)
+
+    def need(strategy: Callable[..., Strategy], sharding: int = ranks, times: int = 1) -> Need:
+        found = footprint(layout, sharding, strategy, state, dtype)
         shared = found.exchanged if in_arena else 0
-        own = frozen(1 if getattr(unwrapped(strategy)[0], "keeps_values", True) else nodes * times)
-        kept = snapshot_bytes(layout, ranks * times, state, dtype, mesh.world.node_size < mesh.world.size)
+        own = frozen(1 if getattr(unwrapped(_half_of(strategy, "inner"))[0], "keeps_values", True) else nodes * times)
+        kept = snapshot_bytes(
+            layout,
+            mesh.size(REPLICAS) * times if is_alike else sharding,
+            state,
+            dtype,
+            mesh.world.node_size < mesh.world.size,
+        )
         kept = 0 if attempt is None else kept // min(2, attempt.number)  # after a failure, one is there already
         return Need(found.total - shared + own.private, max(0, shared - (taken - used)) + own.shared, kept)
 
     stages = ["optimiser"] if mesh.sides["pipeline"] > 1 else ["optimiser", "gradients", "parameters"]
-    needs = {"": need(strategy)} | {f"--shard {stage}": need(SHARDED[stage]) for stage in stages if ranks > 1}
-    for times in (2**power for power in range(1, 11)):
-        needs[f"-n {mesh.world.size * times} --shard {stages[-1]}"] = need(SHARDED[stages[-1]], times)
+    needs, more = {"": need(strategy)}, [2**power for power in range(1, 11)]
+    if unwrapped(strategy)[0] in (*SHARDED.values(), SharedWeights) or Exchange.of(outer).own_pace:
+        needs |= {f"--shard {stage}": need(SHARDED[stage]) for stage in stages if ranks > 1}
+        for times in more:
+            needs[f"-n {mesh.world.size * times} --shard {stages[-1]}"] = need(
+                SHARDED[stages[-1]], ranks * times, times
+            )
+    else:
+        hybrid = partial(Hybrid, inner=SHARDED[stages[-1]], outer=outer)
+        data, shard, within = mesh.sides["data"], mesh.sides["shard"], mesh.size(REPLICAS[1:])
+        for fewer in (one for one in range(1, data + 1) if data % one == 0 and shard * one > 1):
+            sides = shown({**mesh.sides, "data": data // fewer, "shard": shard * fewer})
+            needs[f"--mesh {sides} --shard {stages[-1]}"] = need(hybrid, within * fewer)
+        for times in more:
+            sides = shown({**mesh.sides, "shard": shard * times})
+            needs[f"-n {mesh.world.size * times} --mesh {sides} --shard {stages[-1]}"] = need(
+                hybrid, within * times, times
+            )
     return needs | {FEWER: Need(layout.count * each_frozen + frozen(1).private, frozen(1).shared)}
+
+
+def _half_of(strategy: Callable[..., Strategy], half: str) -> Any:
+    """Return what makes the "inner" or the "outer" strategy of a `Hybrid`. Any other strategy is both."""
+    kind, arguments = unwrapped(strategy)
+    return arguments[half] if kind is Hybrid else strategy
 
 
 def _frozen_need(
