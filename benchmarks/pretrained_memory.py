@@ -19,6 +19,9 @@ counts 1 / n for each. Of that, "frozen" is the largest block of shared memory. 
 what a node holds with --shard parameters, pretend nodes of two ranks with MPITRAIN_RANKS_PER_NODE=2.
 --at-size does that for Qwen3-0.6B's settings with random bfloat16 weights and SmolLM2's tokenizer: --lora 8 and
 recomputation on 2 ranks, with 512 tokens each. It writes 2.4 GB of temporary files.
+
+--largest trains all 596 million parameters of that model under --limit, of which it needs about 4,000 MiB: one rank is
+refused, four take three steps and a fourth on another mesh, and the result is exported. It writes 20 GB.
 """
 
 import argparse
@@ -183,6 +186,22 @@ def under_a_limit(limit: int, training: Sequence[object], folder: Path) -> bool:
     return ends[0].code == 2 and ends[1].code == 0 and ends[1].peak <= limit
 
 
+def at_the_largest(limit: int, training: Sequence[object], folder: Path) -> bool:
+    """Run the commands of --largest. Return True if the first is refused, and the others stay below the `limit`."""
+    run, new = folder / "run", (*training, "--optimiser", "adamw", "--steps", 3, "--keep", 1)
+    commands = {
+        "one rank": ("run", "-n", 1, *new, "--folder", folder / "refused"),
+        "shard=4": ("run", "-n", 4, *new, "--mesh", "shard=4", "--folder", run),
+        "shard=2,tensor=2": ("run", "-n", 4, "--resume", run, "--mesh", "shard=2,tensor=2", "--steps", 4),
+        "export": ("checkpoint", "export", run, "--layout", "transformers", "-o", folder / "exported"),
+    }
+    ends = []
+    for name, command in commands.items():
+        ends.append(ended := watched(*command, limit=limit))
+        print(f"{name}: exit code {ended.code}, peak {ended.peak / MIB:,.0f} MiB\n{ended.output}", flush=True)
+    return [one.code for one in ends] == [2, 0, 0, 0] and max(one.peak for one in ends) <= limit
+
+
 def proportional(processes: Sequence[int]) -> Counter[str]:
     """Return the sum of the processes' PSS in bytes: of each file of shared memory by its inode, and of the rest."""
     sums = Counter[str]()
@@ -239,15 +258,20 @@ def main() -> int:
     parser.add_argument("--limit", type=int, default=1024, help="MiB for each process in the last part; 0 skips it")
     parser.add_argument("--lora", type=int, help="measure runs with adapters of this rank")
     parser.add_argument("--at-size", action="store_true", help="measure LoRA on a random Qwen3-0.6B")
+    parser.add_argument("--largest", action="store_true", help="train all of a random Qwen3-0.6B under --limit")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if options.at_size:
             vars(options).update(model=write_qwen3(folder), lora=8, ranks=[2], batch=1, sequence=512)
+        if options.largest:
+            vars(options).update(model=write_qwen3(folder), sequence=32)
         write_text(folder / "words.txt", (20 if options.at_size else 50) * options.batch * options.sequence)
         (folder / "tiny.csv").write_text("x,y\n" + "".join(f"{x / 7},{'ab'[x % 2]}\n" for x in range(100)))
         training = ["--model", options.model, "--data", folder / "words.txt", "--progress", "none"]
         training += ["--batch", options.batch, "--sequence", options.sequence, *["--recompute"] * options.at_size]
+        if options.largest:
+            return int(not at_the_largest(options.limit * MIB, training, folder))
         if options.lora:
             with_adapters(options, training, folder)
             return 0

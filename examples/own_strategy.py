@@ -16,6 +16,7 @@ from mpitrain.parallel.strategies.own_models import OwnModels
 class Best(OwnModels):
     """After each `every` steps, the rank whose loss was lowest sends its model to all others."""
 
+    elementwise = True  # it also works on a shard of the model
     loss = 0.0
     kept = ("loss",)  # saved with the model, so that a resumed run continues alike
 

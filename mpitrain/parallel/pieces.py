@@ -285,7 +285,7 @@ class ParameterOwners:
         return Joined(found).read(box)
 
     def ranges(self, name: str, span: slice) -> dict[int, tuple[Cut | None, range]]:
-        """Return by its first holder each cut of a parameter, and the range of it that lies in a `span` of the whole."""
+        """Return by its first holder each cut of a parameter, and its range within a `span` of the whole."""
         shape = self.whole.parameters[name].shape
         cuts = {rank: None if row == UNCUT else Cut(*row) for row, rank in self._holders[name].items()}
         return {

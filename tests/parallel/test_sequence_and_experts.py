@@ -26,7 +26,12 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import PublishedConfig
 from mpitrain.training.trainer.state import load_state, state_of
 
-NEW = [shown(sides) for ranks in range(2, 9) for sides in meshes(ranks) if sides["expert"] * sides["sequence"] > 1]
+NEW = [
+    shown(sides)
+    for ranks in range(2, 9)
+    for sides in meshes(ranks)
+    if sides["expert"] * sides["sequence"] > sides["shard"] == 1
+]
 MIXED = [mesh for mesh in NEW if sum(size > 1 for size in sides_of(mesh).values()) == 3]
 same = partial(assert_equals_serial, steps=2)
 

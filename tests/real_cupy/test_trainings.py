@@ -78,6 +78,14 @@ MESHES = [
     f"{GPT} --experts 3 --dropout 0.1 --mesh expert=2,sequence=2",
     "--model unet --data masks.npz --channels 4 4 --global-batch 4 --mesh data=2,space=2",
 ]
+HYBRIDS = [
+    *(f"{MLP} --mesh shard=2 --clip 1 --strategy {name}" for name in STRATEGIES),
+    *(f"{MLP} --mesh shard=2 --compress qsgd --precision {kind}" for kind in ("bf16", "fp16")),
+    *(f"{MLP} --compress qsgd --precision {kind}" for kind in ("bf16", "fp16")),
+    f"{GPT} --mesh shard=2 --shard optimiser --precision bf16 --bucket-bytes 64",
+    f"{GPT} --mesh sequence=2 --strategy local(every=2)",
+    f"{MLP.replace('sgd', 'muon')} --mesh shard=2,tensor=2",
+]
 TRANSPORTS = {"nccl": "", "staged": "nccl=0", "cuda_aware": "nccl=0 aware=1"}
 """The mock on which mpitrain should choose each."""
 
@@ -222,3 +230,11 @@ def test_tasks_of_pretrained_models(check, tmp_path, task):
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_halos_travel_by_each_transport(check, transport):
     check(3, ["--model unet --data tall.npz --channels 4 4 --global-batch 4 --mesh space=3"], transport)
+
+
+def test_replicas_that_are_groups(check):
+    check(4, HYBRIDS)
+
+
+def test_many_ranks_sum_bfloat16_in_float32(check):
+    check(9, [f"{MLP} --precision bf16 --bucket-bytes 8 {more}" for more in ("", "--compress bf16")])

@@ -181,3 +181,27 @@ def test_ring_attention_with_rotary_positions_and_masks(world):
     with reach_devices(world, device) as reaching, trainer(reaching, device=device, mesh=f"cp={world.size}") as ring:
         for _ in range(STEPS):
             np.testing.assert_allclose(ring.step().loss, on_cpu.step().loss, rtol=2e-4)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"optimiser": "muon", "bucket_bytes": 64},
+        {"strategy": "diloco(every=2)", "shard": "gradients"},
+        {"strategy": "sgp", "shard": "optimiser", "graphs": True},
+        {"strategy": "median", "optimiser": "lamb"},
+        {"compress": "sign"},
+        {"compress": "qsgd", "precision": "bf16"},
+        {"compress": "fp16", "precision": "fp16"},
+    ],
+    ids=str,
+)
+def test_groups_of_devices_do_what_those_of_cpus_do(world, options):
+    if world.size == 1:
+        pytest.skip("no group")
+    options = options | {"mesh": f"shard={world.size if world.size % 2 else 2}", "hidden": (7, 5), "global_batch": 13}
+    config, rtol = Config(**options | {"graphs": False}).completed(), 0.02 if "compress" in options else 2e-4
+    with build(world, config, loaded(config)) as on_cpu, device_trainer(world, **options) as trainer:
+        for _ in range(4):
+            np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=rtol)

@@ -171,7 +171,7 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
     """On the mesh with as many sides as these ranks can have, that one among them."""
     model = partial(gpt, Size(2, 24, 4, 16), 256, 0.1, 8 if side == "expert" else None)
     samples = load(MODELS["gpt"].recipe.data, sequence=16)
-    possible = [sides for sides in meshes(world.size) if sides["space"] == 1 and fits(model(), sides)]
+    possible = [sides for sides in meshes(world.size) if sides["space"] == sides["shard"] == 1 and fits(model(), sides)]
     sides = max(possible, key=lambda sides: (sides[side] > 1, sum(size > 1 for size in sides.values())))
 
     def trained(mesh):
@@ -214,3 +214,18 @@ def test_a_reproducible_run_has_the_bits_of_one_rank(world, shard, precision):
             return [trainer.step().loss for _ in range(3)], trainer.values.tobytes()
 
     assert trained(world, shard) == trained(SoloWorld(), None)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "strategy", [partial(DataParallel, bucket_bytes=1), "local(every=2)", "diloco(every=2)", "dpsgd", "sgp", "median"]
+)
+def test_groups_do_what_plain_replicas_do(world, strategy):
+    shards = world.size if world.size % 2 else 2
+    run = partial(trained, strategy=strategy, optimiser=Muon, clip=0.1, precision="fp64", microbatches=2)
+    with world.split(world.rank % shards) as peers, run(peers) as plain:
+        expected = plain.values
+    places = [{"shard": "optimiser"}, {}, *[{"weights": "shared"}] * (world.node_size == world.size)]
+    for place in places if shards > 1 else [{}]:
+        with run(world, mesh=f"shard={shards}", **place) as trainer:
+            np.testing.assert_allclose(trainer.values, expected, atol=1e-9, err_msg=str(place))

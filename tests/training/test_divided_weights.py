@@ -7,12 +7,12 @@ from published import TINY, OneBatch, batch_for, write_model
 from published_decoders import TINY_DECODERS
 from skipping import skip
 from task_data import write_task_data
+from traffic import on_nodes
 
 import mpitrain
 from mpitrain import Trainer, UsageError, virtual
 from mpitrain.callbacks import KeepBest
 from mpitrain.data import IGNORED, Features
-from mpitrain.interconnect import Network
 from mpitrain.models import CLASSES, pretrained
 from mpitrain.nn import Linear, Sequential, load_weights
 from mpitrain.nn.layout import Layout
@@ -28,10 +28,6 @@ LAYERS, MATRIX_BYTES = 11, 2 * 67 * 67
 
 def thorough(*values):
     return pytest.param(*values, marks=pytest.mark.thorough)
-
-
-def on_nodes(program, ranks, on_a_node, **options):
-    return virtual.run(program, ranks, network=Network.nodes(on_a_node, (1e-6, 1e-10), (1e-5, 1e-9), 1e-10), **options)
 
 
 def network():
@@ -218,3 +214,15 @@ def test_outside_a_pass_they_cannot_be_read():
 
 def test_few_layers_stay_whole_since_the_buffer_would_take_more():
     assert not any(on_nodes(lambda world: trainer(world, freeze="fc[123]").replica.frozen.is_divided, 2, 1).results)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("shards", "on_a_node", "is_divided"), [(4, 2, True), (2, 2, False), (3, 2, False)])
+def test_each_group_divides_them_among_its_nodes(tmp_path, shards, on_a_node, is_divided):
+    def program(world, folder="run", steps=2):
+        one = trainer(world, mesh=f"shard={min(shards, world.size)}", reproducible=True, steps=steps)
+        return mpitrain.fit(one, tmp_path / folder, progress="none")["parameters_sha256"], one.replica.frozen.is_divided
+
+    expected = on_nodes(lambda world: program(world, "alone"), 1, 1).results[0][0]
+    on_nodes(lambda world: program(world, steps=1), 2 * shards, on_a_node)
+    assert set(on_nodes(program, 2 * shards, on_a_node).results) == {(expected, is_divided)}

@@ -83,7 +83,11 @@ QUICK = {
 
 
 def cases():
-    plain = [sides for sides in (*meshes(3), *meshes(4)) if sides["expert"] == sides["sequence"] == sides["space"] == 1]
+    plain = [
+        sides
+        for sides in (*meshes(3), *meshes(4))
+        if sides["expert"] == sides["sequence"] == sides["space"] == sides["shard"] == 1
+    ]
     for strategy in (*SAME, "topk"):  # the parts of a sequence need one model
         yield pytest.param("data=2,sequence=2", strategy, marks=pytest.mark.thorough)
     for sides in [*plain, meshes(5)[0], sides_of("data=2,pipeline=2,tensor=2")]:

@@ -25,7 +25,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Task, embedding, pretrained
-from mpitrain.optim import LBFGS, SGD, Muon, ParameterGroup
+from mpitrain.optim import LBFGS, SGD, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.command.train import train
@@ -56,15 +56,22 @@ OF_GRAPHS = {"samples": from_dataset([(Graph(POINTS[:count], []), 0) for count i
 OWN_LOSS = CLASSES._replace(loss=lambda *arguments, **options: CLASSES.loss(*arguments, **options))
 SUMMED = partial(nn.SyncBatchNorm, 4)
 MIXTURE = partial(nn.MixtureOfExperts, 4, 4, 2)
+LOW_RANK = strategy_named("sync", "powersgd")
 TOP_K = strategy_named("sync", "topk")
 ROUNDED = strategy_named("sync", "bf16")
 SEARCHING = {"optimiser": LBFGS}
 SHARING = {"strategy": SharedWeights}
+GROUP = {"mesh": "shard=2", "ranks": 2}
 STAGES = {"mesh": "pipeline=2", "ranks": 2}
 ALL_SHARDED = {"strategy": SHARDED["parameters"]}
 RING_OF_3 = {"strategy": partial(DataParallel, algorithm="ring"), "ranks": 3}
 FUNCTION = Task.from_function(lambda logits, labels: (logits**2).sum(axis=1))
 COUPLED = {"task": OWN_LOSS.with_whole_batch()}
+
+
+class Orthogonal(SGD):
+    def __init__(self, values, matrices=()):
+        super().__init__(values)
 
 
 class Holding(nn.Module):
@@ -146,7 +153,7 @@ EXAMPLES = [
     example("LINE_SEARCH EXPERTS", f"{SEARCH} --model gpt --experts 2", SEARCHING, layer=MIXTURE),
     example("LINE_SEARCH PARAMETER_SIDES", f"{SEARCH} --mesh pipeline=2", SEARCHING, STAGES),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
-    example("GRAPH_SAMPLES MODEL_SIDES", "", OF_GRAPHS, STAGES),
+    example("GRAPH_SAMPLES CUT_PASSES", "", OF_GRAPHS, STAGES),
     example("GRAPH_SAMPLES GRAPHS", "", OF_GRAPHS, GRAPHED),
     example("GRAPH_SAMPLES WHOLE_BATCH", "", OF_GRAPHS, COUPLED),
     example("GRAPH_SAMPLES OWN_STEP", "", OF_GRAPHS, own_step=True),
@@ -158,21 +165,23 @@ EXAMPLES = [
     example("GRAPHS DYNAMIC_MODULE", "", GRAPHED, layer=Holding),
     example("GRAPHS FUNCTION_LOSS", "", GRAPHED, task=FUNCTION),
     example("GRAPHS WHOLE_BATCH", "", GRAPHED, COUPLED),
-    example("GRAPHS MODEL_SIDES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
+    example("GRAPHS CUT_PASSES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
     example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto"),
     example("GRAPHS SHARDED_GRADIENTS", f"{ON_GPU} --shard gradients", GRAPHED, strategy=SHARDED["gradients"]),
     example("GRAPHS SUMMED_STATISTICS", f"-n 2 {ON_GPU} --model wav --channels 2 2", GRAPHED, layer=SUMMED, ranks=2),
     example("SHARED GPU", "--weights shared --device emulated", GPU, strategy=SharedWeights),
-    example("SHARED ALGORITHM", "--weights shared --algorithm ring", strategy=with_ring(SharedWeights)),
+    example("SHARED_BY_ALL ALGORITHM", "--weights shared --algorithm ring", strategy=with_ring(SharedWeights)),
     example("SHARED SHARD", "--weights shared --shard optimiser"),
-    example("SHARED SEVERAL_NODES", f"--weights shared {TINY} --virtual 9 --network cluster", SHARING, ranks=8),
-    example("COMPRESS SHARED", "--compress bf16 --weights shared"),
-    example("COMPRESS SHARD", "--compress bf16 --shard optimiser"),
+    example("SHARED_BY_ALL SEVERAL_NODES", f"--weights shared {TINY} --virtual 9 --network cluster", SHARING, ranks=8),
+    example("COMPRESS SHARED_BY_ALL", "--compress bf16 --weights shared"),
+    example("COMPRESS SHARD_OVER_ALL", "--compress bf16 --shard optimiser"),
     example("COMPRESS UNUSED_ALGORITHM", "--compress topk --algorithm ring", strategy=with_ring(TOP_K)),
-    example("COMPRESS HALF", "--compress bf16 --precision fp16", strategy=ROUNDED, precision="fp16"),
     example("TOP_K FP64", "--compress topk --precision fp64", strategy=TOP_K, precision="fp64"),
-    example("STRATEGY SHARED", "--strategy local --weights shared"),
-    example("STRATEGY SHARD", "--strategy local --shard optimiser"),
+    example("STRATEGY SHARED_BY_ALL", "--strategy local --weights shared"),
+    example("STRATEGY SHARD_OVER_ALL", "--strategy local --shard optimiser"),
+    example("HYBRID UNSHARDED", "--mesh shard=2 --shard none"),
+    example("HYBRID POWER_SGD", "--mesh shard=2 --compress powersgd", GROUP, strategy=LOW_RANK),
+    example("HYBRID WHOLE_VECTORS", "", GROUP, strategy=type("Mine", (DataParallel,), {})),
     example("STRATEGY UNUSED_ALGORITHM", "--strategy sgp --algorithm ring"),
     example("OWN_PACE GPU", "--strategy adpsgd --device emulated", GPU, strategy="adpsgd"),
     example("OWN_PACE MODEL_SIDES", "--strategy server --mesh tensor=2", strategy="server", mesh="tensor=2", ranks=2),
@@ -183,7 +192,7 @@ EXAMPLES = [
     example("EXPERT_SIDE SOME_EXPERTS_FROZEN", "", layer=MIXTURE, freeze="*.expert1.*", mesh="expert=2", ranks=2),
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
-    example("TENSOR WHOLE_MATRICES", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
+    example("TENSOR WHOLE_MATRICES", optimiser=Orthogonal, mesh="tensor=2", ranks=2),
     example("SPACE OWN_COLLECTIVES", "", layer=partial(Holding, 2), mesh="space=2", ranks=2),
     example("OWN_COLLECTIVES OWN_PACE", "", layer=partial(Holding, 2), strategy="adpsgd", ranks=2),
     example("OWN_COLLECTIVES REPRODUCIBLE", "", SAME_BITS, layer=partial(Holding, 2), ranks=2),
@@ -191,9 +200,7 @@ EXAMPLES = [
     example("PIPELINE WORLD_OF_SEVERAL_STAGES", "", STAGES, layer=partial(Holding, 2)),
     example("WHOLE_BATCH OWN_MODELS", "", COUPLED, strategy="local"),
     example("WHOLE_BATCH SEQUENCE", "", COUPLED, mesh="sequence=2", ranks=2),
-    example("SEQUENCE OWN_MODELS", "--mesh sequence=2 --strategy local", strategy="local", mesh="sequence=2", ranks=2),
     example("SPACE CUT_NETWORK", "--mesh pipeline=2,space=2", mesh="pipeline=2,space=2", ranks=4),
-    example("SPACE OWN_MODELS", "--mesh space=2 --strategy local", strategy="local", mesh="space=2", ranks=2),
     example("SPACE WHOLE_BATCH", "", COUPLED, mesh="space=2", ranks=2),
     example("SEQUENCE LOSS_OF_WHOLE_SEQUENCES", "", task=OWN_LOSS, mesh="sequence=2", ranks=2),
     example("MESH OTHER_RANKS", f"{TINY} --mesh tensor=2 --virtual 5", mesh="tensor=2", ranks=5),
@@ -331,7 +338,7 @@ def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
     assert not [*tmp_path.glob("runs/[!.]*")]
 
 
-@pytest.mark.thorough(except_for=["COMPRESS-HALF"])
+@pytest.mark.thorough(except_for=["SCHEDULE-NO_PIPELINE"])
 @pytest.mark.parametrize("one", examples("program"))
 def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
     rule = rule_of(one)
@@ -373,10 +380,6 @@ def test_a_message_is_in_the_words_of_its_caller(command, traits, to_a_command, 
 
 
 def test_an_optimiser_of_a_program_is_refused_by_its_own_name():
-    class Orthogonal(SGD):
-        def __init__(self, values, matrices=()):
-            super().__init__(values)
-
     with pytest.raises(UsageError, match=r"^optimiser=Orthogonal: .* since it needs whole matrices"):
         trained(optimiser=Orthogonal, mesh="tensor=2", ranks=2)
 

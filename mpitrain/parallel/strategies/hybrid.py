@@ -54,14 +54,14 @@ class Hybrid(Strategy):
         updating: Callable[..., Update],
         *,
         peers: World,
-        inner: Callable[..., ShardedOptimiser],
+        inner: Callable[..., Any],
         outer: Callable[..., Strategy],
         seed: int,
         dtype: Any,
         outer_dtype: Any,
     ):
         super().__init__(world, layout)
-        self.inner = inner(world, layout, None, dtype=dtype)
+        self.inner: ShardedOptimiser = inner(world, layout, None, dtype=dtype)
         self.part = self.inner.part
         self._divided = self.inner._divided
         self.values = self.inner.values
@@ -167,6 +167,9 @@ class Hybrid(Strategy):
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
+        if self.alike and self.update.average is None and type(self.outer).consensus is Strategy.consensus:
+            yield  # nothing changes, so nothing is gathered
+            return
         try:
             with self.outer.consensus():
                 self.inner.publish()

@@ -513,7 +513,7 @@ RULES = (
         HYBRID,
         WHOLE_VECTORS,
         "one that works on a shard of the vectors with {it}; if yours treats each element alone, say so by "
-        "elementwise = True in its class",
+        "elementwise=True in its class",
     ),
     excludes(STRATEGY, UNUSED_ALGORITHM, "auto with {it}, which chooses its own"),
     excludes(OWN_PACE, GPU, "cpu with {it}"),
