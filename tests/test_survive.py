@@ -65,6 +65,17 @@ def test_a_spare_takes_the_place_of_a_killed_host(tmp_path, digest):
     assert "also on host 127.0.0.3" in (tmp_path / "page.html").read_text()
 
 
+@pytest.mark.parametrize("strategy", ["sync", "diloco"])
+def test_a_job_of_groups_drops_a_whole_replica(tmp_path, digest, strategy):
+    words = [one for one in RUN if strategy == "sync" or one != "--reproducible"]
+    with SurvivingJob(tmp_path, *words, "--mesh", "data=2,shard=2", "--strategy", strategy, hosts=(2, 1, 1)) as job:
+        job.await_snapshot()
+        job.kill("h3")
+        assert job.outcome() == 0 and "it goes on with 2 of 4 ranks" in job.output, job.output
+        assert job.summary["mesh"] == "data=1,shard=2" and job.summary["resumed_at"] > 0 and job.has_each_step_once()
+        assert (job.summary["parameters_sha256"] == digest) == (strategy == "sync")
+
+
 def test_the_data_dimension_shrinks_and_grows_again(tmp_path, digest):
     """The snapshot's parts are on h3 and h4, which then have no ranks."""
     with SurvivingJob(tmp_path, *EXACT, "--mesh", "data=2,pipeline=2", "--run-dir", "runs", hosts=(1, 1, 1, 1)) as job:

@@ -232,3 +232,16 @@ def test_the_columns_of_a_table_can_be_named(here, tmp_path):
     (tmp_path / "a.csv").write_text("a,t,b\n" + "".join(f"{n / 7},{n % 2},{n / 3}\n" for n in range(50)))
     code, out, _ = here("mesh", "--model", "mlp", "-n", 2, "--data", "a.csv", "--target", "t", "--inputs", "b")
     assert code == 0 and "samples of 1 in a step" in out and "--target t --inputs b" in out
+
+
+@pytest.mark.thorough
+def test_auto_takes_the_smallest_groups_with_which_a_strategy_fits(here):
+    """DiLoCo with Adam needs 32 bytes for each of 2 million parameters."""
+    words = "--hidden", *[512] * 7, "--global-batch", 8, "--strategy", "diloco", "--steps", 1, "--shard", "parameters"
+    code, out, err = here("train", "--virtual", 4, *words, "--mesh", "auto", "--memory", "45M")
+    assert code == 0 and "--mesh auto takes --mesh data=2,shard=2 --shard parameters" in out + err
+
+
+def test_the_pictures_show_the_groups(here):
+    assert "replica 1   rank 3  = rank 4  = rank 5" in here("draw", "shard", "-n", 6)[1]
+    assert re.search(r"fc1(\W+50){6}\W+fc2", here("mesh", "--model", "mlp", "--mesh", "data=3,shard=2")[1])

@@ -214,7 +214,6 @@ def test_a_layer_of_ones_own_can_say_that_it_takes_positions_alone():
         ("sequence=2", {"model": lambda: mlp(11, 3, (4,))}, "no attention, .*; the nearest mesh that fits is data=2\n"),
         ("sequence=2", {"model": lambda: with_layer(GRU(WIDTH, WIDTH))}, "own is a GRU, which may mix positions"),
         ("sequence=2", {"model": lambda: with_layer(Twice())}, "own is a Twice, which may mix positions"),
-        ("sequence=2", {"strategy": "local"}, "strategy=LocalSGD: expected sync with mesh='sequence=2'"),
         ("expert=2", {"model": partial(tiny_gpt, experts=2), "freeze": "*.expert1.*"}, "only some experts of block1"),
     ],
 )

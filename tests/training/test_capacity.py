@@ -13,7 +13,7 @@ from mpitrain import Trainer, UsageError, nn, virtual
 from mpitrain.data import Features, Images
 from mpitrain.models import CLASSES, NUMBERS, mlp
 from mpitrain.optim import AdamW
-from mpitrain.parallel import SHARDED, frozen
+from mpitrain.parallel import frozen
 from mpitrain.training.trainer import capacity
 from mpitrain.training.trainer.capacity import Limit
 
@@ -36,7 +36,7 @@ def fault(monkeypatch, ranks, free, shard=None, **options):
                 CLASSES,
                 SAMPLES,
                 AdamW,
-                SHARDED[shard],
+                shard=shard,
                 lr=1,
                 global_batch=10,
                 **options,
@@ -56,6 +56,17 @@ def test_the_line_has_both_numbers_and_a_remedy(monkeypatch):
         "--freeze)"
     )
     assert fault(monkeypatch, 5, 39, "optimiser") is None
+
+
+@pytest.mark.thorough
+def test_the_remedy_for_another_strategy_is_a_larger_group(monkeypatch):
+    """DiLoCo with Adam has 8 vectors of 2 MiB; a group has them once, and each of its ranks two buffers besides."""
+    said = fault(monkeypatch, 4, 63, strategy="diloco")
+    assert "4 ranks need 64.2 MiB" in said and "use --mesh data=2,shard=2 --shard parameters" in said
+    assert fault(monkeypatch, 4, 49, strategy="diloco", mesh="shard=2") is None
+    assert "use --mesh data=1,shard=4 --shard parameters" in fault(
+        monkeypatch, 4, 47, strategy="diloco", mesh="shard=2"
+    )
 
 
 @pytest.mark.thorough
