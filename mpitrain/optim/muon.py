@@ -15,12 +15,13 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.flat import Spans
 from mpitrain.ops.matmul import reproducible_product
 from mpitrain.optim.adam import AdamW
+from mpitrain.optim.groups import GroupedOptimiser
 from mpitrain.optim.optimiser import Needs, check_below_one
 
 ROOT = (3.4445, -4.7750, 2.0315)
@@ -86,14 +87,18 @@ class Muon(AdamW):
         self.steps += 1
         apply = self._owners or self._apply_here
         for number, moved in apply(partial(self._nesterov, gradients, scale), orthogonal):
-            matrix = self.matrices[number]
-            value = self.values[matrix.own]
-            value *= 1 - lr * self.weight_decay
-            value -= (lr * 0.2 * math.sqrt(max(matrix.shape))) * moved
-            if copy is not None:
-                copy[matrix.own] = self.values[matrix.own]
+            self._descend(number, moved, lr, copy)
         for part, decayed in self.others:
             self.move(part, decayed, gradients, lr, scale, copy)
+
+    def _descend(self, number: int, moved: Array, lr: float, copy: Array | None) -> None:
+        """Move this rank's part of a matrix by its part of the orthogonalised move."""
+        matrix = self.matrices[number]
+        value = self.values[matrix.own]
+        value *= 1 - lr * self.weight_decay
+        value -= (lr * 0.2 * math.sqrt(max(matrix.shape))) * moved
+        if copy is not None:
+            copy[matrix.own] = value
 
     def _nesterov(self, gradients: Array, scale: float | Array, number: int) -> Array:
         """Update the momentum of this rank's part of a matrix, and return its move."""
@@ -111,3 +116,24 @@ class Muon(AdamW):
             part = part_of(number)
             whole = part if self.gathered is None else self.gathered(part, number)
             yield number, function(whole.reshape(matrix.shape)).ravel()[matrix.start :][: len(part)]
+
+
+class GroupedMuon(GroupedOptimiser):
+    """Muon in `segments`, whose matrices all go to their `owners` together, so that these work at the same time."""
+
+    def __init__(self, values: Array, segments: Sequence[Any], owners: Callable[..., Iterator[tuple[int, Array]]]):
+        super().__init__(values, segments)
+        self._owners = owners
+        self._matrices = [(*one, number) for one in segments for number in range(len(one.optimiser.matrices))]
+        for one in segments:
+            one.optimiser._owners = lambda *_: ()
+
+    def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
+        def part_of(place: int) -> Array:
+            span, _, muon, number = self._matrices[place]
+            return muon._nesterov(gradients[span], scale, number)
+
+        for place, moved in self._owners(part_of, orthogonal):
+            span, lr_scale, muon, number = self._matrices[place]
+            muon._descend(number, moved, lr * lr_scale, None if copy is None else copy[span])
+        super().step(gradients, lr, scale, copy)

@@ -15,11 +15,13 @@ from math import prod
 import numpy as np
 
 from mpitrain.array import Array, assign, namespace, to_host
+from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast, widened
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.matmul import matmul, reproducible_product
+from mpitrain.parallel.pieces import ShardLayout
 from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.world import World
 
@@ -226,6 +228,8 @@ class PowerSGD(Compressor):
 
     def __init__(self, layout: Layout, _: int, rank: int = 4):
         super().__init__(layout, 0)
+        if isinstance(layout, ShardLayout):
+            raise UsageError(f"{type(self).__name__} needs whole matrices: expected a mesh without shard", agreed=True)
         random = np.random.default_rng(0)
         self.matrices = list[tuple[slice, tuple[int, int]]]()
         self.others = list[slice]()

@@ -22,7 +22,7 @@ from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squa
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.lbfgs import Evaluate, Searched
-from mpitrain.optim.muon import Matrix
+from mpitrain.optim.muon import GroupedMuon, Matrix
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.copies import Copies
 from mpitrain.parallel.matrix_owners import MatrixOwners
@@ -90,6 +90,8 @@ class Update:
                 for own, some, span in self._segments(settings)
             ]
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
+        if self._needs.owned_matrices and (part is not None or self.group is not None):
+            self._assign_owners()
         if self._needs.whole_matrices or self._needs.owned_matrices:
             check_same_products(self._peers or world, f"the optimiser {type(self.plain).__name__}", namespace(values))
         self.repeats_passes = getattr(self.plain, "_needs", self._needs).repeated_passes
@@ -138,11 +140,6 @@ class Update:
             options |= self._matrices(self._hidden(weights), span.start)
         whole = span == slice(0, len(self._values))
         made = optimiser(self._values if whole else self._values[span], **options)
-        if needs.owned_matrices and options["matrices"] and (self.part is not None or self.group is not None):
-            shards = SoloWorld() if self.part is None else self.world
-            matrices = [self._partition.layout.parameters[slot.name] for slot in self._hidden(weights)]
-            lengths = [one.own.stop - one.own.start for one in options["matrices"]]
-            vars(made)["_owners"] = MatrixOwners(shards, self._partition.group, matrices, lengths)
         if self._reproducible and "reduce" in options:
             if not getattr(made, "_needs", needs).exact_norms:
                 raise UsageError(
@@ -158,6 +155,19 @@ class Update:
         vector = empty((self.part.size,), own.dtype, namespace(own))
         vector[self._own(slots[number].span)] = own
         return self._gathered(vector, slots[number].span)
+
+    def _assign_owners(self) -> None:
+        """Let one rank orthogonalise each of Muon's matrices. Collective."""
+        layout = self._partition.layout
+        if not (slots := self._hidden([slot for slot in layout.slots if len(slot.shape) > 1])):
+            return
+        shards = SoloWorld() if self.part is None else self.world
+        lengths = [len(self._values[self._own(slot.span)]) for slot in slots]
+        owners = MatrixOwners(shards, self._partition.group, [layout.parameters[slot.name] for slot in slots], lengths)
+        if isinstance(self.optimiser, GroupedOptimiser):
+            self.optimiser = GroupedMuon(self._values, self.optimiser.segments, owners)
+        else:
+            vars(self.optimiser)["_owners"] = owners
 
     def _hidden(self, weights: Sequence[Slot]) -> list[Slot]:
         """Return the hidden matrices among `weights`: not embeddings, nor the last layer."""

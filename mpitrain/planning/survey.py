@@ -10,7 +10,6 @@ field it gets a thin slab, if it takes one, since the whole may fit into no memo
 
 import math
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,7 +34,7 @@ from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
-from mpitrain.nn.notes import rebind
+from mpitrain.nn.notes import is_built_in, rebind
 from mpitrain.parallel.space.layers import on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.tape.tape import Step
@@ -129,26 +128,29 @@ def top_flops(surveyed: Iterable[Surveyed]) -> dict[str, float]:
 def stage_costs(network: Layer, sample: Any, stages: World) -> dict[str, float]:
     """Return the `top_flops` by which a pipeline is balanced, without memory for the parameters. Collective.
 
-    Modules need a real `sample`, and so does a custom layer that fails on a batch of none. Then only the first of the
-    `stages` computes it.
+    Modules and custom layers get a real `sample`, outside of training: a batch of none could spoil what they keep.
+    Only the first of the `stages` computes it.
     """
 
-    def count() -> dict[str, float] | str:
-        if not _has_modules(network):
-            with suppress(Exception):  # if the empty batch is not the cause, the error comes again below
-                return top_flops(survey(network, sample, 4))
+    def count() -> dict[str, float]:
+        if not _has_modules(network) and all(is_built_in(layer) for _, layer in descendants(network)):
+            return top_flops(survey(network, sample, 4))
         own = copied(network)
         layout = Layout.of(own)
         largest = np.zeros(max((math.prod(slot.shape) for slot in layout.slots), default=0), np.float32)
         zeros = {slot.name: largest[: math.prod(slot.shape)].reshape(slot.shape) for slot in layout.slots}
         layout.initialise_buffers(running := np.empty(layout.buffer_count, np.float32))
         rebind(own, zeros, zeros, layout.named_buffers(running))
+        return dict(cost(own, sample).layers)
+
+    def costs_or_fault() -> dict[str, float] | str:
         try:
-            return dict(cost(own, sample).layers)
+            with put_back():
+                return count()
         except InputMismatch as error:
             return str(error)
 
-    if isinstance(found := from_rank_0(stages, put_back()(count)), str):
+    if isinstance(found := from_rank_0(stages, costs_or_fault), str):
         raise InputMismatch(found)
     return dict(found)
 

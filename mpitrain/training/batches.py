@@ -5,6 +5,7 @@ anywhere after a resume, changes no bit. Data in memory are cheaper to take when
 """
 
 import math
+import pickle
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -30,10 +31,11 @@ from mpitrain.data.samples.graph_targets import count_named_rows, is_named, with
 from mpitrain.data.samples.protocols import Samples, has_targets_per_position
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
 from mpitrain.generators import BORROWED, global_states, put_back, seeded
 from mpitrain.graph import Graph
+from mpitrain.log import logger
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
@@ -448,6 +450,8 @@ def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -
 class StreamBatches(Batches):
     """The batches of a `Stream`: nothing is dealt, since each rank brings its own. Its `global_batch` is 0."""
 
+    _has_compared = False
+
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         return 0, self.samples.steps
 
@@ -456,6 +460,9 @@ class StreamBatches(Batches):
         batch = self._masked(self.samples.next_batch(step))
         count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts, self._named_rows = [count], None
+        if self.mesh.sides["shard"] > 1 and not self._has_compared:
+            self._has_compared = True
+            self._compare_shards(batch)
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
@@ -470,6 +477,16 @@ class StreamBatches(Batches):
             self._counts = stages[0, :, 0].tolist()
         parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]
         self._of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
+
+    def _compare_shards(self, batch: Batch) -> None:
+        """Warn if the shard ranks of the first replica have the same batch. Collective."""
+        is_repeated = not differs(self.mesh["shard"], zlib.crc32(pickle.dumps(batch)))
+        if is_repeated and count_samples(batch) and self.mesh.world.rank == 0:
+            logger.warning(
+                '%s: the shard ranks have the same batch, expected other samples on each; seed them by mesh.at["shard"]'
+                ", too; the training goes on",
+                self.name,
+            )
 
     def order(self, number: int) -> int:
         return self.place * self.microbatches + number

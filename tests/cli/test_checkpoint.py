@@ -120,5 +120,6 @@ def test_a_run_goes_on_with_another_strategy(run, told, capfd):
     with pytest.raises(SystemExit, match="0"):
         main(["--resume", str(run), "--epochs", "4", "--strategy", "sync", "--progress", "plain"])
     assert capfd.readouterr().err == (
-        f"{run}/checkpoints/150: not carried over, since this strategy has none: message, sent, start, velocity\n"
+        f"{run}/checkpoints/150: not carried over, since this strategy has none that fits: "
+        "message, sent, start, velocity\n"
     )

@@ -115,7 +115,7 @@ def test_the_command_of_the_first_choice_trains(here):
         ("--microbatches 0", lambda options: "--microbatches 0" not in options),  # as in training: the default
         ("--recompute", lambda options: options.endswith("--recompute")),
         ("--pipeline gpipe", lambda options: ("pipeline=" in options) == ("--pipeline gpipe" in options)),
-        ("--optimiser muon", lambda options: "tensor" not in options),
+        ("--optimiser lbfgs", lambda options: "tensor" not in options),
         ("--reproducible", lambda options: re.match(r"--mesh data=\d(,pipeline=\d)?( |$)", options)),
         ("--mesh data=2,tensor=2 --global-batch 8", lambda options: options.startswith("--mesh data=2,tensor=2 ")),
     ],

@@ -24,6 +24,7 @@ from mpitrain.models.published.source import Published
 from mpitrain.nn.cost import cost
 from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.compressors import Half
+from mpitrain.parallel.matrix_owners import MatrixOwners
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.planning.survey import stage_costs
@@ -58,15 +59,15 @@ def test_these_costs_are_those_of_a_real_sample(name):
     assert found == cost(model, sample).layers
 
 
-def test_one_stage_computes_a_layer_that_takes_no_empty_batch():
-    class Peaked(nn.Linear):
+def test_one_stage_computes_a_layer_that_is_custom():
+    class Counted(nn.Linear):
         def forward(self, x, call):
-            peaks.append(x.max())
+            calls.append((len(x), call.training))
             return super().forward(x, call)
 
-    peaks = []
-    found = virtual.run(lambda world: stage_costs(nn.Sequential(a=Peaked(5, 3, bias=False)), POINTS[:1], world), 5)
-    assert list(found.results) == [{"a": 2 * 5 * 3}] * 5 and len(peaks) == 1
+    calls = []
+    found = virtual.run(lambda world: stage_costs(nn.Sequential(a=Counted(5, 3, bias=False)), POINTS[:1], world), 5)
+    assert list(found.results) == [{"a": 2 * 5 * 3}] * 5 and calls == [(1, False)]
 
 
 @pytest.mark.parametrize("mesh", ["data=3", "data=2,shard=2", "data=2,pipeline=2", "shard=2,tensor=2"])
@@ -108,6 +109,30 @@ def test_each_matrix_of_muon_is_orthogonalised_once(monkeypatch, name, mesh):
     found = virtual.run(partial(program, mesh), math.prod(sides_of(mesh).values())).results[-1]
     np.testing.assert_allclose(found, expected, atol=1e-7)
     assert once and shapes == once + once
+
+
+def test_the_ranks_own_as_many_matrices_with_groups(monkeypatch):
+    def program(world):
+        options = {"groups": [optim.ParameterGroup("fc[135].weight", 0.5)], "precision": "fp64", "shard": "optimiser"}
+        trainer = Trainer(world, mlp(5, 2, (7,) * 6), CLASSES, SAMPLES, optim.Muon, lr=0.1, global_batch=4, **options)
+        plain = Trainer(
+            SoloWorld(),
+            mlp(5, 2, (7,) * 6),
+            CLASSES,
+            SAMPLES,
+            optim.Muon,
+            lr=0.1,
+            global_batch=4,
+            **options | {"shard": None},
+        )
+        for one in trainer, plain:
+            one.step()
+        np.testing.assert_allclose(trainer.values, plain.values, atol=1e-9)
+
+    owners, apply = Counter(), MatrixOwners._apply
+    monkeypatch.setattr(MatrixOwners, "_apply", lambda own, *given: owners.update([own]) or apply(own, *given))
+    virtual.run(program, 3)
+    assert list(owners.values()) == [2, 2, 2]
 
 
 def error_of(found, gradients):

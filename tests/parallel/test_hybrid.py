@@ -1,6 +1,7 @@
 """Replicas that are groups of ranks, beside plain replicas. combinations.py joins them with all other options."""
 
 import json
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -9,7 +10,7 @@ from traffic import on_nodes, traffic
 
 import mpitrain
 from mpitrain import Trainer, UsageError, nn, optim
-from mpitrain.data import Features
+from mpitrain.data import Features, Stream
 from mpitrain.errors import WrongBits
 from mpitrain.models import CLASSES, mlp
 from mpitrain.nn.cost import owned
@@ -29,7 +30,7 @@ PLACES = [{"shard": "optimiser"}, {"shard": "gradients"}, {}, {"weights": "share
 
 def trainer_on(world, shards, strategy="sync", model=SMALL, optimiser=optim.AdamW, **options):
     options = {"lr": 0.02, "global_batch": 11, "clip": 0.5, "precision": "fp64", "epochs": 9} | options
-    return Trainer(world, model(), CLASSES, SAMPLES, optimiser, strategy, mesh=f"shard={shards}", **options)
+    return Trainer(world, model(), CLASSES, SAMPLES, optimiser, strategy, **{"mesh": f"shard={shards}"} | options)
 
 
 def after_steps(replicas, shards, *given, steps=6, result=None, **options):
@@ -198,3 +199,69 @@ def test_a_sharded_class_says_what_the_group_divides():
 def test_weights_are_not_shared_between_nodes():
     with pytest.raises(UsageError, match=r"^weights='shared': .* rank 2 would share .* a multiple of 2"):
         on_nodes(lambda world: trainer_on(world, 2, weights="shared"), 4, 3)
+
+
+class Delayed(optim.Optimiser):
+    """Steps by the gradient of two steps ago."""
+
+    def __init__(self, values):
+        super().__init__(values, past=np.zeros((2, len(values))))
+
+    def step(self, gradients, lr, scale=1.0, copy=None):
+        self.values -= lr * self.own["past"][0]
+        self.own["past"][...] = self.own["past"][1].copy(), gradients
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "options", [{}, {"strategy": "local"}, {"mesh": None, "shard": "optimiser"}, {"mesh": "tensor=2"}], ids=str
+)
+def test_stacked_vectors_resume_on_the_same_division_and_are_named_on_another(tmp_path, caplog, options):
+    run = partial(fitted, optimiser=Delayed, model=partial(mlp, 5, 2, (8,)), **options)
+    run(tmp_path / "run", 2, 2, steps=2)
+    np.testing.assert_array_equal(run(tmp_path / "run", 2, 2, steps=4), run(tmp_path / "whole", 2, 2, steps=4))
+    with pytest.raises(UsageError, match=r"the saved optimiser.past is divided in another way"):
+        run(tmp_path / "run", 2, 3, steps=5, mesh="shard=3")
+    run(tmp_path / "run", 1, 1, steps=5, mesh=None)
+    assert caplog.text.count("has none that fits: optimiser.past") == 1
+
+
+@pytest.mark.thorough
+def test_a_program_reaches_its_strategy_and_may_fail_within_a_consensus():
+    def go_on(trainer):
+        trainer.strategy.every, trainer.strategy.outer_lr = 2, trainer.strategy.outer_lr / 2
+        with suppress(KeyError), trainer.consensus():
+            raise KeyError
+        return [trainer.step().loss for _ in range(4)]
+
+    run = partial(after_steps, strategy="diloco(fragments=1)", steps=1, result=go_on)
+    assert run(2, 2, shard="optimiser") == pytest.approx(run(2, 1), abs=1e-10)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_program_that_forgets_the_groups_gets_warnings(caplog, is_wrong):
+    class Holding(nn.Module):
+        def __init__(self, world):
+            self.world, self.body = world, SMALL()
+
+        def __call__(self, x):
+            return self.body(x)
+
+    def program(world):
+        mesh = mpitrain.parallel.Mesh(world, shard=2)
+        ranks = mesh["data"] if is_wrong else mesh["data", "shard"]
+        stream = Stream(lambda step: (POINTS + ranks.rank, LABELS), 2, held_out=(POINTS, LABELS))
+        Trainer(world, Holding(ranks), CLASSES, stream, lr=0.1, mesh=mesh).step()
+
+    on_nodes(program, 4, 2 + is_wrong)
+    for words in "its collectives miss samples", "have the same batch", "span two nodes":
+        assert caplog.text.count(words) == is_wrong
+
+
+@pytest.mark.thorough
+def test_what_a_function_hides_is_refused_once_it_is_made():
+    with pytest.raises(UsageError, match="it shards the shards"):
+        after_steps(1, 2, lambda *given, **options: ShardedGradients(*given, **options))
+    with pytest.raises(UsageError, match="PowerSGD needs whole matrices"):
+        after_steps(1, 2, lambda *given, **options: strategy_named("sync", "powersgd")(*given, **options))

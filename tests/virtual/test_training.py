@@ -1,5 +1,6 @@
 """Training on virtual ranks; and what only they can show: many of them, slow ones, bad links, and one that is gone."""
 
+import zlib
 from functools import partial
 
 import numpy as np
@@ -10,7 +11,6 @@ from suite_training import config
 from mpitrain import virtual
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.training.command.build import build
-from mpitrain.training.loop.summary import digest
 from mpitrain.virtual import Fault, Network, RankFailed, Straggler
 
 pytestmark = pytest.mark.thorough
@@ -37,7 +37,7 @@ def trained(world, fashion, options, steps=5):
     """Losses, and the parameters' digest."""
     trainer = build(world, options, fashion)
     losses = [trainer.step().loss for _ in range(steps)]
-    return losses, digest(trainer)
+    return losses, zlib.crc32(trainer.values)
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "halving_doubling", "double_tree", "hierarchical", "auto"])

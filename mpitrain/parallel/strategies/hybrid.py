@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Shard, ShardLayout
@@ -29,9 +30,13 @@ from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
+AS_THE_OUTER = ("masters", "update", "feedback", "every", "alike", "of_own_samples", "own_pace", "collectives")
+
 
 class Hybrid(Strategy):
     """Shard within a group by one strategy, and run another between the ranks that hold the same shard.
+
+    A program can read and set the attributes of the `outer` strategy here, as on a mesh without groups.
 
     Args:
         world: The ranks of this replica that have the same part of the model.
@@ -46,6 +51,7 @@ class Hybrid(Strategy):
     """
 
     part: Shard
+    _is_stale = False  # the model reads other values than the outer strategy has
 
     def __init__(
         self,
@@ -61,6 +67,9 @@ class Hybrid(Strategy):
         outer_dtype: Any,
     ):
         super().__init__(world, layout)
+        self._waiting = deque[str]()  # the units of the shard that the outer strategy has not got in this pass
+        self._has_totals = True
+        self._meeting = 0.0  # the seconds that the group has taken to begin this step
         self.inner: ShardedOptimiser = inner(world, layout, None, dtype=dtype)
         self.part = self.inner.part
         self._divided = self.inner._divided
@@ -70,17 +79,29 @@ class Hybrid(Strategy):
         self.keeps_values = self.inner.keeps_values
 
         def update_shard(world: World = peers, **options: Any) -> Update:
+            if "part" in options:
+                raise UsageError(
+                    "strategy: it shards the shards, expected one that keeps whole vectors on a mesh with shard; say "
+                    "by shard= what a replica divides",
+                    agreed=True,
+                )
             return updating(world=self.world, peers=world, part=self.part, gathered=self.whole, **options)
 
         self._shard = ShardLayout.of_part(layout, self.part)
         self.outer = outer(peers, self._shard, update_shard, seed=seed, dtype=outer_dtype)
-        for name in ("masters", "update", "feedback", "every", "alike", "of_own_samples", "own_pace", "collectives"):
-            setattr(self, name, getattr(self.outer, name))
+        vars(self).update({name: getattr(self.outer, name) for name in AS_THE_OUTER})
         self.plans = [*self.inner.plans, *self.outer.plans]
         self.inner._work_on(self.outer.values, self.outer.gradients)
-        self._waiting = deque[str]()  # the units of the shard that the outer strategy has not got in this pass
-        self._has_totals = True
-        self._meeting = 0.0  # the seconds that the group has taken to begin this step
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "outer"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_outers = name not in vars(self) and not hasattr(Hybrid, name) and hasattr(vars(self).get("outer"), name)
+        if is_outers or name in AS_THE_OUTER:
+            setattr(self.outer, name, value)
+        if not is_outers:
+            super().__setattr__(name, value)
 
     @property
     def _between_replicas(self) -> Strategy:
@@ -88,8 +109,10 @@ class Hybrid(Strategy):
 
     @property
     def why(self) -> str:
-        between = f"{self.outer.algorithms or type(self.outer).__name__} between {self.outer.world.size} replicas"
-        return f"{self.inner.algorithms} between {self.world.size} shards, {between}"
+        within = f"{self.inner.algorithms} between {self.world.size} shards"
+        if (replicas := self.outer.world.size) == 1:
+            return f"{within} of the only replica"
+        return f"{within}, {self.outer.algorithms or type(self.outer).__name__} between {replicas} replicas"
 
     def explain(self) -> str:
         return f"Within a replica:\n{self.inner.explain()}\nBetween replicas:\n{self.outer.explain()}"
@@ -113,8 +136,10 @@ class Hybrid(Strategy):
             self.outer.asked = tuple(self.world.allreduce(np.array(self.asked, float)).tolist())
         self._meeting = self.world.now() - began
         self.outer.begin(step)
-        if not type(self.outer).begin.__module__.startswith("mpitrain."):  # it may have changed the masters
+        may_write = not type(self.outer).begin.__module__.startswith("mpitrain.")
+        if may_write or self._is_stale:
             self.inner.publish()
+            self._is_stale = False
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         self.inner.scored(loss_sum, score_sum)
@@ -170,12 +195,12 @@ class Hybrid(Strategy):
         if self.alike and self.update.average is None and type(self.outer).consensus is Strategy.consensus:
             yield  # nothing changes, so nothing is gathered
             return
-        try:
-            with self.outer.consensus():
-                self.inner.publish()
-                yield
-        finally:
+        self._is_stale = True  # after an error, the other ranks may never come to a gather
+        with self.outer.consensus():
             self.inner.publish()
+            yield
+        self.inner.publish()
+        self._is_stale = False
 
     def join(self) -> None:
         self.outer.join()

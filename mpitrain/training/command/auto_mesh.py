@@ -28,6 +28,7 @@ from mpitrain.ops.cast import is_half
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import state_numbers, strategy_numbers
+from mpitrain.parallel.mesh import SIDES
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.sizes import parse_size
 from mpitrain.training.command.config import Config
@@ -143,13 +144,17 @@ def choices(
     """
     from mpitrain.planning.wording import nothing_fits
 
+    def has_replicas(count: int, sides: Sides) -> bool:
+        fewer, more = sorted((sides.size(SIDES[2:]), planner.machine.ranks_per_node))
+        follows_nodes = sides.shard == 1 or more % fewer == 0 or ranks <= planner.machine.ranks_per_node
+        return sides.data == count and follows_nodes and free.allows(sides)
+
     free = same = planner.freedom
     if planner.job.network.buffers():
         same = replace(same, microbatches=lambda sides: free.microbatches(sides) or 1)
     found = [] if same is free or not free.shards_replicas else planner.fastest(ranks, limit, count, same)
     for replicas in () if free.shards_replicas else (one for one in range(ranks, 0, -1) if ranks % one == 0):
-        allows = partial(lambda data, sides: sides.data == data and free.allows(sides), replicas)
-        if found := planner.fastest(ranks, limit, count, replace(same, allows=allows)):
+        if found := planner.fastest(ranks, limit, count, replace(same, allows=partial(has_replicas, replicas))):
             break
     if not (found := found or planner.fastest(ranks, limit, count)):
         raise UsageError(nothing_fits(planner, ranks, limit, limited_by))

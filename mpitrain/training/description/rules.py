@@ -69,7 +69,8 @@ class Rule(NamedTuple):
         for name in OPTIONS:
             text = text.replace(f"{{--{name}}}", run.spelled(name, True) if name in SWITCHES else run.named(name))
         for values, classes in IN_PROGRAMS.items():
-            text = text.replace(f"{{{values}}}", values if run.caller == "command" else classes)
+            is_named = run.caller == "command" or (self.blamed.option in run.keywords and not values.startswith("--"))
+            text = text.replace(f"{{{values}}}", values if is_named else classes)
         cause = self.other if self.blamed is self.head else self.head
         return f"{self.blamed.named_in(run)}: expected {text.replace('{it}', cause.named_in(run))}"
 
@@ -532,7 +533,7 @@ RULES = (
     excludes(OWN_COLLECTIVES, OWN_PACE, "a synchronous one with {it}, since all ranks must make its calls together"),
     excludes(OWN_COLLECTIVES, REPRODUCIBLE, "none with {it}, whose results depend on the ranks"),
     excludes(OWN_COLLECTIVES, GRAPHS, "none with {it}: a graph cannot exchange between its layers"),
-    needs(PIPELINE, WORLD_OF_SEVERAL_STAGES, "no pipeline with {it}; or give the module mesh['data']"),
+    needs(PIPELINE, WORLD_OF_SEVERAL_STAGES, "no pipeline with {it}; or give the module mesh['data', 'shard']"),
     excludes(WHOLE_BATCH, OWN_MODELS, "sync with {it}, which needs one model for all samples"),
     excludes(WHOLE_BATCH, SEQUENCE, "a mesh without sequence with {it}, since a rank has only a part of each sample"),
     excludes(

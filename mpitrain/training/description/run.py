@@ -160,6 +160,7 @@ class Description:
         stream: Whether each rank brings batches of its own.
         graph_samples: Whether its samples are `Graph`s; False until one is read.
         task: What it learns.
+        keywords: Those of `OF_THE_STRATEGY` that a program has given by their names, or left to its mesh.
     """
 
     caller: Caller
@@ -171,6 +172,7 @@ class Description:
     own_step: bool = False
     stream: bool = False
     graph_samples: bool = False
+    keywords: tuple[str, ...] = ()
     task: TaskTraits = field(default_factory=TaskTraits)
 
     def named(self, name: str) -> str:
@@ -190,8 +192,6 @@ class Description:
 
     def given(self, name: str) -> str:
         """Return an option with the value that it has here, as the caller has written it."""
-        is_keyword = name in ("shard", "weights") and (self.options.is_hybrid or self.options.strategy != "sync")
-        is_keyword &= getattr(self.options, name) != getattr(Options, name)
-        if self.caller == "program" and name in OF_THE_STRATEGY and not is_keyword:
+        if self.caller == "program" and name in OF_THE_STRATEGY and name not in self.keywords:
             return f"strategy={self.exchange.kind}"
         return self.spelled(name, getattr(self.options, name))

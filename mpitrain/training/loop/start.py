@@ -115,7 +115,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
 
     left = agreed(world, load)
     if left and world.rank == 0:
-        logger.warning("%s: not carried over, since this strategy has none: %s", saved.path, ", ".join(left))
+        logger.warning("%s: not carried over, since this strategy has none that fits: %s", saved.path, ", ".join(left))
     if data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options):
         changed.append("the data have changed since")
         folder.new_data = True

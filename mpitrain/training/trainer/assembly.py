@@ -68,7 +68,7 @@ from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
-from mpitrain.training.trainer.model_checks import unused_code
+from mpitrain.training.trainer.model_checks import doubts_of_groups, unused_code
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.purity import is_pure
@@ -160,6 +160,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     close_unused(world)
     options = run.options
     mesh = given.mesh or Mesh(world, **options.sides)
+    warnings += doubts_of_groups(mesh, run.learners[0].network)
     for warning in warnings if world.rank == 0 else ():
         logger.warning("%s; the training goes on", warning)
     if options.precision == "tf32" and device.name == "cuda":

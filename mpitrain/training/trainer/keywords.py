@@ -148,7 +148,9 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
     options = Options(**values)
     check_ranges(Description(caller="program", options=options))
     given = given._replace(strategy=_placed(given.strategy, options))
-    run = Description(caller="program", options=options, exchange=Exchange.of(given.strategy))
+    named = ("shard",) * bool(given.shard or options.is_hybrid)
+    named += ("weights",) * (given.weights != "own" or options.is_hybrid)
+    run = Description(caller="program", options=options, exchange=Exchange.of(given.strategy), keywords=named)
     if mesh == AUTO:
         raise UsageError("mesh='auto': expected sizes such as 'data=2,tensor=2'; `mpitrain mesh` lists the fastest")
     if isinstance(given.device, str):

@@ -13,14 +13,14 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.wording import listed
-from mpitrain.engines.agreement import first_text, text_of
+from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.generators import global_states
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.outline import Group, Inlined
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
 from mpitrain.training.description.network import Network
 from mpitrain.training.description.reach import Reach, instructions
@@ -59,11 +59,27 @@ def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
             yield f"{side}: {kind} overrides {' and '.join(declared.overridden)}, so these ranks do not divide it"
 
 
+def doubts_of_groups(mesh: Mesh, network: Network) -> list[str]:
+    """Return warnings about a mesh with `shard`. Collective."""
+    if mesh.sides["shard"] == 1:
+        return []
+    found, group = [], mesh[REPLICAS[1:]]
+    if 0 < network.ranks < mesh.size(("data", "shard")):
+        found.append(
+            f"mesh {mesh}: a module holds a world of only {network.ranks} ranks, so its collectives miss samples; for "
+            f"all of them, give it mesh['data', 'shard']"
+        )
+    ranks = mesh.size(SIDES[2:])
+    if first_rank(mesh.world, group.node_size < group.size and ranks <= mesh.world.node_size) is not None:
+        found.append(f"mesh {mesh}: some groups span two nodes, which is slow; put a multiple of {ranks} ranks on each")
+    return found
+
+
 def compare_ranks(mesh: Mesh, model: Layer, network: Network, forward: Sketches, given: Collection[str]) -> None:
     """Warn if some rank has other layers, code or constants than the first. `given` weights were loaded. Collective."""
     layers = {f"layer {path}" if path else "the model": ["value", repr(one)] for path, one in network.layers.items()}
     found = _differing_from_first(mesh.world, {**forward, **sketch_starts(model, given), **layers})
-    late = _differing_from_first(mesh["data"], sketch_forward(model, drawn_late=True) if forward else {})
+    late = _differing_from_first(mesh["data", "shard"], sketch_forward(model, drawn_late=True) if forward else {})
     names = found or late
     line = first_text(mesh.world, f"{listed(names, 5)} (first on rank {mesh.world.rank})" if names else "")
     if line and mesh.world.rank == 0:

@@ -4,6 +4,7 @@ done, last_loss                    numbers
 values/fc1.weight                  a vector of the strategy, cut into parameters
 3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
 3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
+optimiser.past/... with shard ...  several vectors in one array of custom code, which only the same division can take
 frozen/fc1.weight                  a parameter that does not learn
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
@@ -33,6 +34,7 @@ from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, p
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
+from mpitrain.training.trainer.assembly import is_built_in
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
@@ -91,18 +93,23 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     strategy, replicas = learner.strategy, learner.mesh[learner.partition.replica_sides]
     state = _statistics(learner, statistics_differ)
-    own = strategy.own_state()
+    own = dict(strategy.own_state())
     frozen = learner.replica.frozen
     state |= _first_held(learner, FROZEN, frozen.first_pieces())
-    common, number, count = strategy.state(), 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
+    common = dict(strategy.state())
+    number, count = 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
     if learner.is_replicated and strategy.alike:
         number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy._is_vector(one)))
         if strategy.part is not None:  # all shards are cut into as many portions
             number, count = json.loads(text_of(strategy.world, json.dumps([number, count])))
+    stacked = _take_stacked(learner, common)
+    if replicas.rank == 0 or not learner.is_replicated:
+        state |= stacked
     if number is not None:
         state |= _named(learner, common, learner.world.rank == 0, number, count)
     is_first = not any(learner.mesh.at[side] for side in _sides_within(learner))
-    named = _named(learner, own, is_first)
+    named = _take_stacked(learner, own, is_own=True)
+    named |= _named(learner, own, is_first)
     if not is_first:
         others = {name: array for name, array in own.items() if not strategy._is_vector(array)}
         named |= {f"{name}/{_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
@@ -143,6 +150,33 @@ def _place(learner: BoundLearner) -> str:
     at, sides = learner.mesh.at, learner.mesh.sides
     named = (side for side in _sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
     return ",".join(f"{side} {at[side]} of {sides[side]}" for side in named)
+
+
+def _is_stacked(learner: BoundLearner, array: Array, is_own: bool) -> bool:
+    """Return whether custom code keeps several numbers for each master in one array, and ranks divide the masters.
+
+    What `is_own` to a replica is stored for each rank anyway, and can be mistaken only for another shard's.
+    """
+    strategy, count = learner.strategy, len(learner.strategy.masters)
+    is_divided = (strategy.part is not None and strategy.world.size > 1) or not learner.partition.complete
+    if not (learner.mesh.sides["shard"] > 1 if is_own else is_divided) or strategy._is_vector(array):
+        return False
+    is_custom = not (is_built_in(type(strategy._between_replicas)) and is_built_in(type(learner.update.plain)))
+    return is_custom and 1 < count <= array.size and array.size % count == 0
+
+
+def _division(learner: BoundLearner) -> str:
+    """Return a name for the very elements that this rank's masters are. It begins as those of its learner's do."""
+    strategy, slots = learner.strategy, learner.partition.layout.slots
+    shard = "" if strategy.part is None else f"{strategy.world.rank} of {strategy.world.size} "
+    checksum = zlib.crc32(repr(([one[:3] for one in slots], strategy._divided)).encode())
+    return f"{slots[0].name} with shard {shard}{_place(learner)} {checksum:08x}"
+
+
+def _take_stacked(learner: BoundLearner, kept: dict[str, Array], is_own: bool = False) -> dict[str, Any]:
+    """Remove the stacked arrays from those `kept`, and return them by their keys."""
+    names = [name for name, array in kept.items() if _is_stacked(learner, array, is_own)]
+    return {f"{name}/{_division(learner)}": np.array(to_host(kept.pop(name))) for name in names}
 
 
 def _named(
@@ -344,11 +378,18 @@ def _sources(
                 arrays = _saved_parameters(learner, places, like, saved)
                 found[name] = Source(arrays, alike=not is_own and learner.is_replicated)
             continue
-        here = [(f"{key}/{_place(learner)}", replica) for key, replica in places]
-        places = here if any(key in saved.keys for key, _ in here) else places
+        is_stacked = _is_stacked(learner, like, name in own)
+        here = [(f"{key}/{_division(learner) if is_stacked else _place(learner)}", replica) for key, replica in places]
+        is_here = any(key in saved.keys for key, _ in here)
+        if is_stacked and places and not is_here and mesh.sides["shard"] > 1:
+            raise UsageError(
+                f"the saved {name} is divided in another way, expected the same mesh, sharding and buckets: only an "
+                f"array with the shape of the masters can be divided anew, so keep one for each name"
+            )
+        places = here if is_here or is_stacked else places
         every = [array for place in places if (array := saved.find(*place)) is not None]
         if every and all((array.shape, array.dtype) == (like.shape, like.dtype) for array in every):
-            found[name] = Source({"": every[0] if len(every) == 1 else Mean(every)}, alike=not is_own)
+            found[name] = Source({"": every[0] if len(every) == 1 else Mean(every)}, alike=not (is_own or is_stacked))
     if "values" not in found:
         raise UsageError(f"the saved state has no values; {OLDER}")
     return found
