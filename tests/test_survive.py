@@ -67,7 +67,7 @@ def test_a_spare_takes_the_place_of_a_killed_host(tmp_path, digest):
 
 @pytest.mark.parametrize("strategy", ["sync", "diloco"])
 def test_a_job_of_groups_drops_a_whole_replica(tmp_path, digest, strategy):
-    words = [one for one in RUN if strategy == "sync" or one != "--reproducible"]
+    words = RUN if strategy == "sync" else (*TRAINING, "--folder", "run")
     with SurvivingJob(tmp_path, *words, "--mesh", "data=2,shard=2", "--strategy", strategy, hosts=(2, 1, 1)) as job:
         job.await_snapshot()
         job.kill("h3")

@@ -8,7 +8,7 @@ A call that only starts compares in the background, and begins once that is over
 before its call (for a bad argument) takes part with the error. One that has ended the watch reports.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -40,6 +40,7 @@ class Check:
     def __init__(self, messenger: Messenger, every: bool):
         self.messenger, self.every = messenger, every
         self.latest: Compared | None = None  # the last that was started
+        self.in_order_with: Iterable[Check] = ()  # those of worlds whose calls must all begin in the program's order
 
     def agree(self, called: Signature) -> None:
         """Return once all ranks are about to make this call; `CollectiveMismatch` on every rank if some are not."""
@@ -53,6 +54,12 @@ class Check:
         """Return once all that was started has been compared, and has begun."""
         if self.latest is not None:
             self.latest.wait_until_compared()
+
+    def settle_others(self) -> None:
+        """Return once all has begun that was started in the other worlds with which this one keeps an order."""
+        for other in self.in_order_with:
+            if other is not self:
+                other.settle()
 
     def failed(self, call: str, error: Exception) -> None:
         """This rank raises `error` in the place of its call: the others, which may not, hear of it."""
@@ -162,11 +169,13 @@ class ComparedPlan(Plan):
 
     def run(self) -> Any:
         self._check_may_start(self._run)
+        self._check.settle_others()
         self._check.agree(self._run)
         return self._plan.run()
 
     def start(self) -> Work:
         self._check_may_start(self._start)
+        self._check.settle_others()
         self._started = Compared(self._check, replace(self._start, site=call_site()), self._plan)
         return self._started
 

@@ -1,5 +1,6 @@
 """Training on the emulated device, on real ranks."""
 
+import time
 from functools import partial
 
 import numpy as np
@@ -68,3 +69,16 @@ def test_packed_samples_give_the_results_of_padded_ones_on_the_cpu(
     assert world.allreduce(np.array([len(gathers)]))[0]
     for key, numbers in found.items():
         np.testing.assert_allclose(numbers, expected[key], rtol=1e-3, atol=1e-4, err_msg=key)
+
+
+@pytest.mark.thorough
+def test_checked_calls_of_two_worlds_reach_nccl_in_the_order_of_the_program(world, monkeypatch):
+    """The comparison of the second call ends first, since its world lacks the ranks that are late."""
+    device, begun, begin = find("emulated"), [], DeviceWork.begin
+    with reach_devices(world, device, "nccl") as every, every.split(world.rank // 2) as pair:
+        plans = [one.plan("allreduce", device.xp.zeros(count, np.float32)) for one, count in ((every, 3), (pair, 5))]
+        monkeypatch.setattr(DeviceWork, "begin", lambda work: begun.append(work.result.size) or begin(work))
+        time.sleep(0.5 * (world.rank > 1))
+        for work in [plan.start() for plan in plans]:
+            work.wait()
+    assert begun == [3, 5] or pair.size == 1

@@ -237,4 +237,4 @@ def test_replicas_that_are_groups(check):
 
 
 def test_many_ranks_sum_bfloat16_in_float32(check):
-    check(9, [f"{MLP} --precision bf16 --bucket-bytes 8 {more}" for more in ("", "--compress bf16")])
+    check(9, [f"{MLP} --precision bf16 --bucket-bytes 8 {more}" for more in ("", "--compress bf16")], mock="gpus=9")

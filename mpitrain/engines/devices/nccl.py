@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import cache, partial
 from types import ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address, flat
 from mpitrain.engines.call import Call
+from mpitrain.engines.check import Check
 from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.devices import nccl_watch
 from mpitrain.engines.devices.streams import DevicePlan, StreamWorld, stream_works
@@ -153,6 +155,10 @@ def _stream_of(xp: ModuleType, device: int) -> Any:
     return xp.cuda.Stream(non_blocking=True)
 
 
+_CHECKS = WeakSet[Check]()
+"""Of all communicators, in checked mode. A call then begins when its comparison ends, which may change that order."""
+
+
 class GroupOfMessages(Messages):
     """A step's messages: one group, given to the stream."""
 
@@ -198,6 +204,9 @@ class NcclWorld(StreamWorld):
         self.messenger = Groups(self.nccl, self.progress)
         self._of_messages = Progress(host.now, self.progress.works)  # observers hear of collectives only
         self._of_messages.mode, self._of_messages.tally = self.progress.mode, self.progress.tally
+        if self.check is not None and self.check.every:
+            _CHECKS.add(self.check)
+            self.check.in_order_with = _CHECKS
         nccl_watch.watch(self)
 
     def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
@@ -208,6 +217,8 @@ class NcclWorld(StreamWorld):
 
     def _start_message(self, verb: str, array: Array, peer: int, result: Any) -> Work:
         self._check_peer(verb, peer, 0)
+        for check in _CHECKS:
+            check.settle()
         module, comm, stream = self.nccl
         call = partial(getattr(comm, verb), address(array), *self.nccl.amount(array), peer, stream.ptr)
         steps = [BoundStep([partial(_group, module, [call])] if array.size else [], None, [])]
