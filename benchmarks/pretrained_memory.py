@@ -21,7 +21,7 @@ what a node holds with --shard parameters, pretend nodes of two ranks with MPITR
 recomputation on 2 ranks, with 512 tokens each. It writes 2.4 GB of temporary files.
 
 --largest trains all 596 million parameters of that model under --limit, of which it needs about 4,000 MiB: one rank is
-refused, four take three steps and a fourth on another mesh, and the result is exported. It writes 20 GB.
+refused, four take three steps and a fourth on another mesh, and the result is exported. A checkpoint has 7 GB.
 """
 
 import argparse

@@ -124,7 +124,9 @@ class GroupedMuon(GroupedOptimiser):
     def __init__(self, values: Array, segments: Sequence[Any], owners: Callable[..., Iterator[tuple[int, Array]]]):
         super().__init__(values, segments)
         self._owners = owners
-        self._matrices = [(*one, number) for one in segments for number in range(len(one.optimiser.matrices))]
+        self._matrices: list[Any] = [
+            (*one, number) for one in segments for number in range(len(one.optimiser.matrices))
+        ]
         for one in segments:
             one.optimiser._owners = lambda *_: ()
 
