@@ -88,7 +88,7 @@ def cases():
         for sides in (*meshes(3), *meshes(4))
         if sides["expert"] == sides["sequence"] == sides["space"] == sides["shard"] == 1
     ]
-    for strategy in (*SAME, "topk"):  # the parts of a sequence need one model
+    for strategy in (*SAME, "topk"):
         yield pytest.param("data=2,sequence=2", strategy, marks=pytest.mark.thorough)
     for sides in [*plain, meshes(5)[0], sides_of("data=2,pipeline=2,tensor=2")]:
         for strategy in SAME | OTHERS:
