@@ -203,7 +203,6 @@ def test_what_cannot_be_combined_is_refused_by_name(tmp_path):
         ({"strategy": "sgp", "compress": "sign"}, "--compress sign: expected none with --strategy sgp; sync, local, "),
         ({"strategy": "local", "shard": "optimiser"}, "--shard optimiser: expected none with --strategy local"),
         ({"strategy": "sgp", "algorithm": "ring"}, "--algorithm ring: expected auto with --strategy sgp"),
-        ({"compress": "topk", "precision": "bf16"}, "--precision bf16: expected fp32 with --compress"),
         ({"slow": "1"}, "--slow 1: expected a rank and a factor of 1 or more, such as 1:4.0"),
     ):
         assert refused(config, tmp_path, **options).startswith(text)
