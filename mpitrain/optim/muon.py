@@ -1,7 +1,7 @@
 """Muon: the momentum of each hidden matrix is made orthogonal, so that all of its directions learn equally fast.
 
-    momentum = beta * momentum + (1 - beta) * slope                       with slope = scale * gradient
-    move     = (1 - beta) * slope + beta * momentum                       (Nesterov)
+    momentum = beta * momentum + (1 - beta) * scaled                      with scaled = scale * gradient
+    move     = (1 - beta) * scaled + beta * momentum                      (Nesterov)
     X        = move / |move|, then five times X = a X + (b A + c A A) X   with A = X X^T: nearly U V^T of move = U S V^T
     value    = (1 - lr * weight_decay) * value - lr * 0.2 sqrt(max(rows, columns)) * X
 
@@ -103,10 +103,10 @@ class Muon(AdamW):
     def _nesterov(self, gradients: Array, scale: float | Array, number: int) -> Array:
         """Update the momentum of this rank's part of a matrix, and return its move."""
         own, beta = self.matrices[number].own, self.values.dtype.type(self.momentum)
-        slope = gradients[own].astype(self.values.dtype) * scale
+        scaled = gradients[own].astype(self.values.dtype) * scale
         mean = self.mean[own]
-        mean += (1 - beta) * (slope - mean)
-        return slope + beta * (mean - slope)
+        mean += (1 - beta) * (scaled - mean)
+        return scaled + beta * (mean - scaled)
 
     def _apply_here(
         self, part_of: Callable[[int], Array], function: Callable[[Array], Array]

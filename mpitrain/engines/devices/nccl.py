@@ -156,7 +156,7 @@ def _stream_of(xp: ModuleType, device: int) -> Any:
 
 
 _CHECKS = WeakSet[Check]()
-"""Of all communicators, in checked mode. A call then begins when its comparison ends, which may change that order."""
+"""The checks of all NCCL worlds under MPITRAIN_CHECK=1, which must begin their calls in the order of the program."""
 
 
 class GroupOfMessages(Messages):
