@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from failing_hosts import undisturbed
 from watching import alive, wait_until
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "hosts"))
@@ -69,6 +70,14 @@ def test_a_job_on_three_hosts_with_any_library(run):
     out, _ = run("--hosts", "h1:2,h2:2,h3", "--preflight", *SHORT).communicate(timeout=60)
     assert "preflight: 5 ranks on 3 nodes are alike, links carry" in out
     assert re.search(r"ranks +│ 5, global batch 500", out), out
+
+
+def test_two_hosts_share_weights_within_each_and_train_what_one_rank_does(run, tmp_path):
+    shared = ("--mesh", "data=2,shard=2", "--weights", "shared", "--folder", "run")
+    out, _ = run("--hosts", "h1:2,h2:2", *SHORT, *shared).communicate(timeout=120)
+    assert (tmp_path / "run" / "summary.json").exists(), out
+    found = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert found["test_loss"] == pytest.approx(undisturbed(tmp_path, *SHORT)["test_loss"], rel=1e-5)
 
 
 def test_a_job_ends_everywhere_with_its_launcher(run, hosts):

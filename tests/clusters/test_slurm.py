@@ -110,6 +110,14 @@ def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, 
     assert (again, summary(run)["ranks"], summary(run)["steps"]) == (run, 2, 20)
 
 
+def test_shards_within_nodes_and_diloco_between_them(cluster, submit):
+    between = ("--strategy", "diloco(every=2)", "--compress", "bf16")
+    job, run, log = submit("--nodes", "2", "--mesh", "data=2,shard=2", "--shard", "parameters", *between, *SHORT)
+    cluster.wait(lambda: cluster.state(job), 120, log)
+    assert cluster.state(job) == "COMPLETED", log.read_text()
+    assert (summary(run)["mesh"], summary(run)["steps"]) == ("data=2,shard=2", 10)
+
+
 @pytest.mark.parametrize(
     ("options", "fault"),
     [

@@ -36,14 +36,18 @@ POINTS = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)
 SAMPLES = Features("signs", 2, POINTS, np.arange(4) % 2, POINTS, np.arange(4) % 2)
 
 
-def test_the_stages_of_an_8b_llama_are_balanced_without_its_parameters(tmp_path):
+@pytest.fixture
+def llama_8b(tmp_path):
     sizes = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32, "vocab_size": 128256}
     config = sizes | {"model_type": "llama", "num_attention_heads": 32, "num_key_value_heads": 8}
     (tmp_path / "config.json").write_text(json.dumps(config))
-    model = Pretrained(Published(tmp_path))
+    return Pretrained(Published(tmp_path))
+
+
+def test_the_stages_of_an_8b_llama_are_balanced_without_its_parameters(llama_8b):
     tracemalloc.start()
     try:
-        flops = stage_costs(model, np.zeros((1, 128), np.int64), SoloWorld())
+        flops = stage_costs(llama_8b, np.zeros((1, 128), np.int64), SoloWorld())
         assert tracemalloc.get_traced_memory()[1] < 1 << 26
     finally:
         tracemalloc.stop()
@@ -109,6 +113,21 @@ def test_each_matrix_of_muon_is_orthogonalised_once(monkeypatch, name, mesh):
     found = virtual.run(partial(program, mesh), math.prod(sides_of(mesh).values())).results[-1]
     np.testing.assert_allclose(found, expected, atol=1e-7)
     assert once and shapes == once + once
+
+
+@pytest.mark.parametrize("ranks", [5, 8])
+def test_the_ranks_share_muons_work_on_an_8b_llama(monkeypatch, llama_8b, ranks):
+    def program(world):
+        owners = MatrixOwners(world, SoloWorld(), matrices, [1] * len(matrices))  # a number stands for a shard
+        assert len([*owners(lambda number: np.zeros(1), world.rank)]) == 32 * 4
+
+    parameters = nn.Layout.of(llama_8b).parameters.values()
+    matrices = [one for one in parameters if one.name.startswith("block") and len(one.shape) > 1]
+    sizes, owned = [math.prod(one.shape) for one in matrices], [[] for _ in range(ranks)]
+    monkeypatch.setattr(MatrixOwners, "_apply", lambda own, number, joined, rank: owned[rank].append(number))
+    virtual.run(program, ranks)
+    assert sorted(number for numbers in owned for number in numbers) == [*range(32 * 4)]
+    assert max(sum(sizes[number] for number in numbers) for numbers in owned) < 1.05 * sum(sizes) / ranks
 
 
 def test_the_ranks_own_as_many_matrices_with_groups(monkeypatch):

@@ -205,3 +205,16 @@ def test_groups_of_devices_do_what_those_of_cpus_do(world, options):
     with build(world, config, loaded(config)) as on_cpu, device_trainer(world, **options) as trainer:
         for _ in range(4):
             np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=rtol)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("strategy", ["sync", "diloco(every=2)"])
+def test_a_group_of_devices_resumes_with_another_size(world, strategy):
+    options = {"strategy": strategy, "hidden": (7, 5), "global_batch": 13}
+    with device_trainer(world, mesh=f"shard={world.size}", **options) as first:
+        for _ in range(2):
+            first.step()
+        states, expected = MPI.COMM_WORLD.allgather(state_of(first)), [first.step().loss for _ in range(3)]
+    with device_trainer(SoloWorld(), mesh="shard=1", **options) as second:
+        assert load_state(second, *states) == []
+        np.testing.assert_allclose([second.step().loss for _ in range(3)], expected, rtol=2e-4)
