@@ -184,7 +184,7 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
     assert found[:, -len(words) :].tolist() == [[row[0].strip() == word for word in words] for row in rows]
 
 
-@pytest.mark.thorough(except_for=["line3", "True"])
+@pytest.mark.thorough(except_for=['"clay"', "True"])
 @pytest.mark.parametrize(
     ("wrong", "line"),
     [
