@@ -1,7 +1,18 @@
 """Seeded combinations of options: see tests/support/combinations.py. `make soak` runs more."""
 
 import pytest
-from combinations import PLAIN, all_pairs, completed, drawn, fault_of, pairs_in, report_on, shrunk
+from combinations import (
+    PLAIN,
+    all_pairs,
+    completed,
+    drawn,
+    fault_of,
+    is_allowed,
+    on_other_mesh,
+    pairs_in,
+    report_on,
+    shrunk,
+)
 
 from mpitrain.parallel.copies import Copies
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -16,7 +27,9 @@ def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
 
 
 def test_2000_seeds_have_each_allowed_pair_of_options():
-    covered = set().union(*(pairs_in(drawn(seed)) for seed in range(2000)))
+    runs = [drawn(seed) for seed in range(2000)]
+    covered = set().union(*map(pairs_in, runs))
+    assert all(is_allowed(on_other_mesh(run)) for run in runs if run["resume"] == "other mesh")
     assert [pair for pair in all_pairs() if pair not in covered and completed(pair)] == []
 
 

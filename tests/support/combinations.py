@@ -163,6 +163,10 @@ def drawn(seed):
     """Return the run of a seed. Seeds take the pairs of options in turn, and draw the rest."""
     draw, pairs = random.Random(seed), all_pairs(first=1)
     pair = dict(pairs[seed * 7919 % len(pairs)])
+    if seed % 100 == 99:  # it adds a large mesh, which other seeds hardly ever draw
+        large = [dict(one) for one in pairs if ranks_of(PLAIN | dict(one)) > 8]
+        both = large[seed // 100 % len(large)] | pair
+        pair = both if ranks_of(PLAIN | both) == 9 and completed(both) else pair
     run = completed(pair) or PLAIN
     most = max(ranks_of(run), draw.choices((3, 4, 6, 8, 12), (8, 24, 5, 2, 1))[0])  # many ranks take long
     mesh = ["model", *draw.sample(SIDES, len(SIDES))]  # first, since strategies that need plain replicas are many
@@ -184,6 +188,7 @@ def on_other_mesh(run):
         random.Random(run["model"] + keywords(run)["mesh"]),
         run | dict.fromkeys(SIDES[1:], 1) | {"schedule": "1f1b"},
     )
+    other = other if is_allowed(other) else other | {"sharded": None}  # which some strategies take only in groups
     for name in draw.sample([*SIDES[not has_one_model(run) :], "sharded"], len(SIDES)):
         changed = other | {name: draw.choice([one for one in OPTIONS[name] if one != run[name]])}
         other = changed if ranks_of(changed) <= max(3, 2 * run["data"]) and is_allowed(changed) else other
