@@ -185,7 +185,8 @@ def test_running_out_of_memory_is_one_line(here, monkeypatch):
     assert code == 2 and re.fullmatch(r"mpitrain: out of memory.*; use a smaller --batch .*\n", err)
 
 
-@pytest.mark.parametrize("ranks", [3, *(pytest.param(n, marks=pytest.mark.jobs) for n in (2, 5, 8))])
+@pytest.mark.jobs
+@pytest.mark.parametrize("ranks", [2, 3, 5, 8])
 def test_ranks_prepare_together_and_augment_alike(mpitrain, told, tmp_path, ranks):
     write_photos(tmp_path / "photos", 200)
     options = "--data", "photos", "--augment", "--model", "mlp", "--steps", 9, "--hidden", 8
