@@ -64,7 +64,7 @@ class Diverged(Exception):
     """The error that a training's loss or gradient is no longer finite. The command line exits with code 1.
 
     Args:
-        text: The step, the last finite loss, and what to try.
+        text: The step, where the first such number arose, and what to try.
         agreed: Whether every rank raises it.
     """
 

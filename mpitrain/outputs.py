@@ -21,7 +21,7 @@ Inputs = Iterable[str | Path | None]
 FILE_OF_A_RUN = re.compile(
     r"""
     (state/)? (config\.toml | metrics\.jsonl | summary\.json | weights\.safetensors)
-    | timeline\.json | best(-\d+)*\.safetensors | config-given-\d+\.toml | diverged\.txt | \.lock(-job)?
+    | (timeline | mpitrain)\.json | best(-\d+)*\.safetensors | config-given-\d+\.toml | diverged\.txt | \.lock(-job)?
     | (checkpoints/\d+ | frozen) / (\d[^/]*\.safetensors | manifest\.json | schema\.json)
     | state/checkpoint\.safetensors | pretrained/.+ | calls/.+\.calls | tensorboard/events\..+
     """,

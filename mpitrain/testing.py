@@ -8,6 +8,7 @@
 >>> mpitrain.testing.assert_equals_serial(model, samples, mesh="data=2,tensor=2")
 """
 
+import math
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from functools import partial
@@ -23,6 +24,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.first_difference import StepRecord, explain_difference
 from mpitrain.world import World
 
 __all__ = ["assert_equals_serial", "check_count", "check_gradients"]
@@ -56,19 +58,33 @@ def assert_equals_serial(
             most 12.
 
     Raises:
-        AssertionError: For the first loss, gradient or parameter that differs. It names the rank.
+        AssertionError: For the first loss, gradient or parameter that differs. It names the rank, the first layer
+            and line whose output or gradient differs in the first step, and the likely cause.
     """
-    options = {"lr": 0.01, "global_batch": min(12, samples.count), "precision": "fp64"} | options
-    train = partial(_trained, model, samples, task, optimiser, steps, options)
+    given: dict[str, Any] = {"lr": 0.01, "global_batch": min(12, samples.count), "precision": "fp64"} | options
     sides = sides_of(mesh)
-    (alone,) = virtual.run(partial(train, {}), 1).results
-    for rank, found in enumerate(virtual.run(partial(train, sides), int(np.prod(list(sides.values())))).results):
+
+    def on_ranks(use: Callable[[Trainer], Any], sides: Mapping[str, int]) -> list[Any]:
+        def program(world: World) -> Any:
+            ranks = Mesh(world, **sides)
+            own = deepcopy(model, {id(World): ranks[OWN_SAMPLES]})
+            return use(Trainer(world, own, task, samples, optimiser, mesh=ranks, **given))
+
+        return list(virtual.run(program, math.prod(sides.values())).results)
+
+    (alone,) = on_ranks(partial(_results, steps), {})
+    for rank, found in enumerate(on_ranks(partial(_results, steps), sides)):
         for what, expected in alone.items():
             difference = float(np.abs(found[what] - expected).max(initial=0))
             if not difference <= tolerance * max(1.0, float(np.abs(expected).max(initial=0))):
-                raise AssertionError(
+                error = AssertionError(
                     f"{what} differs from one rank's by {difference:.3g}, on rank {rank} of mesh {mesh}"
                 )
+                try:
+                    (first,), (again,), ranks = (on_ranks(StepRecord, one) for one in ({}, {}, sides))
+                except Exception as failure:
+                    raise error from failure
+                raise AssertionError(f"{error}. {explain_difference(first, again, ranks, sides, tolerance)}")
 
 
 def check_count(
@@ -100,19 +116,7 @@ def check_count(
     compare_with_halves(model, loss, dataset, collate, samples, tolerance)
 
 
-def _trained(
-    model: Layer,
-    samples: Samples,
-    task: Task,
-    optimiser: Callable[..., Optimiser],
-    steps: int,
-    options: Mapping[str, Any],
-    sides: Mapping[str, int],
-    world: World,
-) -> dict[str, np.ndarray]:
-    mesh = Mesh(world, **sides)
-    own = deepcopy(model, {id(World): mesh[OWN_SAMPLES]})
-    trainer = Trainer(world, own, task, samples, optimiser, mesh=mesh, **options)
+def _results(steps: int, trainer: Trainer) -> dict[str, np.ndarray]:
     found = {f"the loss of step {step + 1}": np.array(trainer.step().loss) for step in range(steps)}
     found["the held-out loss"] = np.array(trainer.evaluate().loss)
     found |= {f"the gradient of {name}": array for name, array in trainer.gradients().items()}

@@ -71,7 +71,7 @@ class Activity(NamedTuple):
     """A span of time in which a rank, or one of its ports, was busy.
 
     Args:
-        kind: "step", "compute", "reduce", "wait", "send", "receive" or "collective".
+        kind: "step", "compute", "reduce", "wait", "send", "receive", "collective", or "data": a wait for data.
         rank: the rank that was busy.
         begun: the start, in seconds on the world's clock.
         ended: the end, on the same clock.

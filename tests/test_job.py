@@ -38,7 +38,7 @@ def test_rank_0_alone_speaks_and_writes_a_whole_run(mpitrain, tmp_path):
     (state,) = {name for name in files if re.fullmatch(r"checkpoints/17/0-[0-9a-f]{8}\.safetensors", name)}
     assert files - {state} == {
         "config.toml", "metrics.jsonl", "timeline.json", "weights.safetensors", "best.safetensors", "summary.json",
-        "checkpoints/17/manifest.json",
+        "mpitrain.json", "checkpoints/17/manifest.json",
         "checkpoints/17/schema.json",
     }  # fmt: skip
     summary = json.loads((run / "summary.json").read_text())
@@ -76,7 +76,7 @@ def test_a_learning_rate_that_is_too_high_ends_in_one_line(mpitrain, tmp_path):
     code, out, err = mpitrain("--lr", "1e30", "--hidden", "8", "--batch", "100", "--progress", "plain", ranks=2)
     assert code == 1
     line = next(line for line in (out + err).splitlines() if line.startswith("mpitrain: step "))
-    assert "; the last finite step is " in line
+    assert "; the training has diverged: " in line
     assert line.endswith("try a smaller learning rate (--lr), or a warm-up (--warmup-steps)")
     assert "Traceback" not in out + err
     assert "Warning" not in out + err

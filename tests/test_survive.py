@@ -188,6 +188,16 @@ def test_wrong_numbers_are_found_and_undone(tmp_path, digest, fault, options):
         assert " of rank 1 on host h2 " in told["event"] and ("for good" in told["event"]) == (fault == "wrong")
 
 
+def test_a_flipped_bit_in_a_shard_is_found_and_undone(tmp_path):
+    exact = *TRAINING, "--reproducible", "--reproducible-parts", "8"
+    digest = undisturbed(tmp_path, *exact)["parameters_sha256"]
+    with SurvivingJob(tmp_path, *exact, "--folder", "run", "--mesh", "data=3,shard=2", hosts=(2, 1, 1, 2)) as job:
+        job.await_snapshot()
+        job.plant("flip", "h3")
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert " of rank 3 on host h3 " in told["event"]
+
+
 @pytest.mark.parametrize("strategy", ["local", "sgp", "adpsgd", "server"])
 def test_replicas_with_models_of_their_own_go_on(tmp_path, strategy):
     with SurvivingJob(tmp_path, "-n", "3", *TRAINING, "--strategy", strategy, "--folder", "run") as job:
@@ -388,7 +398,7 @@ with mpitrain.init() as world:
     mesh = "data=2,pipeline=2" if how == "shrinks" else None
     lr = 1e38 if how == "diverges" else 0.1
     trainer = mpitrain.Trainer(world, model, CLASSES, samples, lr=lr, global_batch=8, reproducible=True, mesh=mesh)
-    folder = f"runs/{time.time()}" if how == "is dated" else "run"
+    folder = f"runs/{time.time()}" if how == "is dated" else None if how == "names no folder" else "run"
     if how == "clears its folder":
         shutil.rmtree(folder, ignore_errors=True)
     mpitrain.fit(trainer, folder, callbacks=[Fault()], keep=-1 if how == "is refused" else 2, progress="none")
@@ -443,6 +453,16 @@ def test_a_program_that_has_changed_and_begins_a_new_folder_is_told_so(tmp_path)
         assert job.outcome() == 0 and job.output.count("program.py has changed since the job began") == 1, job.output
         first, second = sorted(tmp_path.glob("runs/*"))
         assert f"the new folder {second}, and has not continued {first}" in job.output and RunFolder(first).saved_steps
+
+
+def test_a_program_that_names_no_folder_keeps_its_own_through_a_restart(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with SurvivingJob(tmp_path, "-n", "2", "program.py", "names no folder") as job:
+        job.await_snapshot()
+        (job.run,) = tmp_path.glob("runs/*")
+        os.kill(job.ranks()[1][0], signal.SIGKILL)
+        assert job.outcome() == 0 and job.summary["resumed_at"] > 0 and job.has_each_step_once(), job.output
+        assert [*tmp_path.glob("runs/*")] == [job.run]
 
 
 def test_a_folder_that_was_cleared_gets_no_snapshot_of_the_run_before(tmp_path):

@@ -4,6 +4,7 @@ The parser is part of that load. So the few words of the command line that matte
 """
 
 import os
+import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import pairwise
@@ -68,7 +69,8 @@ def _typed(arguments: Sequence[str]) -> dict[str, str]:
 def option_files(arguments: Sequence[str]) -> list[Path]:
     """Return the files from which a training with these `arguments` may take options; the first counts most."""
     typed = _typed(arguments)
-    files = [Path(typed[flag], "config.toml") for flag in ("--resume", "--folder") if flag in typed]
+    runs = [re.sub(r"/checkpoints/\d+/*$", "", typed[flag]) for flag in ("--folder", "--resume") if flag in typed]
+    files = [Path(run, "config.toml") for run in runs]
     if "--config" in typed:
         files.insert(0, Path(os.path.expanduser(typed["--config"])))
     return files

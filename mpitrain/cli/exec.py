@@ -4,7 +4,6 @@ import os
 import re
 import signal
 import sys
-import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -26,6 +25,7 @@ from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.outputs import check_nothing_lost, check_outputs
+from mpitrain.tracebacks import format_error
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
 from mpitrain.training.loop.signals import TRY_AGAIN
@@ -137,7 +137,7 @@ def exec(
     except Exception as error:
         check_environment(error, command)
         sys.stdout.flush()
-        traceback.print_exception(type(error), error, of_program(error))
+        print(format_error(error, of_program(error)), file=sys.stderr)
         return 1
     if trace is not None:
         write_trace(trace, finished.outcome.activities)

@@ -38,7 +38,7 @@ from mpitrain.training.store.run_folder import RunFolder
 ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""
 
-NOT_WITH_RESUME = {"--config", "--folder", "--run-dir", "--name"} | {
+NOT_WITH_RESUME = {"--config", "--run-dir", "--name"} | {
     flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED and not one.interchangeable
 }
 """The flags that would make it another run, or put it into another folder."""
@@ -63,12 +63,23 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
                 )
     if config is not None:
         _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
-    begun = resume or folder
+    begun = run_with_options(*(None if one is None else Path(one) for one in (resume, folder)))
     if begun is not None:
-        check_format(Path(begun))
-    if begun is not None and ((path := RunFolder(Path(begun)).config).exists() or resume is not None):
+        check_format(begun)
+    if begun is not None and ((path := RunFolder(begun).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
+
+
+def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
+    """Return the run whose stored options a training takes: a branch has those of --resume until it has its own.
+
+    Raise `UsageError` if the run would be written into a checkpoint.
+    """
+    if (written := folder or resume) is not None:
+        RunFolder(written).check_is_run()
+    has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).metrics.exists()
+    return folder if resume is None or has_begun else resume
 
 
 def _stored_and_typed(argument: Argument, run: Path) -> str:
@@ -124,7 +135,7 @@ def train_options(arguments: Sequence[str]) -> Asked:
     _, bound, _ = app.parse_args(["train", *arguments], exit_on_error=False, print_error=False)
     given = bound.arguments
     resume, folder = given.get("resume"), given.get("folder")
-    return Asked(checked_options(given.get("options", Config()), resume or folder)[0], resume, folder)
+    return Asked(checked_options(given.get("options", Config()), run_with_options(resume, folder))[0], resume, folder)
 
 
 def check_ranks_of_job(
@@ -141,7 +152,8 @@ def check_ranks_of_job(
         for config, resume, folder in trainings:
             in_one_process = config.virtual is not None and ranks.size == 1
             try:
-                without_obsolete(config, resume or folder, Ranks(config.virtual or 1) if in_one_process else ranks)
+                run = run_with_options(resume, folder)
+                without_obsolete(config, run, Ranks(config.virtual or 1) if in_one_process else ranks)
             except UsageError as error:
                 return error if ranks_per_trial is None else UsageError(f"{config.name}: {error}")
         return None
@@ -193,7 +205,7 @@ def check_data(asked: Asked) -> None:
     Of large ones it only checks that they are there: all ranks prepare them together. A published model and a tokenizer
     are downloaded now, since compute nodes may have no network.
     """
-    config, run = asked.config, asked.resume or asked.folder
+    config, run = asked.config, run_with_options(asked.resume, asked.folder)
     source = locate(config.recipe.data, config.data_dir)
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
     if continues and config.is_published:

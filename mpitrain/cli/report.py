@@ -1,7 +1,7 @@
 """`mpitrain report RUN`: where a run's time went, as a page."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -9,7 +9,7 @@ from mpitrain.cli.draw import write_page
 from mpitrain.cli.runs import by_age, incomparable, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
 from mpitrain.outputs import check_outputs
-from mpitrain.training.command.config_file import read_options
+from mpitrain.pages.differences import options_in
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.sweep_folder import SweepFolder
 
@@ -54,16 +54,10 @@ def report(
             found.append(RunData.of_trace(path))
         elif folder.metrics.exists() or folder.config.exists():
             folder.check_format()
-            found.append(RunData.of_run(path, _options(path), look(folder).state))
+            found.append(RunData.of_run(path, options_in(path), look(folder).state))
         else:
             raise UsageError(f"{path}: expected the folder of a run, or a file of --trace")
     write_page(out, report_page(found, network), "--out")
-
-
-def _options(run: Path) -> dict[str, Any]:
-    """Return the options in a run's config.toml. The run of a program has none."""
-    config = RunFolder(run).config
-    return read_options(config, str(run)) if config.exists() else {}
 
 
 def _page_of_sweep(sweep: SweepFolder) -> "Page":
@@ -72,7 +66,7 @@ def _page_of_sweep(sweep: SweepFolder) -> "Page":
 
     trials = standings(sweep)
     ended = [path for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]
-    best = [RunData.of_run(path, _options(path), "") for path in ended]
+    best = [RunData.of_run(path, options_in(path), "") for path in ended]
     title = sweep.path.absolute().name
     state = "; ".join(filter(None, (look_at_sweep(sweep).state, incomparable(trials.values()))))
     return sweep_page(title, state, sweep.read().options, sweep_table(sweep, trials), best)

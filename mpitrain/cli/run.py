@@ -126,7 +126,7 @@ def run(
     job = AskedJob(
         survey(os.environ),
         (sys.executable, *interpreter, "-m", "mpitrain", *arguments),
-        reads=asked is None,
+        reads=asked is None or bool(_own_files(asked)),  # which may have a breakpoint
         saves="save the run and to end" if training else SAVES.get(arguments[0], ""),
         ranks=ranks,
         per_node=ranks_per_node,
@@ -164,9 +164,13 @@ def _job_files(arguments: Sequence[str], asked: Asked | None) -> JobFiles:
     if asked is None:
         program = list(dropwhile(lambda word: not (is_program(word) or os.path.isfile(word)), arguments[1:]))
         return JobFiles("exec", (), module_files(program) or program[:1], has_folder=True)
-    programs = algorithm_files(f"{asked.config.algorithm},{asked.config.strategy}")
     command = "sweep" if "sweep" in arguments[:1] else "train"
-    return JobFiles(command, option_files(arguments), programs, has_folder=bool(asked.resume or asked.folder))
+    return JobFiles(command, option_files(arguments), _own_files(asked), has_folder=bool(asked.resume or asked.folder))
+
+
+def _own_files(asked: Asked) -> list[str]:
+    """Return the files of Python that a training runs."""
+    return algorithm_files(f"{asked.config.algorithm},{asked.config.strategy}")
 
 
 def seconds_to_wait(text: str | None, survive: bool) -> int:

@@ -2,17 +2,22 @@
 
 import math
 import os
+import statistics
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, Unreadable, read_json
+from mpitrain.pages.differences import differing, first_difference, losses_in, options_in
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
+from mpitrain.training.store.experiment import Experiment
 from mpitrain.training.store.folder_lock import LOCK, is_locked, is_restarting
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.summary_file import read_summary
@@ -20,6 +25,9 @@ from mpitrain.training.store.sweep_folder import SweepFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""
+
+MOST_DIFFERENCES = 5
+"""Options in a row of the table."""
 
 
 class Found(NamedTuple):
@@ -31,6 +39,7 @@ class Found(NamedTuple):
     seconds: float | None
     state: str
     summary: dict[str, Any] | None = None
+    left: str = ""
 
 
 class Judgement(NamedTuple):
@@ -45,6 +54,9 @@ class Judgement(NamedTuple):
 def runs(folder: Path = Path("runs")) -> None:
     """List the runs in a folder, the newest last: what they have reached, and which can continue (--resume).
 
+    It also shows the steps and the time that are left, the options and settings in which the runs of one model
+    differ, and from which step a run's losses differ from those of an earlier one that began alike.
+
     For the folder of a sweep, list its trials, the best first.
 
     Parameters
@@ -55,12 +67,41 @@ def runs(folder: Path = Path("runs")) -> None:
     if (folder / SWEEP).exists():
         print_sweep(SweepFolder(folder))
         return
-    rows: list[tuple[str, ...]] = [("run", "model", "steps", "result", "seconds", "state")]
-    for path in by_age(folder):
+    rows: list[tuple[str, ...]] = [("run", "model", "steps", "result", "seconds", "state", "left", "differs")]
+    paths = by_age(folder)
+    differences = _differences([path for path in paths if not (path / SWEEP).exists()])
+    for path in paths:
         found = look_at_sweep(SweepFolder(path)) if (path / SWEEP).exists() else look(RunFolder(path))
         steps, seconds = ("" if number is None else f"{number:,.0f}" for number in (found.steps, found.seconds))
-        rows.append((str(path), found.model, steps, _main_result(found), seconds, found.state))
-    _print_table(rows)
+        shown = str(path), found.model, steps, _main_result(found), seconds, found.state
+        rows.append((*shown, found.left, differences.get(path, "")))
+    columns = [column for at, column in enumerate(zip(*rows, strict=True)) if at < len(shown) or any(column[1:])]
+    _print_table(list(zip(*columns, strict=True)))
+
+
+def _differences(paths: Sequence[Path]) -> dict[Path, str]:
+    """Return for each run its values of the options in which runs of its model differ, and whose losses it shares."""
+    options: dict[Path, dict[str, Any]] = {}
+    groups = defaultdict[Any, list[Path]](list)
+    for path in paths:
+        with suppress(*DAMAGED):
+            options[path] = own = options_in(path)
+            groups[str(own.get("model") or Experiment.read(RunFolder(path)).model), bool(own)].append(path)
+    found, begun = {}, dict[tuple[int, float], Path]()
+    for group in groups.values():
+        names = differing([options[path] for path in group])
+        for path in group:
+            words = [f"{name}={options[path][name]!s:.40}" for name in names if name in options[path]]
+            found[path] = " ".join(words[:MOST_DIFFERENCES]) + " ..." * (len(words) > MOST_DIFFERENCES)
+    for path in paths:
+        if (first := next(losses_in(path), None)) is None:
+            continue
+        if (earlier := begun.get(first)) is not None:
+            step, gap = first_difference(losses_in(path), losses_in(earlier))
+            how = f"as {earlier.name}'s" if gap is None else f"unlike {earlier.name}'s from step {step:,}"
+            found[path] = "; ".join(filter(None, (found.get(path), f"losses {how}")))
+        begun[first] = path
+    return found
 
 
 def _print_table(rows: Sequence[Sequence[str]]) -> None:
@@ -99,7 +140,10 @@ def _look(run: RunFolder) -> Found:
     except UsageError:
         return Found("", None, "", None, "stored by a newer mpitrain")
     try:
-        options = {"model": "own model"}  # by `fit`
+        stored = Experiment()
+        with suppress(UsageError):  # the run is whole without it
+            stored = Experiment.read(run)
+        options: dict[str, Any] = {"model": stored.model or "own model"}  # by `fit`
         if run.config.exists():
             options = read_options(run.config, str(run.path))
         model = str(options.get("model"))
@@ -109,22 +153,36 @@ def _look(run: RunFolder) -> Found:
             state = "finished" if told["epochs"] >= options.get("epochs", 0) else unfinished(run)  # by --steps
             state = "finished early" if "stopped" in told else state
             return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state, told)
-        line = last_metrics(run)
+        lines = last_metrics(run)
+        line = lines[-1] if lines else {}
+        left = _left(stored.steps, lines)
         steps, result = int(line["step"]) if line else None, f"loss {line['loss']:.4g}" if "loss" in line else ""
     except DAMAGED as error:
         refused = isinstance(error, Unreadable | OSError) and not isinstance(error, MISSING)
         return Found("", None, "", None, f"{'cannot be read' if refused else 'damaged'}: {error}")
-    return Found(model, steps, result, None, unfinished(run))
+    return Found(model, steps, result, None, unfinished(run), left=left)
 
 
-def last_metrics(run: RunFolder) -> dict[str, Any]:
-    """The last whole line; nothing before the first step."""
+def _left(last: int, lines: Sequence[dict[str, Any]]) -> str:
+    """Return the steps up to the `last`, and their time at the pace of the latest `lines` of the metrics."""
+    if (steps := last - (int(lines[-1]["step"]) if lines else 0)) <= 0:
+        return ""
+    times = [line["seconds"] for line in lines if line.get("kind") == "step"]
+    if not times:
+        return counted(steps, "step")
+    seconds = steps * statistics.median(times)
+    unit, length = ("h", 3600) if seconds >= 5400 else ("min", 60) if seconds >= 90 else ("s", 1)
+    return f"{counted(steps, 'step')}, {seconds / length:,.{int(seconds < 10 * length)}f} {unit}"
+
+
+def last_metrics(run: RunFolder) -> list[dict[str, Any]]:
+    """Return the last whole lines of the metrics; none before the first step."""
     if not run.metrics.exists():
-        return {}
+        return []
     with run.metrics.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - 2 * LAST_LINE))
         whole = [line for line in file.read().split(b"\n")[:-1] if line.startswith(b"{") and line.endswith(b"}")]
-    return read_json(whole[-1]) if whole else {}
+    return [read_json(line) for line in whole]
 
 
 def unfinished(run: RunFolder) -> str:

@@ -213,7 +213,7 @@ def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, pref
     runs = [train_options([*given, *own]) for own in tasks]
     options, config = runs[0], runs[0].config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
-    for name, path in (("--folder", options.folder), ("--resume", options.resume)):
+    for name, path in (("--folder", options.folder), ("--resume", None if options.folder else options.resume)):
         if path is not None:
             if swept is not None and name == "--resume":
                 raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 from cyclopts import Parameter
 
 from mpitrain.cli.inputs import training_files
-from mpitrain.cli.options import checked_options
+from mpitrain.cli.options import checked_options, run_with_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import first_bytes
@@ -54,20 +54,19 @@ def train(
         TOML file with any of these options, without the dashes. Options on the command line take precedence.
     resume
         Folder of a run to continue. The result is the same as if the run had never stopped: bit by bit, or up to
-        rounding on another number of ranks.
+        rounding on another number of ranks. With --folder, a new run branches from it, or from one of its
+        checkpoints, such as RUN/checkpoints/24.
     folder
         Folder of this run, in the place of a new one in --run-dir: the run starts there, or continues. For batch jobs.
     preflight
         First check that all ranks run the same, and that messages pass between the nodes.
     """
     try:
-        checked, notes = checked_options(options, resume or folder)
+        checked, notes = checked_options(options, run_with_options(resume, folder))
     except UsageError as error:
         raise error if resume is None else UsageError(f"{RunFolder(resume).config}: {error}") from None
     for note in notes:
         print(note, flush=True)
-    if folder is not None and resume is not None:
-        raise UsageError(f"--folder {folder}: expected no --resume with it: the run there continues by itself")
     signals, attempt = Signals(), current_attempt()
     first_ranks = attempt.first_ranks if attempt is not None and attempt.number > 1 and not checked.virtual else None
 

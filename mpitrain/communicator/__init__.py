@@ -10,7 +10,6 @@ methods, dispatch              from mpi4py's methods through the cache of calls,
 """
 
 import os
-import sys
 from typing import Any
 
 import numpy as np
@@ -22,7 +21,7 @@ from mpitrain.communicator.methods import announced, cached, persistent
 from mpitrain.compat.names import add_old_names
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, check_launcher
-from mpitrain.engines.watch.endings import end_job_on_failure
+from mpitrain.engines.watch.endings import end_job_on_failure, has_plain_hook
 from mpitrain.engines.watch.recorder import Notes
 from mpitrain.world import AlgorithmLike
 
@@ -68,7 +67,7 @@ class Communicator(MPI.Intracomm):
         if engine not in ("auto", "mpi", "shared"):
             raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
         self._begin(algorithms_of(algorithm), engine)
-        if self.calls is not None and self.size == MPI.COMM_WORLD.size and sys.excepthook is sys.__excepthook__:
+        if self.calls is not None and self.size == MPI.COMM_WORLD.size and has_plain_hook():
             end_job_on_failure(self.calls.world)
 
     def _begin(self, algorithms: dict[str, AlgorithmLike], engine: str) -> "Communicator":

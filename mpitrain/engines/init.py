@@ -29,7 +29,7 @@ def init(
     the cores that a rank has.
 
     An exception that nobody catches, in any thread, ends the job on all ranks. So does Ctrl-C, the end of the launcher,
-    and the end of a rank for which others wait.
+    and the end of a rank for which others wait. `breakpoint()` on any rank gives a debugger in the user's terminal.
 
     The environment variables MPITRAIN_STALL_WARN and MPITRAIN_STALL_ABORT override the two limits below.
     MPITRAIN_RECORD names a folder for the last 1,000 calls of each rank, which `mpitrain autopsy` compares if the job
@@ -64,8 +64,12 @@ def init(
     if engine == "solo" or (engine == "auto" and launched is None):
         from mpitrain.engines.cores import limit_threads_of_process
         from mpitrain.engines.solo import SoloWorld
+        from mpitrain.engines.watch.debugger import take_breakpoints
+        from mpitrain.engines.watch.endings import report_errors_briefly
         from mpitrain.tuning.measured import read_tables
 
+        take_breakpoints()
+        report_errors_briefly()
         read_tables(tuning)  # nothing to choose from it here, but what is wrong with it is said
         limit_threads_of_process()
         solo = SoloWorld()

@@ -1,6 +1,6 @@
 """What ranks did when, as a file that Perfetto opens (ui.perfetto.dev): some rows for every rank.
 
-    rank 3   program       its steps, computing and waiting
+    rank 3   program       its steps, computing (within that, waiting for data) and waiting
              reduce        combining what has arrived
              out           messages on their way out of its port; an arrow leads to where each comes in
              in            messages on their way in
@@ -21,7 +21,11 @@ from mpitrain.errors import UsageError
 from mpitrain.files import parsing, read_json
 from mpitrain.world import Activity
 
-ROWS = {"step": "program", "compute": "program", "wait": "program", "reduce": "reduce", "send": "out", "receive": "in"}
+ROWS = dict.fromkeys(("step", "compute", "data", "wait"), "program") | {
+    "reduce": "reduce",
+    "send": "out",
+    "receive": "in",
+}
 """In which row of its rank an activity stands; collectives, which may overlap, make rows of their own."""
 
 NUMBERS = {row: number for number, row in enumerate(dict.fromkeys(ROWS.values()), 1)}

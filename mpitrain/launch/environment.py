@@ -8,6 +8,7 @@ import ctypes
 import math
 import os
 import re
+import select
 import sys
 from collections.abc import Collection, Mapping, MutableMapping
 from contextlib import suppress
@@ -143,6 +144,32 @@ def stdout_terminal(environment: Mapping[str, str]) -> tuple[int, int] | None:
     # Under srun the launcher is no ancestor of ours, and what we have is the truth. Only Open MPI's daemons lie.
     lies = "OMPI_COMM_WORLD_RANK" in environment
     return terminal_size(sys.stdout.fileno()) if sys.stdout.isatty() and not lies else None
+
+
+NO_INPUT = "MPITRAIN_NO_INPUT"
+"""Set by `mpitrain run` if nothing can come to the ranks' input: their launcher may be on another host."""
+
+
+def launcher_input_has_ended() -> bool:
+    """Return whether the launcher has nothing more to pass on as input. Open MPI's does not tell its ranks."""
+    return (launcher := _ancestor(_LAUNCHERS)) is not None and input_has_ended(launcher)
+
+
+def input_has_ended(process: Path) -> bool:
+    """Return whether the input of the process at /proc/<pid> is /dev/null, or a file or a pipe at its end."""
+    source = process / "fd" / "0"
+    try:
+        if os.readlink(source) == os.devnull:
+            return True
+        if source.is_file():
+            return int((process / "fdinfo" / "0").read_text().split()[1]) >= source.stat().st_size
+        if not source.is_fifo():
+            return False
+        with open(os.open(source, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as pipe:
+            (poll := select.poll()).register(pipe, select.POLLIN)
+            return [events for _, events in poll.poll(0)] == [select.POLLHUP]
+    except OSError:
+        return False
 
 
 def terminal_size(descriptor: int) -> tuple[int, int] | None:

@@ -6,7 +6,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from mpitrain.launch.environment import NO_INPUT, input_has_ended
 from mpitrain.launch.hosts import Host
 from mpitrain.launch.launcher import Launch, Machine, plan
 from mpitrain.launch.lifeline import LIFELINE
@@ -109,6 +111,7 @@ class AskedJob:
     def run(self, board: Switchboard, variables: Mapping[str, str]) -> Verdict:
         """Start ranks that call a `board`, with these further `variables`, and return their outcome."""
         environment = {**os.environ, **self.allocation, **variables, LIFELINE: board.variable}
+        environment |= {NO_INPUT: "1"} if self.reads and input_has_ended(Path("/proc/self")) else {}
         launch = self.launch(environment)  # which hands the variables to other hosts
         sys.stdout.flush()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])

@@ -266,6 +266,10 @@ def is_plain(value: object) -> bool:
     return all(map(is_plain, value)) if isinstance(value, tuple) else isinstance(value, bool | int | float | str | None)
 
 
+class Measured(partial[Any]):
+    """A method that stands on one layer object while it is profiled. A copy of the layer does not get it."""
+
+
 class Layer:
     """The base class of all layers. Derive from it to write a backward of your own; else see `Module`.
 
@@ -287,6 +291,12 @@ class Layer:
 
     def __repr__(self) -> str:
         return described(self)
+
+    def __getstate__(self) -> Any:
+        state = super().__getstate__()
+        if isinstance(state, dict) and "forward" in state:
+            return {name: value for name, value in state.items() if type(value) is not Measured}
+        return state
 
     def __call__(self, *inputs: Any, mask: Any = ...) -> Any:
         """Compute the layer's result in a `Module`, in `mpitrain.grad`, or by itself as in an evaluation.

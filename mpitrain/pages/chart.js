@@ -2,7 +2,7 @@
 //
 // {x, y: {title, log, unit, zero}, series: [{name, points: [[x, y], ...], main, colour, dashes}]}; `main` lines are drawn
 // bold, and lines with one number for `colour` look alike. `unit`: how values are written, one of UNITS. `zero`: the axis
-// begins there.
+// begins there. With `switches`, each line can be switched off.
 
 const LINE_COLOURS = ["#0072b2", "#d55e00", "#009e73", "#a8548a", "#b07800", "#2b88b8", "#5c5c5c"]; // on white
 const DASHES = ["", "7 3", "2 3", "9 3 2 3"];
@@ -32,7 +32,26 @@ function scale(values, { log, unit, zero }, from, to) {
   return { ticks, at: (value) => from + ((to - from) * (value - low)) / (high - low) };
 }
 
-function chart(root, { title, x, y, series }) {
+/** A chart with a switch for each of several lines. The axes fit those that are on, and each line keeps its look. */
+function chart(root, figure) {
+  const series = figure.series.map((line, number) => ({ colour: number, dashes: Math.floor(number / LINE_COLOURS.length), ...line }));
+  const holder = element("div"), off = new Set();
+  const draw = () => {
+    holder.replaceChildren();
+    plot(holder, { ...figure, series: series.filter((line) => !off.has(line)) });
+  };
+  const toggle = (line) => ({ target }) => {
+    if (target.checked) off.delete(line);
+    else off.add(line);
+    draw();
+  };
+  root.append(holder);
+  draw();
+  if (figure.switches && series.length > 1)
+    root.append(element("p", { class: "keys switches" }, ...series.map((line) => element("label", {}, element("input", { type: "checkbox", checked: "", change: toggle(line) }), line.name))));
+}
+
+function plot(root, { title, x, y, series }) {
   const width = Math.max(420, Math.min(root.closest(".report") ? Infinity : 860, root.clientWidth)), height = Math.min(380, 0.2 * width + 200);
   const longest = Math.max(...series.map(({ name }) => name.length));
   const [left, right, top, bottom] = [76, width - 30 - 8 * longest, 30, height - 46];
@@ -48,9 +67,9 @@ function chart(root, { title, x, y, series }) {
   picture.append(text(title, [left, 16], { fill: "#1d232b", "font-weight": 600, "font-size": 15 }), text(x.title, [right, bottom + 36], { "text-anchor": "end" }), text(y.title, [left - 70, 16], {}));
   const bold = drawn.some(({ main }) => main);
   const labels = [];
-  drawn.forEach(({ name, points, main, ...look }, number) => {
-    const colour = bold && !main ? "#9aa4ad" : LINE_COLOURS[(look.colour ?? number) % LINE_COLOURS.length];
-    const dashes = bold && !main ? "" : DASHES[(look.dashes ?? Math.floor(number / LINE_COLOURS.length)) % DASHES.length];
+  drawn.forEach(({ name, points, main, ...look }) => {
+    const colour = bold && !main ? "#9aa4ad" : LINE_COLOURS[look.colour % LINE_COLOURS.length];
+    const dashes = bold && !main ? "" : DASHES[look.dashes % DASHES.length];
     const path = points.map(([a, b]) => `${across.at(a).toFixed(1)},${up.at(b).toFixed(1)}`).join(" ");
     const line = svg("polyline", { points: path, fill: "none", stroke: colour, "stroke-width": main ? 3.5 : bold ? 1.3 : 2, "stroke-dasharray": dashes }, svg("title", {}, name));
     if (main || !bold) picture.append(line);

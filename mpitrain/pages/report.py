@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 import numpy as np
@@ -11,8 +11,9 @@ import numpy as np
 from mpitrain.data.wording import counted
 from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
+from mpitrain.pages.differences import differing, first_difference
 from mpitrain.pages.page import Page, page
-from mpitrain.pages.run_data import Line, Part, RunData, slowest
+from mpitrain.pages.run_data import Line, Part, RunData, Times, slowest
 from mpitrain.pages.sheet import Sheet
 from mpitrain.rank_names import numbered
 from mpitrain.training.loop.results import (
@@ -25,8 +26,9 @@ from mpitrain.training.loop.results import (
     points_by_target,
     with_unit,
 )
+from mpitrain.training.loop.start import UNNAMED_NETWORK
 from mpitrain.training.loop.summary import describe_failures, describe_loads, describe_parts
-from mpitrain.training.loop.time_shares import PARTS
+from mpitrain.training.loop.time_shares import PARTS, WORTH_SHOWING
 from mpitrain.training.store.metric_fields import EVENTS, is_built_in
 
 MOST_SLICES = 60_000
@@ -35,6 +37,9 @@ MOST_SLICES = 60_000
 MOST_LEAD_TIMES = 16
 """Columns of the table of a forecast."""
 
+ROUNDING = 1e-5
+"""Losses that differ by a smaller part may differ only in the order of their sums."""
+
 
 def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page:
     """`predict`: the network on which real ranks are to be compared with prices; virtual ones have their own."""
@@ -42,6 +47,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
     sheet.text("h1", ", ".join(run.name for run in runs))
     if any(run.options or run.epochs or run.steps for run in runs):
         _summaries(sheet, runs)
+        _differences(sheet, runs)
         _curves(sheet, runs)
     for run in runs:
         if len(runs) > 1:
@@ -50,13 +56,14 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         _forecast(sheet, run)
         _held_out(sheet, run)
         _experts(sheet, run)
+        _profile(sheet, run)
         _waits(sheet, run)
         _failures(sheet, run)
         for part in (part for part in run.parts if part.ranks > 1 or not run.steps):  # one process waits for nobody
             if len(run.parts) > 1:
                 sheet.text("h2", numbered(range(part.ranks)).capitalize())
             _time(sheet, part)
-            _exchanges(sheet, part, run, read(modelled) if modelled else predict)
+            _exchanges(sheet, part, run, read(modelled) if modelled not in (None, UNNAMED_NETWORK) else predict)
             _timeline(sheet, part)
     if any(run.options for run in runs):
         _configuration(sheet, runs)
@@ -112,6 +119,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "ranks": [_ranks(run) for run in runs],
         "a step, median": [_step(run) for run in runs],
         "time in steps": [_shares(run) if run.ranks > 1 else "" for run in runs],
+        "waiting for data": [_data_share(run) for run in runs],
         "time outside of steps": [_outside(run) for run in runs],
         "algorithm": [run.summary.get("algorithm", "") if run.ranks > 1 else "" for run in runs],
         "reproducible": [describe_parts(run.summary) for run in runs],
@@ -126,6 +134,33 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
                 with sheet.box("card"):
                     sheet.text("h2", title)
                     sheet.table(head, rows)
+
+
+def _differences(sheet: Sheet, runs: Sequence[RunData]) -> None:
+    """Add the options in which several runs differ, and where the losses of each leave those of the first."""
+    if len(runs) < 2:
+        return
+    sheet.text("h2", "What differs")
+    labels = [label.strip() for label in labelled(runs)]
+    if names := differing([run.options for run in runs]):
+        sheet.table(["option", *labels], [[name, *(str(run.options.get(name, "")) for run in runs)] for name in names])
+    first, *others = ([(line["step"], line["loss"]) for line in run.steps if "loss" in line] for run in runs)
+    for label, losses in zip(labels[1:], others, strict=True):
+        step, gap = first_difference(first, losses)
+        if gap is not None:
+            rounding = ", as rounding does" if gap < ROUNDING else ""
+            sheet.text(
+                "p", f"The losses of A and {label} first differ at step {step:,}: by {100 * gap:.2g} %{rounding}."
+            )
+        elif step:
+            sheet.text("p", f"A and {label} have the same losses, up to step {step:,}.")
+
+
+def _profile(sheet: Sheet, run: RunData) -> None:
+    if run.profile:
+        sheet.text("h2", "Profile")
+        for listing in run.profile:
+            sheet.listing(listing, [[0, 0, float(row[3].rstrip("%")) / 100, 0, 0] for row in listing.rows])
 
 
 def _model(run: RunData) -> str:
@@ -257,8 +292,24 @@ def _shares(run: RunData) -> str:
     times = run.parts[-1].times if run.parts else None
     if times is None:
         return ""
-    means = times.seconds.mean(axis=0)
-    return ", ".join(f"{name} {part:.0%}" for name, part in zip(times.names, means / means.sum(), strict=True) if part)
+    names, seconds = _apart_from_data(times)
+    means = seconds.mean(axis=0)
+    return ", ".join(f"{name} {part:.0%}" for name, part in zip(names, means / means.sum(), strict=True) if part)
+
+
+def _apart_from_data(times: Times) -> tuple[Sequence[str], np.ndarray]:
+    """Return the parts of each rank's time; the wait for data is one of them, if it is long on any rank."""
+    if times.data is None or not (times.data > WORTH_SHOWING * times.seconds.sum(axis=1)).any():
+        return times.names, times.seconds
+    seconds = np.column_stack([times.seconds, times.data])
+    seconds[:, 0] -= times.data
+    return [*times.names, "waiting for data"], seconds
+
+
+def _data_share(run: RunData) -> str:
+    lines = [line for line in run.epochs if "data_seconds" in line]
+    total = sum(line.get(f"{part}_seconds", 0) for line in lines for part in PARTS)
+    return f"{sum(line['data_seconds'] for line in lines) / total:.0%} of the steps' time" if total else ""
 
 
 def _outside(run: RunData) -> str:
@@ -293,9 +344,17 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
         for title, lines in series.items():
             values = [value for line in lines for _, value in line["points"]]
             positive = min(values, default=0) >= 0 and any(values)  # a loss of one's own may not be
-            log = title == "loss" and positive
+            log = title in ("loss", "gradient norm") and positive
             y = {"title": "", "zero": title in FROM_ZERO and positive, "log": log}
-            sheet.figure("chart", title="loss (logarithmic)" if log else title, x={"title": "step"}, y=y, series=lines)
+            sheet.figure(
+                "chart",
+                title=f"{title} (logarithmic)" if log else title,
+                x={"title": "step"},
+                y=y,
+                series=lines,
+                switches=True,
+            )
+    sheet.text("p", "The training loss is a moving mean over up to 4 % of the steps.", class_="faint")
 
 
 POINTS = 400
@@ -325,7 +384,7 @@ CURVES = {
 def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]]]:
     """Yield the chart, the name and the points of each curve."""
     if losses := _points(run.steps, "loss"):
-        yield "loss", "training", losses
+        yield "loss", "training", _smoothed(losses)
     for key in dict.fromkeys(key for line in run.reports for key in line):
         if key in CURVES or key.startswith("test_"):
             title, name = CURVES.get(key, (key.removeprefix("test_").replace("_", " "), HELD_OUT))
@@ -341,11 +400,14 @@ def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]
     for title, key in (("rmse", "persistence"), ("normalised rmse", "normalised_persistence")):
         if run.steps and forecast.get(key) is not None and title.replace(" ", "_") in _results(run):
             yield title, PERSISTENCE, [(step["step"], forecast[key]) for step in (run.steps[0], run.steps[-1])]
+    if norms := _points(run.steps, "gradient_norm"):
+        yield "gradient norm", "training", norms
     if rates := _points(run.steps, "lr"):
         yield "learning rate", "training", rates
     scores = {key.partition("_")[2] for line in run.reports for key in line if key.startswith(("train_", "test_"))}
+    ours = {key for key, lines in (("gradient_norm", run.steps), ("data_seconds", run.epochs)) if _points(lines, key)}
     for key in dict.fromkeys(key for line in run.lines if line["kind"] not in EVENTS for key in line):
-        if run.reports and not is_built_in(key) and key not in scores:
+        if run.reports and not is_built_in(key) and key not in scores | ours:
             yield key.replace("_", " "), "logged", _points([one for one in run.lines if one["kind"] not in EVENTS], key)
 
 
@@ -355,6 +417,13 @@ def _points(lines: Sequence[Line], key: str) -> list[tuple[int, float]]:
     every = -(-len(having) // POINTS) or 1
     parts = [having[at : at + every] for at in range(0, len(having), every)]
     return [(part[-1]["step"], sum(one[key] for one in part) / len(part)) for part in parts]
+
+
+def _smoothed(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
+    """Return the means of a window around each point. It narrows at the start, where a loss falls steeply."""
+    values, reach = [value for _, value in points], len(points) // 50
+    reaches = [min(reach, at) for at in range(len(points))]
+    return [(points[at][0], fmean(values[at - own : at + own + 1])) for at, own in enumerate(reaches)]
 
 
 def _experts(sheet: Sheet, run: RunData) -> None:
@@ -404,7 +473,8 @@ def _time(sheet: Sheet, part: Part) -> None:
         sheet.text("p", sentence)
     title = "time of all that is in the file" if traced else "time of all steps"
     with sheet.box("pairs"):
-        sheet.figure("columns", title=title, unit="seconds", names=times.names, columns=times.seconds.tolist())
+        names, seconds = _apart_from_data(times)
+        sheet.figure("columns", title=title, unit="seconds", names=names, columns=seconds.tolist())
         if not traced:
             sheet.figure(
                 "heat", title="computing time of a step, during the run", x="time", y="rank", unit="milliseconds",
@@ -475,8 +545,6 @@ def _configuration(sheet: Sheet, runs: Sequence[RunData]) -> None:
     rows = [[key, *(str(run.options.get(key, "")) for run in runs)] for key in keys]
     head = ["option", *(run.name for run in runs)]
     sheet.text("h2", "Configuration")
-    if differing := [row for row in rows if len(set(row[1:])) > 1]:
-        sheet.table(head, differing)
     sheet.body.append("<details><summary>All options</summary>")
     sheet.table(head, rows)
     sheet.body.append("</details>")

@@ -27,9 +27,11 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import parsing, read_json
 from mpitrain.interconnect import Network
-from mpitrain.training.loop.results import check_details
-from mpitrain.training.loop.time_shares import TOGETHER
-from mpitrain.training.loop.timeline import A_STEP, MEMORY
+from mpitrain.training.loop.profiling import profile_listings
+from mpitrain.training.loop.results import Listing, check_details
+from mpitrain.training.loop.time_shares import TOGETHER, WORTH_SHOWING
+from mpitrain.training.loop.timeline import A_STEP, MEMORY, OF_WHICH_DATA
+from mpitrain.training.store.experiment import Experiment
 from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.summary_file import read_summary
@@ -56,6 +58,7 @@ class Times(NamedTuple):
     computing: np.ndarray
     at: Sequence[float]
     steps: Sequence[float]
+    data: np.ndarray | None = None  # of each rank's computing, the seconds in which it waited for data
 
 
 @dataclass(frozen=True)
@@ -126,7 +129,7 @@ class Part:
                 if one.kind in ("compute", "wait"):
                     seconds[one.rank, int(one.kind == "wait")] += float(one.ended - one.begun)
             return Times(TOGETHER, seconds, np.zeros((self.ranks, 0)), [], []) if seconds.any() else None
-        names = [name for name in windows[0][0].values if name != "steps"]
+        names = [name for name in windows[0][0].values if name not in ("steps", OF_WHICH_DATA)]
         tables = [  # one for each rank: windows, parts and steps
             np.array([[one.values.get(name, 0) for name in (*names, "steps")] for one in windows[rank]]).reshape(
                 -1, len(names) + 1
@@ -136,7 +139,12 @@ class Part:
         seconds = np.array([table[:, :-1].T @ table[:, -1] for table in tables]) / 1e3
         common = min(map(len, tables))  # ranks that train at their own pace have more or fewer
         first = np.array([table[:common, 0] for table in tables])
-        return Times(names, seconds, first, [one.at for one in windows[0][:common]], tables[0][:common, -1].tolist())
+        data = [
+            sum(one.values.get(OF_WHICH_DATA, 0) * one.values["steps"] for one in windows[rank])
+            for rank in range(self.ranks)
+        ]
+        began = [one.at for one in windows[0][:common]]
+        return Times(names, seconds, first, began, tables[0][:common, -1].tolist(), np.array(data) / 1e3)
 
     @property
     def memory(self) -> dict[int, float]:
@@ -170,6 +178,7 @@ class RunData:
     damaged: Sequence[str] = ()
     parts: Sequence[Part] = ()
     lines: Sequence[Line] = ()  # all of the metrics
+    profile: Sequence[Listing] = ()
 
     @classmethod
     def of_run(cls, path: Path, options: Mapping[str, Any], state: str) -> "RunData":
@@ -194,9 +203,9 @@ class RunData:
         stalls = summary.get("stalls", [stall for flight in flights.values() for stall in flight.stalls])
         steps, epochs = ([line for line in lines if line.get("kind") == kind] for kind in ("step", "epoch"))
         calls, parts = "\n".join(report(flights)) if flights else "", read(folder.timeline, Part.all_of) or []
-        return cls(
-            path.name, state, options, steps, epochs, summary, sorted(stalls), calls, recorded, damaged, parts, lines
-        )
+        profile = read(folder.experiment, _profile) or []
+        found = path.name, state, options, steps, epochs, summary, sorted(stalls), calls, recorded, damaged, parts
+        return cls(*found, lines, profile)
 
     @classmethod
     def of_trace(cls, path: Path) -> "RunData":
@@ -265,6 +274,11 @@ def _summary(path: Path) -> Line:
         return found
 
 
+def _profile(path: Path) -> list[Listing]:
+    with parsing(f"{path}: damaged", "expected what a run has written", TypeError, IndexError, ArithmeticError):
+        return list(profile_listings(Experiment.read(RunFolder(path.parent)).profile))
+
+
 def _flights(folder: Path) -> dict[int, Flight]:
     return read_flights(folder) if any(folder.iterdir()) else {}
 
@@ -308,7 +322,9 @@ def slowest(times: Times) -> Iterator[str]:
     if beside.max() > SLOW:
         worst = int(beside.argmax())
         waited = f" They waited {of_others(times.seconds[:, 2])[worst]:.3g} s." if len(times.names) > 2 else ""
-        yield f"Rank {worst} was the slowest: it computed {beside[worst]:.3g} times as long as the others.{waited}"
+        data = 0.0 if times.data is None else times.data[worst] / whole[worst]
+        why = f" For {data:.0%} of that time it waited for its data." if data >= WORTH_SHOWING else ""
+        yield f"Rank {worst} was the slowest: it computed {beside[worst]:.3g} times as long as the others.{why}{waited}"
         told = worst if slow[worst].mean() > ALWAYS else -1
     spells = list[tuple[float, str]]()
     for rank in (rank for rank in range(len(slow)) if rank != told):

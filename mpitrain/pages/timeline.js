@@ -2,8 +2,8 @@
 //
 // {title, rows: [name, ...], slices: [[row, kind, begun, lasted, name], ...]}, times in microseconds.
 
-const KINDS = { compute: "#0072b2", wait: "#c9ced4", collective: "#e69f00", send: "#009e73", receive: "#cc79a7", reduce: "#56b4e9" };
-const MEANT = { compute: "computing", wait: "communicating or waiting" };
+const KINDS = { compute: "#0072b2", data: "#f0e442", wait: "#c9ced4", collective: "#e69f00", send: "#009e73", receive: "#cc79a7", reduce: "#56b4e9" };
+const MEANT = { compute: "computing", data: "waiting for data", wait: "communicating or waiting" };
 
 class TimelineView {
   constructor(root, { title, rows, slices }) {

@@ -1,12 +1,13 @@
 """From the backward passes of a replica to its strategy: microbatches are added up, and what several of its ranks have
 of one parameter is summed over them, before the strategy hears that a layer's gradients are complete."""
 
+from collections.abc import Callable
 from itertools import cycle
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace
+from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import add_up, cast, is_half
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy
@@ -75,3 +76,19 @@ class GradientAccumulator:
         units, self._waiting = self._waiting, []
         self.partition.sum_gradients(units, self.strategy.gradients)
         self.strategy._finished_units(units)
+
+
+class UnsummedGradients(GradientAccumulator):
+    """Hands each microbatch's gradient of each unit to a function that is to `look` at it, and not to the strategy."""
+
+    def __init__(self, partition: ModelPartition, strategy: Strategy, look: Callable[[str, Array], None]):
+        super().__init__(partition, strategy, 1, in_order=True)
+        self._look = look
+
+    def finished(self, number: int, unit: str) -> None:
+        for slot in self.partition.layout.slots:
+            if slot.unit == unit:
+                self._look(unit, self.strategy.gradients[slot.span])
+
+    def end(self) -> None:
+        """Pass nothing on."""

@@ -102,6 +102,7 @@ class Update:
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
+        self.norm: float | None = None  # of the last gradient
         self.copies: Copies | None = None  # whose gradients may differ after the exchange; a trainer sets it
 
     def _own(self, span: slice, start: int = 0) -> slice:
@@ -206,7 +207,7 @@ class Update:
         if self.copies is not None:
             self.copies.unify(gradients)
         clipped = self._clipped(gradients)
-        finite = bool(np.isfinite(to_host(clipped.norm)).all())
+        finite = self._note_norm(clipped)
         if self.loss_scale is not None:
             finite = bool(self.world.allreduce(np.array([int(finite)]), "min")[0])
             self.loss_scale = self.loss_scale.after(finite)
@@ -218,6 +219,12 @@ class Update:
             self.average.update()
         return True
 
+    def _note_norm(self, clipped: Clipped) -> bool:
+        """Keep the `norm` of a step's gradient for the metrics. Return whether it is finite."""
+        norm = float(np.ravel(to_host(clipped.norm))[0])
+        self.norm = norm if math.isfinite(norm) else None
+        return self.norm is not None
+
     def are_finite(self, gradients: Array) -> bool:
         """Return whether all gradients of this replica are finite. Collective for its ranks."""
         squares = sum_of_squares(gradients)
@@ -227,6 +234,7 @@ class Update:
 
     def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
+        self._note_norm(self._clipped(gradients))
         searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
         if self.average is not None and math.isfinite(searched.loss):
             self.average.update()

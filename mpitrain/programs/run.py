@@ -21,6 +21,7 @@ from mpitrain.engines.virtual.job import Job
 from mpitrain.engines.virtual.run import Outcome
 from mpitrain.engines.virtual.run import run as run_virtual
 from mpitrain.engines.virtual.world import VirtualWorld
+from mpitrain.engines.watch.debugger import keeping_input
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.programs.mpi import place
@@ -94,6 +95,7 @@ def run(
         return found
 
     with (
+        keeping_input(),
         standing_in(names),
         (processes := Processes(ranks, arguments, seed, label)).in_place(),
         (workers := Workers(processes, parent)).in_place(),

@@ -15,18 +15,30 @@ SPARSE = (
 )
 
 
+def is_users(frame: FrameType) -> bool:
+    """Return whether a frame runs code that is neither ours, nor that of NumPy, CuPy or Python's own library."""
+    package = frame.f_globals.get("__name__", "").partition(".")[0]
+    if package in sys.stdlib_module_names:  # a program may have a file of such a name
+        return not frame.f_code.co_filename.startswith((*_LIBRARIES, "<frozen"))
+    return package not in ("mpitrain", "numpy", "cupy")
+
+
+def users_frame(frame: FrameType | None) -> FrameType | None:
+    """Return the user's innermost frame from this one outwards; or else that of a library which has called us."""
+    in_library = None
+    while frame is not None:
+        if is_users(frame):
+            if not frame.f_code.co_filename.startswith((*_LIBRARIES, "<frozen")):
+                return frame
+            in_library = in_library or frame
+        frame = frame.f_back
+    return in_library
+
+
 def users_line() -> str:
     """Return the file and the line that is running in the user's own code, such as `model.py:12`."""
-    in_library = ""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("mpitrain", "numpy", "cupy", "contextlib"):
-            line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-            if not line.startswith((*_LIBRARIES, "<frozen")):
-                return line
-            in_library = in_library or line
-        frame = frame.f_back
-    return in_library or "mpitrain:0"
+    frame = users_frame(sys._getframe())
+    return "mpitrain:0" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 def refusal(text: str) -> UsageError:

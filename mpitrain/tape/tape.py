@@ -41,6 +41,13 @@ class Step(NamedTuple):
     pull: Callable[[list[Array], Any], Sequence[Array | None]]
 
 
+def with_pulls(entry: Any, change: Callable[[Any], Any]) -> Any:
+    """Return an entry in which each pull is replaced by what `change` makes of it."""
+    if isinstance(entry, Step):
+        return entry._replace(pull=change(entry.pull))
+    return tuple(change(one) if at > 2 and at % 2 else one for at, one in enumerate(entry))
+
+
 class Parts(NamedTuple):
     """Several ranks each have a part of the gradient of an array that they all hold.
 

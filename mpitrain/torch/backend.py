@@ -3,11 +3,13 @@
 import inspect
 import os
 import socket
+import sys
 import weakref
 import zlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 import numpy as np
@@ -18,6 +20,8 @@ from torch.distributed import distributed_c10d
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.watch.debugger import stop_at
+from mpitrain.engines.watch.sites import place
 from mpitrain.errors import UsageError
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
@@ -61,6 +65,16 @@ def register() -> None:
     )  # fmt: skip
     dist.Backend.register_backend("mpitrain", create, extended_api=True, devices=["cpu"])
     _meet_at(host)
+    vars(dist)["breakpoint"] = partial(_breakpoint, Counter())
+
+
+def _breakpoint(passed: Counter[str], /, rank: int = 0, skip: int = 0, timeout_s: float | None = None) -> None:
+    """Do as `torch.distributed.breakpoint`, whose pdb reads an input that only rank 0 has. No time limit runs."""
+    passed[where := place(sys._getframe(1))] += 1
+    if passed[where] > skip:
+        if dist.get_rank() == rank:
+            stop_at(sys._getframe(1))
+        dist.barrier()
 
 
 def _meet_at(host: str) -> None:

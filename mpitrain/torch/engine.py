@@ -25,6 +25,7 @@ from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.progress import RANK_GPU, Progress
+from mpitrain.engines.watch.desk import DEBUGGING
 from mpitrain.engines.watch.endings import say
 from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, TELLERS, Told
@@ -83,6 +84,8 @@ class Operation(dist.Work):
         except Exception as error:
             self._error, self._stages = error, []
             return True
+        if DEBUGGING.is_set():
+            self._asked = time.monotonic()
         if time.monotonic() - self._asked < self._limit:
             return False
         return self._give_up(f"Timed out after {self._limit:g} seconds: other ranks are late")

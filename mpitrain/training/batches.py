@@ -7,7 +7,7 @@ anywhere after a resume, changes no bit. Data in memory are cheaper to take when
 import math
 import pickle
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -158,6 +158,8 @@ class Batches:
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
         self._of_step: list[Batch] = []
+        self._taken: dict[tuple[int, int], Batch] = {}  # in this step: a data set may never give the same again
+        self.waits: list[tuple[float, float]] = []  # for this step's data: from when to when
         self._held_out: list[Batch] = []
         self.slab = SlabSamples.of(samples, self.mesh)
         self._source: Any = samples if self.slab is None else self.slab.samples
@@ -263,8 +265,9 @@ class Batches:
     def begin(self, step: int) -> None:
         """Read this rank's microbatches of a step, if their targets have to be counted first."""
         self._named_rows = None
+        self._taken, self.waits = {}, []
         if not self.fixed:
-            self._of_step = [self._take(step, number) for number in range(self.microbatches)]
+            self._of_step = [self._awaited(step, number) for number in range(self.microbatches)]
 
     def totals(self, step: int, of_replica: bool) -> Totals:
         """Count the samples and targets of a step that has begun: of all ranks, or of this replica. Collective."""
@@ -338,7 +341,25 @@ class Batches:
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""
-        return self._take(step, number) if self.fixed else _weighted(self._of_step[number], self._named_rows)
+        if not self.fixed:
+            return _weighted(self._of_step[number], self._named_rows)
+        if (step, number) not in self._taken:
+            self._taken[step, number] = self._awaited(step, number)
+        return self._taken[step, number]
+
+    def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
+        """Read this rank's microbatches of so many steps before one again. Yield each with its step and its samples."""
+        self.close()
+        for place in range(max(0, step - count) * self.microbatches, step * self.microbatches):
+            earlier, number = divmod(place, self.microbatches)
+            yield earlier, self.dealt(earlier, number).samples, self._read(place)
+
+    def _awaited(self, step: int, number: int) -> Batch:
+        """Read a microbatch, and note how long that takes."""
+        began = self.mesh.world.now()
+        batch = self._take(step, number)
+        self.waits.append((began, self.mesh.world.now()))
+        return batch
 
     def _take(self, step: int, number: int) -> Batch:
         place = step * self.microbatches + number
@@ -457,7 +478,9 @@ class StreamBatches(Batches):
 
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
+        began = self.mesh.world.now()
         batch = self._masked(self.samples.next_batch(step))
+        self.waits = [(began, self.mesh.world.now())]
         count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts, self._named_rows = [count], None
         if self.mesh.sides["shard"] > 1 and not self._has_compared:
@@ -477,6 +500,10 @@ class StreamBatches(Batches):
             self._counts = stages[0, :, 0].tolist()
         parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]
         self._of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
+
+    def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
+        """Yield nothing: a stream gives each batch once."""
+        return iter(())
 
     def _compare_shards(self, batch: Batch) -> None:
         """Warn if the shard ranks of the first replica have the same batch. Collective."""

@@ -638,3 +638,28 @@ def test_other_ways_point_here():
         mpitrain.Trainer(mpitrain.init("solo"), linear(), None, None, lr=0.1)
     with pytest.raises(UsageError, match=r"Horovod's name; expected mpitrain\.torch\.State"):
         mpitrain.torch.init()
+
+
+def test_a_branch_ends_as_its_origin_and_keeps_settings_and_the_wait_for_data():
+    def program(world, path, **options):
+        class Slow(list):
+            def __getitem__(self, index):
+                world.sleep(2.0)
+                return super().__getitem__(index)
+
+        torch.manual_seed(0)
+        model = nn.Linear(4, 1)
+        optimiser = torch.optim.Adam(model.parameters(), 0.1)
+        state = State(path, world=world, model=model, optimiser=optimiser, save_every=1, keep=9, **options)
+        for step in state.steps(Slow(POINTS), global_batch=8, epochs=3, reproducible=True):
+            optimiser.zero_grad()
+            for batch in step:
+                step.backward(model(batch).square().mean())
+            optimiser.step()
+        return model.state_dict()
+
+    expected = on(3, program, path="old", settings={"width": 4})
+    assert_same(on(1, program, path="run", start="old/checkpoints/3"), expected)
+    assert json.loads(Path("run/summary.json").read_text())["resumed_at"] == 3 and len(metrics("step")) == 6
+    assert metrics("epoch")[-1]["data_seconds"] == pytest.approx(2.0 * len(POINTS))
+    assert json.loads(Path("old/mpitrain.json").read_text())["settings"] == {"width": 4}

@@ -178,3 +178,14 @@ def test_nccl_without_a_gpu_gets_one_line():
 def test_the_example_of_the_guide_learns():
     run(2, ROOT / "examples/pytorch_loop.py")
     assert json.loads(Path("runs/spirals/summary.json").read_text())["test_accuracy"] > 0.9
+
+
+def test_the_breakpoint_of_torch_distributed_stops_the_rank_that_it_names():
+    Path("job.py").write_text(
+        "import torch.distributed as dist\ndist.init_process_group('gloo')\nvalue = 41000 + dist.get_rank()\n"
+        "dist.breakpoint(rank=1)\nprint('ended')\n"
+    )
+    command = [sys.executable, "-m", "mpitrain", "run", "-n", "2", "exec", "--torch", "job.py"]
+    done = subprocess.run(command, input="p value\nc\n", capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0 and re.search(r"\(Pdb rank 1\)\s+41001", done.stdout), done.stdout + done.stderr
+    assert done.stdout.count("ended") == 2

@@ -64,8 +64,9 @@ def test_what_cannot_be_asked(run, capfdbinary, options, told):
 
 
 def test_a_checkpoint_in_the_place_of_its_run(run, capfdbinary):
-    code, _, err = generated(next((run / "checkpoints").iterdir()), capfdbinary)
-    assert code == 2 and f"found one of its checkpoints: give {run}, " in err
+    newest = max((run / "checkpoints").iterdir(), key=lambda path: int(path.name))
+    code, out, _ = generated(newest, capfdbinary)
+    assert code == 0 and out == generated(run, capfdbinary)[1]
 
 
 def test_what_is_no_run(tmp_path, capfdbinary):

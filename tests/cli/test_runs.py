@@ -28,7 +28,9 @@ def test_each_run_in_a_line(tmp_path, here):
     held.close()
     assert (code, err) == (0, "")
     head, *lines = out.splitlines()
-    assert head.split() == ["run", "model", "steps", "result", "seconds", "state"]
+    assert head.split() == ["run", "model", "steps", "result", "seconds", "state", "differs"]
+    assert lines[1].endswith(f"losses as {finished.name}'s")
+    lines = [line[: head.index("differs")] for line in lines]
     assert [line.split()[0] for line in lines] == [str(path) for path in (finished, stopped, running, lost, damaged)]
     assert [line.split()[1:3] for line in lines[:4]] == [["mlp", "2"]] * 4
     assert lines[0].rstrip().endswith("stopped, saved at step 2") and "%" in lines[0]

@@ -109,7 +109,7 @@ def test_the_summary_of_one_run_has_no_empty_head():
 def test_several_runs_show_where_they_differ():
     runs = [RunData(f"run{lr}", options={"lr": lr, "seed": 0}, epochs=[{"step": 1, "test_loss": lr}]) for lr in (1, 2)]
     page = report_page(runs)
-    differing = page.partition("Configuration")[2].partition("All options")[0]
+    differing = page.partition("What differs")[2].partition("</table>")[0]
     assert "<td>lr<td>1<td>2" in differing and "seed" not in differing
 
 

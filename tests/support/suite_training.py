@@ -331,14 +331,12 @@ def test_a_loss_that_is_no_number_stops_all_ranks(world, fashion, folder):
     options = replace(config(), global_batch=world.size, seed=3)
     trainer = build(world, options, PoisonedDataset(fashion, world, at_step=3))
     for _ in range(2):
-        good = trainer.step()
+        trainer.step()
     kept = trainer.values.copy()
     with pytest.raises(Diverged) as failure:
         trainer.step()
-    assert str(failure.value) == (
-        f"step 3: the loss is nan, on rank {world.size - 1}; the last finite step is 2, loss {good.loss:.6g}; "
-        "try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"
-    )
+    rank = f", rank {world.size - 1}" * (world.size > 1)
+    assert str(failure.value).startswith(f"step 3{rank}: NaN first in the data: sample ")
     assert np.array_equal(trainer.values, kept)
 
 

@@ -181,7 +181,7 @@ def test_a_trial_that_gives_nan_is_shortened_but_such_a_start_diverges(ranks):
         return results(trainer, 12)[0][-1][0]
 
     assert virtual.run(partial(program, bias=3.0), ranks).results == pytest.approx([1.0] * ranks, abs=1e-6)
-    with pytest.raises(Diverged, match="step 1: the loss is nan"):
+    with pytest.raises(Diverged, match=r"step 1.*: NaN first in the loss, at .* \(np.log\)"):
         virtual.run(partial(program, bias=-3.0), ranks)
 
 

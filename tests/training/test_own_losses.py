@@ -323,7 +323,7 @@ def test_a_term_that_is_not_finite_is_named():
             self.add_loss("barrier", np.full(len(x), np.inf))
             return self.linear(x)
 
-    with pytest.raises(Diverged, match="step 1: the term barrier of the loss is inf"):
+    with pytest.raises(Diverged, match="step 1, rank 0: inf first in the term barrier of the forward of Infinite"):
         trained(2, Infinite, CLASSES, DATA["plain"])
 
 

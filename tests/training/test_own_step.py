@@ -438,7 +438,7 @@ def test_the_screen_and_the_commands_show_the_results(tmp_path, capsys, here, ev
 
 
 def test_a_loss_that_is_not_finite_names_its_learner(tmp_path):
-    with pytest.raises(Diverged, match=r"critic, step 1: the (loss|gradient) is "):
+    with pytest.raises(Diverged, match=r"critic, step 1: inf first in critic.*, after its last update; .* diverged"):
         fit(gan(of_critic={"lr": 1e308, "clip": 0}), tmp_path, progress="none")
 
 

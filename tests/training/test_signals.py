@@ -187,7 +187,7 @@ def test_a_kill_while_a_checkpoint_is_replaced_loses_nothing(tmp_path, monkeypat
 def test_weights_that_diverge_in_their_evaluation_replace_no_checkpoint(tmp_path, monkeypatch):
     train(SoloWorld(), tmp_path, keep=1, steps=3)
     monkeypatch.setattr(mpitrain.Trainer, "evaluate", lambda trainer: steps.Evaluation(np.nan, 0.0))
-    with pytest.raises(Diverged, match=r"step 5: held-out loss nan; .* the last checkpoint is in"):
+    with pytest.raises(Diverged, match=r"after step 5: the held-out loss is nan, .* the last checkpoint is in"):
         train(SoloWorld(), tmp_path, keep=1)
     assert [path.name for path in tmp_path.glob("checkpoints/*")] == ["3"]
 

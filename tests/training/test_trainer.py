@@ -41,7 +41,7 @@ def step_with():
 def test_a_gradient_that_is_no_number_stops_the_training(step_with, number):
     with pytest.raises(Diverged) as failure:
         step_with(number)
-    assert str(failure.value).startswith("step 1: the gradient is not finite; no step was finite")
+    assert str(failure.value).startswith("step 1: the gradient is not finite, but the repeated passes showed no")
 
 
 @pytest.mark.parametrize("number", [1e25, -1e38])
@@ -77,7 +77,7 @@ class Slow:
 
 @pytest.mark.parametrize(
     ("failing", "reads", "error"),
-    [(True, 3, "^file x: it has become shorter$"), (False, 4, "^step 3: the loss is nan")],
+    [(True, 3, "^file x: it has become shorter$"), (False, 4, "^step 3: NaN first in the data")],
 )
 def test_nothing_is_being_read_after_a_run_that_fails(monkeypatch, tmp_path, failing, reads, error):
     data, before = Slow(load("fashion"), failing), threading.active_count()

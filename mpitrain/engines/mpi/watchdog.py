@@ -8,6 +8,8 @@ begins a survey (`watch/survey.py`), whose root judges (`watch/verdicts.py`), an
     the rank before it notes another call than this rank's        all ranks raise `CollectiveMismatch`
     its program has ended; or another has, and this rank waits    a rank that is awaited in vain reports, and leaves
 
+The watches also carry a debugger's input from rank 0, and the question who reports an error (`watch/desk.py`).
+
 One watch serves a whole process, since its main thread waits in one call at a time, whichever world's that is.
 
 A rank whose program has ended goes on answering until all have ended; MPI_Finalize would wait for the others as well.
@@ -21,6 +23,7 @@ import math
 import os
 import threading
 import time
+import zlib
 from collections import deque
 from collections.abc import Hashable
 from contextlib import suppress
@@ -32,7 +35,9 @@ from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
 from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.watch.autopsy import Flight
-from mpitrain.engines.watch.endings import BEFORE_ABORT, FAULTS, say, say_last
+from mpitrain.engines.watch.debugger import RelayedKeyboard, take_breakpoints
+from mpitrain.engines.watch.desk import DEBUGGING, DONE, FAILED, STEPS, Answer, Desk, Pause, Request
+from mpitrain.engines.watch.endings import BEFORE_ABORT, FAULTS, IS_FIRST, say, say_last
 from mpitrain.engines.watch.hang_report import (
     SILENT,
     SILENT_WITHOUT_THREADS,
@@ -86,11 +91,13 @@ HOPELESS = 10
 def watch(limits: Limits) -> None:
     """From now on this process is watched. Collective for all ranks of the job."""
     if MPI.COMM_WORLD.Get_size() == 1:
-        return
+        return take_breakpoints()
     if _watches:
         _watches[0].limits = _watches[0].agreed(limits)
     else:
         _watches.append(Watch(limits))
+        take_breakpoints(RelayedKeyboard(MPI.COMM_WORLD.rank, _watches[0].ask))
+        IS_FIRST.append(_watches[0].is_first_to_fail)
 
 
 QUIET = threading.Lock()
@@ -138,6 +145,8 @@ class Watch:
         self._some_ended = False
         self._stall: Waiting | None = None  # the last one that was reported
         self._quiet_until = self._patient_until = 0.0
+        self._desk = Desk()  # only rank 0's is asked
+        self._asking, self._requests, self._answer = threading.Lock(), 0, Answer(0, None)
         if not self._has_threads:
             WORKS.in_polls = self._carry_if_due
         self._woken = threading.Event()
@@ -148,6 +157,31 @@ class Watch:
     def agreed(self, limits: Limits) -> Limits:
         """Those of rank 0. Collective."""
         return Limits(*self._comm.bcast(limits))
+
+    def ask(self, request: Request, patience: float = math.inf) -> str | None:
+        """Take a request to rank 0's desk, and return the answer; "" if none comes within `patience` seconds."""
+        if self._over or os.getpid() != self._process:
+            return None
+        with self._asking:
+            self._requests += 1
+            self._send(request._replace(number=self._requests), 0)
+            began, has_said = time.monotonic(), False
+            while request.what not in (STEPS, DONE) and self._answer.number != self._requests:
+                if self._has_threads or threading.get_ident() == self._watched:
+                    self._carry()
+                if (waited := time.monotonic() - began) > patience:
+                    return ""
+                if waited > SUSPENDED and not (has_said or DEBUGGING.is_set()):
+                    say(f"mpitrain: rank {self._rank} is at a breakpoint, and waits until rank 0 passes on the input")
+                    has_said = True
+                time.sleep(AT_ONCE)
+            return self._answer.text
+
+    def is_first_to_fail(self, error: str) -> bool:
+        """Return False if rank 0 knows of another rank with this `error`. If it is silent, or in doubt, return True."""
+        if self._over or os.getpid() != self._process or self._asking.locked():
+            return True
+        return self.ask(Request(FAILED, str(zlib.crc32(error.encode(errors="replace")))), STOPPING) is not None
 
     def end(self) -> None:
         """At the end of the program, before MPI's: return once all ranks have come to theirs, or the job is to end."""
@@ -179,7 +213,7 @@ class Watch:
                 self._abort()
 
     def _run(self) -> None:
-        while not self._woken.wait(AT_ONCE if self._survey.is_busy(time.monotonic()) else LOOK):
+        while not self._woken.wait(AT_ONCE if self._expects_messages() else LOOK):
             if MPI.Is_finalized():
                 return
             if not QUIET.acquire(blocking=False):
@@ -206,9 +240,12 @@ class Watch:
             finally:
                 QUIET.release()
 
+    def _expects_messages(self) -> bool:
+        return self._survey.is_busy(time.monotonic()) or self._desk.is_busy or self._asking.locked()
+
     def _check_loop(self) -> None:
         """End the job if this rank waits in a loop that the rank before has left."""
-        left = self._left
+        left = None if DEBUGGING.is_set() else self._left
         if left and (loop := RUNNING.get(left.loop)) and loop.waits_in_vain(left, self._watched, 2 * self.limits.warn):
             tell("failed")
             _say_last(f"mpitrain: rank {(self._rank - 1) % self._size} of {self._size} {left.text}")
@@ -233,7 +270,7 @@ class Watch:
         """For how many seconds the main thread has been in one call."""
         now, latest = time.monotonic(), stamp()
         before, self._looked = self._looked, now
-        if latest != self._stamp or now - before > SUSPENDED:
+        if latest != self._stamp or now - before > SUSPENDED or DEBUGGING.is_set():
             self._stamp, self._since = latest, math.inf
             return 0.0
         if self._waiting() is None:
@@ -310,11 +347,21 @@ class Watch:
                 self._note = content
             elif isinstance(content, LoopLeft):
                 self._left = content
+            elif isinstance(content, Request):
+                self._desk.hear(peer, content, now)
+            elif isinstance(content, Answer):
+                self._answer = content
+            elif isinstance(content, Pause):
+                self._pause(content.is_on)
             elif isinstance(content, Speech):
                 self._speak(content)
             elif (verdict := self._survey.receive(content, peer, now)) is not None:
                 self._judge.in_doubt = False  # another rank is the root
                 self._obey(verdict)
+        if self._rank == 0:
+            for rank, answer in self._desk.answers(now):
+                self._send(answer, rank)
+            self._pause(self._desk.is_busy)
         if (has_reason or self._judge.in_doubt) and not has_news:  # which may have settled the reason
             self._survey.begin(now)
         if (facts := self._survey.advance(now, self._facts)) is not None:
@@ -324,6 +371,13 @@ class Watch:
             self._survey.announce(verdict)
             self._obey(verdict)
         self._carry_if_allowed()
+
+    def _pause(self, is_on: bool) -> None:
+        """Take note whether a rank is in the debugger, and tell the two ranks below this one."""
+        if is_on != DEBUGGING.is_set():
+            (DEBUGGING.set if is_on else DEBUGGING.clear)()
+            for rank in range(2 * self._rank + 1, min(2 * self._rank + 3, self._size)):
+                self._send(Pause(is_on), rank)
 
     def _obey(self, verdict: Verdict) -> None:
         self._some_ended |= verdict.some_ended

@@ -18,6 +18,8 @@ from mpitrain.engines.virtual.job import Job
 from mpitrain.engines.virtual.kernel import RankCrashed
 from mpitrain.engines.virtual.rank import Rank
 from mpitrain.engines.virtual.world import VirtualWorld
+from mpitrain.engines.watch.debugger import VIRTUAL_RANK, take_breakpoints
+from mpitrain.engines.watch.endings import report_errors_briefly
 from mpitrain.interconnect import Network, read
 from mpitrain.world import Activity, World
 
@@ -85,6 +87,8 @@ def run(
         raise ValueError(f"{ranks} ranks: expected 1 or more")
     if not isinstance(network, Network):
         network = read(network)
+    take_breakpoints()
+    report_errors_briefly()
     started = time.perf_counter()
     job = Job(ranks, network, seed, trace)
     outcome = Outcome([None] * ranks)
@@ -109,6 +113,7 @@ def _program(main: Callable[[World], Any], job: Job, rank: Rank, outcome: Outcom
     everybody = job.group("everybody", range(len(job.ranks)))
 
     def program() -> None:
+        VIRTUAL_RANK.set(rank.number)
         try:
             outcome.results[rank.number] = main(VirtualWorld(job, everybody, rank.number))
             outcome.seconds = max(outcome.seconds, job.kernel.now)  # type: ignore[assignment]

@@ -24,6 +24,7 @@ from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import is_failure, report_machine_fault
 from mpitrain.launch.times import TIMES
+from mpitrain.tracebacks import format_error, format_refusal
 
 if TYPE_CHECKING:
     from mpitrain.world import World
@@ -72,6 +73,35 @@ def abort_without_mpi(code: int) -> None:
             launcher.sendall(f"cmd=abort exitcode={code}\n".encode())
 
 
+IS_FIRST: list[Callable[[str], bool]] = []
+"""Once there is a watch: asks rank 0 whether no other rank has failed with the same text."""
+
+GIVING_WAY = 5.0
+"""Seconds for which a rank waits to be ended by another one that reports the same error."""
+
+
+def has_plain_hook() -> bool:
+    """Return whether an uncaught exception only gets printed: neither the program nor a job has set a hook."""
+    return sys.excepthook in (sys.__excepthook__, _report_briefly)
+
+
+def report_errors_briefly() -> None:
+    """Shorten the uncaught errors of a script without a launcher. A refusal ends it with code 2."""
+    if has_plain_hook():
+        sys.excepthook = _report_briefly
+
+
+def _report_briefly(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    if not isinstance(error, Exception) or sys.flags.inspect or hasattr(sys, "ps1"):
+        return sys.__excepthook__(kind, error, trace)
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    is_refusal = isinstance(error, UsageError | Diverged)
+    print(f"mpitrain: {format_refusal(error, trace)}" if is_refusal else format_error(error, trace), file=sys.stderr)
+    if isinstance(error, UsageError):
+        raise SystemExit(2)
+
+
 def end_job_on_failure(world: "World") -> None:
     """From now on an exception that nobody catches, in any thread, ends the job of all of `world`'s ranks."""
 
@@ -79,22 +109,25 @@ def end_job_on_failure(world: "World") -> None:
         if issubclass(kind, KeyboardInterrupt):
             world.abort(130)
         report_machine_fault(error)
-        if not kind.__module__.startswith("mpi4py"):  # the library's errors may come from a peer that has died
+        is_of_library = kind.__module__.startswith("mpi4py")  # its errors may come from a peer that has died
+        if not is_of_library:
             tell("failed")
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from the launcher while this rank gives way: end in silence
         rank, code, pause = f"rank {world.rank} of {world.size}{where}", 1, 0.0
+        speaks = error.first if isinstance(error, CollectiveMismatch) else world.rank == 0
         if issubclass(kind, UsageError | ScheduleError):
-            text, code, pause = f"{rank}: {error}", 2, 5.0  # most likely all ranks raise it, and one line is enough
+            text, code, pause = f"{rank}: {error}", 2, GIVING_WAY  # most likely all raise it, and one line is enough
         elif issubclass(kind, Diverged | WrongBits):
             text, pause = str(error), 1.0  # others may, too, in the same step
         elif isinstance(error, CollectiveMismatch):
-            text, pause = str(error), 5.0  # all ranks raise it, with one text
+            text, pause = str(error), GIVING_WAY  # all ranks raise it, with one text
+        elif kind.__name__ == "BdbQuit":
+            text = f"{rank} has quit the debugger"
         else:
-            import traceback
-
-            text = f"{rank} failed:\n{''.join(traceback.format_exception(kind, error, trace)).rstrip()}"
-        speaks = error.first if isinstance(error, CollectiveMismatch) else world.rank == 0
+            shown = format_error(error or kind(), trace)
+            text, pause = f"{rank} failed:\n{shown}", GIVING_WAY
+            speaks = is_of_library or all(is_first(re.sub(r"\d+", "", shown)) for is_first in IS_FIRST)
         time.sleep(0 if speaks else pause)
         say_last(f"mpitrain: {text}")
         world.abort(code)

@@ -43,7 +43,8 @@ class StateChecks:
     def check_numbers(self, step: int) -> None:
         """Raise `Diverged` on all ranks if a parameter is no longer finite. Collective."""
         if name := first_text(self._world, next((name for name in self._not_finite() if name not in self._masks), "")):
-            line = f"step {step}: {name} is not finite, so this state is not saved; try a smaller learning rate"
+            line = f"step {step}: {name} is not finite, so this state is not saved; "
+            line += "torch.autograd.detect_anomaly() finds the operation, if the data are finite"
             raise self._life.with_last_checkpoint(Diverged(line))
 
     def compare(self, step: int, sections: Mapping[str, Section]) -> list[str]:

@@ -40,8 +40,9 @@ class LoopMetrics:
         self._seconds = 0.0  # of the epochs that have ended
         self._at_the_end = ExitStack()
 
-    def begin(self, step: int, last: int, steps_an_epoch: int, progress: str, are_apart: bool) -> None:
-        """Prepare for the steps from `step` on. If replicas `are_apart`, each has its own losses. Collective."""
+    def begin(self, step: int, last: int, steps_an_epoch: int, progress: str, passes: TorchPasses | None) -> None:
+        """Prepare for the steps from `step` on. Collective."""
+        are_apart = passes is not None and not passes.has_one_model  # then each replica has its own losses
         world, epochs = self._world, last // steps_an_epoch
         self._step = step
         self._steps_an_epoch = steps_an_epoch
@@ -51,7 +52,7 @@ class LoopMetrics:
         left = max(1, epochs - step // steps_an_epoch)
         timeline = Timeline([world], self._files.timeline if world.rank == 0 else None, left)
         self._at_the_end.callback(timeline.close)
-        self._shares = TimeShares(world, TOGETHER if are_apart else PARTS, timeline)
+        self._shares = TimeShares(world, TOGETHER if are_apart else PARTS, timeline, sees_data=passes is not None)
         self._screen = self._at_the_end.enter_context(closing(display(world, progress, epochs, last, CLASSES.score)))
 
     def log(self, values: Mapping[str, Any]) -> None:
@@ -79,6 +80,7 @@ class LoopMetrics:
             (loss_sum, count, samples), exchanged = passes.sums, passes.times
             loss = loss_sum / count if count else math.nan
         done = StepDone(step, epoch + 1, loss, 0.0, samples, 0.0, begun, now, exchanged, targets=count)
+        done.data_waits = () if passes is None else tuple(passes.data_waits)
         self._shares.add(done)
         self._totals = self._totals if at else EpochTotals()
         self._totals.add(done if math.isfinite(loss) else done._replace(loss=0.0, targets=0))

@@ -60,6 +60,7 @@ class TorchPasses:
         sums: Of the last one, over the ranks that have one model: the losses, the counts and the samples.
         lr: The learning rate at which an optimiser has stepped since the step began.
         times: The exchanges of the present step.
+        data_waits: From when to when it has waited for its batches.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class TorchPasses:
             self.batches.close()
         self._step = step
         self.done = 0
+        self.data_waits: list[tuple[float, float]] = []
         self.lr: float | None = None
         self.sums = math.nan, 0.0, 0
         self.times = Exchanged(0.0, 0.0, 0.0, 0.0, 0.0)
@@ -153,7 +155,9 @@ class TorchPasses:
             rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
             began = time.perf_counter()
             for part in self.batches.parts_of(self._step):
+                asked = self._world.now()
                 batch = self.batches.read(part, is_repeated=self.done > 0)
+                self.data_waits.append((asked, self._world.now()))
                 own.row = row = rows[part.number] = np.zeros(width)
                 row[SAMPLES] = len(part.samples)
                 randomness.seed(self._options.seed, "model", self._step, part.number, self.done)

@@ -34,7 +34,7 @@ from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.loop.life import RunLife, record_calls
 from mpitrain.training.loop.signals import Asked, Interrupted, Questions, Signals, listening_to
-from mpitrain.training.loop.start import allowed_changes, open_folder, stored_summary
+from mpitrain.training.loop.start import UNNAMED_NETWORK, allowed_changes, open_folder, stored_summary
 from mpitrain.training.store.checkpoint import Origin, newest_in, read
 from mpitrain.training.store.folder_lock import tell_of_folder
 from mpitrain.training.store.run_folder import RunFolder, write_whole
@@ -53,14 +53,14 @@ class TorchRun:
         wish: Why this rank wants to stop, if it does.
     """
 
-    def __init__(self, world: World, path: Path, objects: Objects, output: Options):
+    def __init__(self, world: World, path: Path, objects: Objects, output: Options, start: Path | None, settings: Any):
         self.world = world
         self.objects = objects
         self._output = output
         self._is_virtual = world.engine == "virtual"
         self._tell_ranks_needed(1)
-        self._folder = folder = open_folder(world, partial(RunFolder.at, path))
-        folder.network = "as modelled" if self._is_virtual else None
+        self._folder = folder = open_folder(world, partial(RunFolder.at, path), start)
+        folder.network = UNNAMED_NETWORK if self._is_virtual else None
         self.files = folder.files
         self.close = weakref.finalize(self, folder.files.close)
         self._saved: SavedSections | None = None
@@ -68,6 +68,7 @@ class TorchRun:
         with ExitStack() as if_refused:
             if_refused.callback(self.close)
             self._load()
+            self._changes += folder.take_settings(world, settings)
             if_refused.pop_all()
         self.step = 0 if self._saved is None else self._saved.origin.step
         self.notes: Mapping[str, Any] = {} if self._saved is None else self._saved.notes
@@ -115,6 +116,10 @@ class TorchRun:
     def epoch(self) -> int:
         """The epoch of the last step, from 1."""
         return -(-self.step // self.steps_an_epoch)
+
+    @property
+    def _model_name(self) -> str:
+        return ", ".join(type(one).__name__ for one in self.objects.modules.values())
 
     @property
     def has_steps_left(self) -> bool:
@@ -185,6 +190,9 @@ class TorchRun:
         world, output, passes = self.world, self._output, self.passes
 
         def prepare() -> None:
+            self._folder.experiment.model = self._model_name
+            kinds = {name: type(one).__name__ for name, one in self.objects.optimisers.items()}
+            self._folder.experiment.options = {"ranks": world.size, "lr": self.objects.rate(), **kinds, **self._options}
             with notes_hidden() if output.progress == "none" else nullcontext():
                 self._folder.prepare(self.step, self._last, self._changes)
             if output.tensorboard:
@@ -199,7 +207,7 @@ class TorchRun:
         if passes is not None:
             at_the_end.callback(passes.batches.close)
         record_calls(world, self._folder)
-        self.metrics.begin(self.step, self._last, self.steps_an_epoch, output.progress, self._averages)
+        self.metrics.begin(self.step, self._last, self.steps_an_epoch, output.progress, passes)
         at_the_end.callback(self.metrics.close)
         self._questions = Questions(world)
         self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
@@ -295,7 +303,7 @@ class TorchRun:
         """Write the weights and the summary. Collective."""
         files, options = self.files, self._options
         summary = self.metrics.summary(self.passes) | {
-            "model": ", ".join(type(one).__name__ for one in self.objects.modules.values()),
+            "model": self._model_name,
             "parameters": sum(one.numel() for one in self.objects.parameters().values()),
             "global_batch": options.get("global_batch"),
             "reproducible_parts": options.get("reproducible_parts"),

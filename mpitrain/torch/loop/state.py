@@ -2,9 +2,8 @@
 
 import math
 import os
-import sys
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import cache, partial
 from numbers import Number
@@ -16,7 +15,7 @@ import torch.distributed as dist
 
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.engines.watch.endings import say_last
+from mpitrain.engines.watch.endings import report_errors_briefly
 from mpitrain.errors import UsageError
 from mpitrain.torch import _STARTER
 from mpitrain.torch.loop import randomness
@@ -109,6 +108,8 @@ class State:
 
     Args:
         path: The folder of the run. All ranks must see it.
+        start: A checkpoint of another run from which this one branches, as for `fit`.
+        settings: Your hyperparameters by name, as for `fit`.
         world: The ranks that train, such as virtual ones. Default: all ranks of the job.
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". It is also saved after each epoch.
         keep: How many checkpoints stay, the newest.
@@ -127,6 +128,8 @@ class State:
         self,
         path: str | Path,
         *,
+        start: str | Path | None = None,
+        settings: Mapping[str, Any] | None = None,
         world: World | None = None,
         save_every: str | int = "10m",
         keep: int = 2,
@@ -145,7 +148,7 @@ class State:
         with randomness.put_back():
             agreed(world, lambda: check_ranges(Description(caller="torch", options=output)))
             kept = agreed(world, lambda: Objects({name: one for name, one in objects.items() if one is not None}))
-            self._run = TorchRun(world, Path(path), kept, output)
+            self._run = TorchRun(world, Path(path), kept, output, None if start is None else Path(start), settings)
         _LATEST[key] = self
 
     @property
@@ -278,19 +281,10 @@ def _world_of_job() -> World:
         from mpitrain.torch.engine import WORLD
 
         world = WORLD if WORLD.size == 1 else WORLD.split(0, WORLD.rank)
-    if isinstance(world, SoloWorld):
-        sys.excepthook = partial(_report_refusal, sys.excepthook)
+    report_errors_briefly()
     if world is None or size > world.size:
         raise UsageError(
             f"State: {_STARTER or 'the program'} has started {size} processes, which MPI cannot connect; expected "
             f"mpitrain run -n {size} exec --torch script.py"
         )
     return world
-
-
-def _report_refusal(earlier: Callable[..., Any], kind: type[BaseException], error: BaseException, trace: Any) -> None:
-    """End a script over an uncaught `UsageError` as a rank ends: with one line and code 2. Pass other errors on."""
-    if isinstance(error, UsageError) and not (sys.flags.inspect or hasattr(sys, "ps1")):
-        say_last(f"mpitrain: {error}")
-        raise SystemExit(2)
-    earlier(kind, error, trace)

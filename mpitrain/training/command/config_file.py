@@ -33,8 +33,6 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
                 f"{path.parent}: a run of a model of your own, which `fit` has trained: start its program again to "
                 f"continue it; mpitrain.load(folder, model) gives you the model"
             ) from None
-        if RunFolder(run := path.parent.parent.parent).saved_steps and path.parent.name.isdigit():
-            raise UsageError(f"{what}, found one of its checkpoints: give {run}, which takes the newest") from None
         raise UsageError(f"{what}: cannot read {path}: {error.strerror}") from None
     content = toml(text, f"{what}: {path} is not TOML", "expected a configuration")
     hints = {flag(name)[2:]: (hint, OPTIONS[name].choices) for name, hint in get_type_hints(Config).items()}

@@ -14,6 +14,7 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import read_together
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, read_schema
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
 
 
@@ -27,7 +28,7 @@ def samples_for(
     signals: Signals | None = None,
 ) -> DescribedSamples:
     """Return the data of a configuration, as `Config.load` does. The cache is beside `run`, if given. Collective."""
-    runs = config.run_dir if run is None else run.absolute().parent
+    runs = config.run_dir if run is None else RunFolder(run).path.absolute().parent
     source = None if config.is_embedded else agreed(world, lambda: locate(config.recipe.data, config.data_dir))
     return read_together(
         world, source, config.progress, lambda team: config.load(schema, purpose, edition, team, runs), signals

@@ -48,7 +48,8 @@ def train(
     """Train as configured, or continue the run in the folder `resumed`; return the summary. Collective.
 
     `signals` may ask the run to save itself and end before its last step: then there is no summary, None. `into`: the
-    folder of the run, which starts there, or continues. `node_rank` chooses the GPU, if `world` is a part of the job.
+    folder of the run, which starts there or branches from `resumed`, or continues.
+    `node_rank` chooses the GPU, if `world` is a part of the job.
     `first_ranks`: those that set the global batch, if the job had more before a failure.
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
@@ -78,18 +79,19 @@ def _train_on(
     began, folder = world.now(), None
     with ExitStack() as at_the_end:
         if into is not None or resumed is not None:
-            folder = open_folder(world, partial(_locked, resumed, into))
+            folder = open_folder(world, partial(_locked, resumed, into), into and resumed)
             at_the_end.callback(folder.files.close)
             if folder.saved is None and into is None:
                 raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
             signals.stuck = folder.saved is None
         saved = folder.saved if folder else None
-        config, trainer = _built(world, device, config, resumed or into, saved, signals, first_ranks)
+        run = resumed if folder and folder.is_branching else into or resumed
+        config, trainer = _built(world, device, config, run, saved, signals, first_ranks)
         if folder is None:
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(RunFolder.create, config))
-        elif saved is None:
+        elif saved is None or folder.is_branching:
             from_rank_0(world, folder.files.keep_given_config)
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
@@ -105,6 +107,7 @@ def _train_on(
                 keep=config.keep,
                 progress=config.progress,
                 tensorboard=config.tensorboard,
+                profile=config.profile,
             )
         except Interrupted:
             return None

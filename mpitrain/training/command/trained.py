@@ -75,7 +75,7 @@ def load(  # type: ignore[misc]
     """Load the weights of a run into a model, for `predict`. It needs no MPI, whatever the mesh was.
 
     Args:
-        path: The folder of a run, finished or not.
+        path: The folder of a run, finished or not; or one of its checkpoints, such as RUN/checkpoints/24.
         model: The model, built as it was for the training. Omit it for a run of the command line.
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
         name: Which model to load, if a `StepTrainer` has trained several.
@@ -218,6 +218,8 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
     if not best:
         return Weights(checkpoint).lazy(), checkpoint.origin.step
     file = RunFolder(run).best
+    if RunFolder(run).step is not None:
+        raise UsageError(f"{run}: one checkpoint, expected the folder of its run for the best weights; or omit best")
     if not file.exists():
         raise UsageError(f"{run}: no {file.name} there, expected a run that keeps its best weights; use the last ones")
     weights = open_weights(file)

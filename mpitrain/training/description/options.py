@@ -629,6 +629,12 @@ class Options(DataOptions, Subject):
         "Write the metrics for TensorBoard, too, into the run's folder. Needs the extra [tensorboard].",
         resume=FREE,
     )
+    profile: bool = option(
+        OUTPUT,
+        False,
+        "Time five of the first steps by layer, with GFlop/s and kept memory: a table now, and in the report.",
+        resume=ASKED_ANEW,
+    )
     stall_warn: float = option(
         COMMUNICATION,
         30.0,

@@ -1,13 +1,11 @@
 """`fit`: a run from its start to its summary. The command line calls it, too."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
-
-import numpy as np
 
 from mpitrain.data.account import log_account
 from mpitrain.engines.agreement import agreed
@@ -15,14 +13,18 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger, notes_hidden
+from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Interrupted, Signals, listening_to
-from mpitrain.training.loop.start import OpenFolder, open_folder, resume, stored_summary
+from mpitrain.training.loop.start import UNNAMED_NETWORK, OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
+from mpitrain.training.loop.unnamed import new_folder
+from mpitrain.training.store.experiment import options_of_program
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
@@ -30,14 +32,17 @@ from mpitrain.training.trainer.cleanup import close_when_unused
 
 def fit(
     trainer: BaseTrainer,
-    path: str | Path | OpenFolder,
+    path: str | Path | OpenFolder | None = None,
     *,
+    start: str | Path | None = None,
+    settings: Mapping[str, Any] | None = None,
     callbacks: Sequence[Callback] = (),
     eval_every: int | None = None,
     save_every: str | int = "10m",
     keep: int = 2,
     progress: str = "auto",
     tensorboard: bool = False,
+    profile: bool = False,
 ) -> dict[str, Any]:
     """Train to the end, and keep metrics, checkpoints and weights in a folder. Collective.
 
@@ -46,7 +51,12 @@ def fit(
 
     Args:
         trainer: What to train.
-        path: The folder of the run. All ranks must see it.
+        path: The folder of the run. All ranks must see it. Default: a new one in runs/, which a restart under
+            `--survive` and a requeued job of SLURM find again.
+        start: A checkpoint of another run, such as RUN/checkpoints/24. Until `path` has one of its own, the run goes
+            on from there: with the optimiser's state and the order of the data. The other run is only read.
+        settings: Your hyperparameters by name, as rank 0 has them. `mpitrain runs` and `report` show which differ
+            between runs. A resume warns of those that have changed.
         callbacks: Code to run after steps and evaluations: see `mpitrain.callbacks`.
         eval_every: Evaluate every so many steps, and at the end. Default: after each epoch.
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". The run is also saved after each epoch
@@ -55,6 +65,7 @@ def fit(
         progress: "live" for a bar, "plain" for a line after each epoch, "auto" for a bar on a terminal, or "none",
             which prints nothing to stdout.
         tensorboard: Write the metrics for TensorBoard, too.
+        profile: Time five of the first steps by layer, for a table and for the report.
 
     Returns:
         The summary, as in summary.json, and the "folder". Of a run that had ended before: its stored summary.
@@ -71,7 +82,7 @@ def fit(
     if tensorboard:
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
-        at_the_end.enter_context(np.errstate(over="ignore", invalid="ignore"))  # NaN is found, and reported once
+        at_the_end.enter_context(users_errors_only())
         is_quiet = progress == "none" and trainer.description.caller == "program"
         if is_quiet:
             at_the_end.enter_context(notes_hidden())
@@ -80,22 +91,31 @@ def fit(
         signals = given or Signals()
         if given is None:
             at_the_end.enter_context(listening_to(world, signals))
-        folder = path if isinstance(path, OpenFolder) else open_folder(world, partial(RunFolder.at, Path(path)))
+        model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
+        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
-        changes = resume(trainer, folder)
+        changes = resume(trainer, folder) + folder.take_settings(world, settings)
+        folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
         if (summary := _ended_before(run, folder, changes, is_quiet)) is not None:
             return summary | {"folder": str(run.folder)}
         agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
-        folder.network = folder.network or ("as modelled" if virtual else None)
-        summary = run.train(signals, periods, keep, progress)
+        folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
+        summary = run.train(signals, periods, keep, progress, profile)
         folder.files.is_interrupted = summary is None
     if summary is None:
         raise Interrupted(signals.code)
     return summary
+
+
+def _open(trainer: BaseTrainer, model: str, path: str | Path | None, start: str | Path | None) -> OpenFolder:
+    """Open the folder `path`, or a new one. Collective."""
+    identity = trainer.options.seed, trainer.options.lr, trainer._shapes, start
+    lock = partial(new_folder, model, identity) if path is None else partial(RunFolder.at, Path(path))
+    return open_folder(trainer.world, lock, None if start is None else Path(start))
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:
@@ -127,6 +147,8 @@ def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tens
     """Make the folder ready for the next step, at rank 0."""
     if folder.saved is None:
         log_account(run.trainer.samples)
+    if run.trainer.description.caller == "program":
+        folder.experiment.options = options_of_program(stored(run.trainer.description))
     folder.prepare(run.step, run.trainer.batches.last, changes, run.evaluation_due)
     if tensorboard:
         folder.files.show_in_tensorboard()

@@ -3,7 +3,7 @@
 import math
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,6 +11,7 @@ from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
 from mpitrain.training.bar import whole_lines
+from mpitrain.training.loop.notebook import LossCurve, is_in_notebook
 from mpitrain.training.loop.results import Listing
 from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer.base import StepDone
@@ -58,6 +59,9 @@ class Silent:
     def evaluation(self, step: int, held_out: Evaluation | None) -> None:
         """After an evaluation within an epoch."""
 
+    def tables(self, listings: Iterable[Listing]) -> None:
+        """Show some tables between two steps."""
+
     def close(self) -> None:
         """The terminal is as it was."""
 
@@ -103,6 +107,10 @@ class Plain(Silent):
             indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
             line = f"{indent}step {step:{len(str(self.steps))}}  {self._results(held_out)}"
             self.console.print(line.rstrip(), soft_wrap=True, highlight=False)
+
+    def tables(self, listings: Iterable[Listing]) -> None:
+        for listing in listings:
+            print_listing(self.console, listing)
 
     def _communication(self, share: float) -> str:
         return "" if self.alone else f"  comm {share:.0%}"
@@ -158,12 +166,38 @@ class Live(Plain):
         self.bar.stop()
 
 
+class InNotebook(Plain):
+    """The lines of `Plain`, and the curve of the loss."""
+
+    @cached_property
+    def _curve(self) -> LossCurve:
+        return LossCurve(self.steps)
+
+    def step(self, done: StepDone) -> None:
+        self._curve.add(done.step, done.loss)
+        super().step(done)
+
+    def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
+        if held_out is not None and "loss" in held_out.metrics:
+            self._curve.add(end.step, held_out.loss, is_held_out=True)
+        super().epoch(end, loss, held_out, rate, shares)
+
+    def evaluation(self, step: int, held_out: Evaluation | None) -> None:
+        if held_out is not None and "loss" in held_out.metrics:
+            self._curve.add(step, held_out.loss, is_held_out=True)
+        super().evaluation(step, held_out)
+
+    def close(self) -> None:
+        self._curve.draw()
+
+
 def display(world: World, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False) -> Silent:
     """The display for this rank and terminal, of a run that ends at step `steps`. `progress`: as --progress."""
     if world.rank != 0 or progress == "none":
         return Silent()
     live = stdout_terminal(os.environ) is not None if progress == "auto" else progress == "live"
-    return (Live if live else Plain)(progress, epochs, steps, score, predicted, world.size == 1)
+    kind = InNotebook if progress != "plain" and is_in_notebook() else Live if live else Plain
+    return kind(progress, epochs, steps, score, predicted, world.size == 1)
 
 
 def terminal(progress: str) -> "Console":

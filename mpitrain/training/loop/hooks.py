@@ -16,7 +16,7 @@ from mpitrain.log import logger
 from mpitrain.nn.layer import described
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
-from mpitrain.training.store.metric_fields import is_built_in
+from mpitrain.training.store.metric_fields import YIELDING, is_built_in
 from mpitrain.world import World
 
 
@@ -93,6 +93,9 @@ class Hooks:
     def line(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Return a line of the metrics, with what was logged since the last one, and without NaN or infinity."""
         line, self._pending = {**own, **self._pending}, {}
+        for name in YIELDING:
+            if name in self.latest and line.get(name) is not self.latest[name]:
+                line.pop(name, None)
         return without_nan(line, self._warned) if self.world.rank == 0 else line
 
     @property

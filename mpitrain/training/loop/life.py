@@ -88,7 +88,8 @@ class RunLife:
         self._own_pace = own_pace
         self.writer = Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
         self.first = run.step
-        self.saved = run.step if folder.saved is not None and not folder.saved.is_snapshot else -1
+        is_there = folder.saved is not None and not (folder.saved.is_snapshot or folder.is_branching)
+        self.saved = run.step if is_there else -1
         self.saves_epochs = steps_an_epoch > 1 or keep != Options.keep
         self._save_seconds = min(every.seconds, math.inf if self.saves_epochs else FULL_BATCH)
         self._saved_at = world.now()

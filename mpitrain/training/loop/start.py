@@ -1,14 +1,16 @@
 """How every run starts or continues, from the command line and from a program alike.
 
-1. `open_folder` locks the folder and finds its newest whole checkpoint. The command line builds its trainer from that.
+1. `open_folder` locks the folder and finds its newest whole checkpoint, or that of the run from which it branches.
+   The command line builds its trainer from that.
 2. `resume` checks that the checkpoint is of the same run, and loads it. If not, upgrade/runs.py may adapt the trainer.
 
 description/changes.py says what makes it another run. The learning rate, the clipping and the content of the data may
 change, with a warning, but only if steps are left: else the stored result would pass for that of the new ones.
 """
 
+import os
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +23,9 @@ from mpitrain.log import logger
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.store.checkpoint import Checkpoint, run_notes
+from mpitrain.training.store.checkpoint import Checkpoint, newest_in, run_notes
 from mpitrain.training.store.damage import reading
+from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.snapshots import newest_state
@@ -31,6 +34,9 @@ from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.training.upgrade.runs import upgrade, without_random_checksum
 from mpitrain.world import World
+
+UNNAMED_NETWORK = "as modelled"
+"""Stands for the interconnect of a program's virtual ranks, which no file need describe."""
 
 
 @dataclass
@@ -48,6 +54,23 @@ class OpenFolder:
     again: str = "start it again to continue"
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
+    experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
+
+    @property
+    def is_branching(self) -> bool:
+        """Whether the checkpoint is that of another run."""
+        return self.saved is not None and self.files.path not in (self.saved.path.parent, self.saved.path.parent.parent)
+
+    def take_settings(self, world: World, settings: Any) -> list[str]:
+        """Note a program's settings, if it has given any. Return a sentence for each that has changed. Collective."""
+
+        def take() -> list[str]:
+            given = plain_settings(settings)
+            changed = allowed_changes(self.experiment.changes(given), self.files.path)
+            self.experiment.settings = given
+            return changed
+
+        return list(from_rank_0(world, lambda: [] if settings is None else take()))
 
     def prepare(self, step: int, last: int, changes: Iterable[str], evaluation_due: bool = False) -> None:
         """Make the files ready for the steps from `step` to `last`, and warn of the run's `changes`; on rank 0."""
@@ -55,17 +78,23 @@ class OpenFolder:
         if self.saved is not None:
             for change in changes:
                 logger.warning("%s: %s; the run continues with that", self.saved.path, change)
-            logger.info("%s continues at step %d of %d", files.path, step, last)
+            origin = f", from {self.saved.path}" if self.is_branching else ""
+            logger.info("%s continues at step %d of %d%s", files.path, step, last, origin)
             files.keep_format1()
             check_attempt()
             files.summary.unlink(missing_ok=True)  # by which an ended run is known
+        if self.is_branching:
+            files.take_history(RunFolder(Path(self.experiment.start)))
         files.forget_after(step, evaluation_due)  # also of a run that died before it had saved itself
+        self.experiment.steps = last
+        self.experiment.write(files)
 
 
-def open_folder(world: World, lock: Callable[[], RunFolder]) -> OpenFolder:
+def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None = None) -> OpenFolder:
     """Open the folder that `lock` gives at rank 0, with its newest checkpoint or snapshot. Collective.
 
-    The caller closes its `files`. Raise `UsageError` if the folder is in use, or holds what a new run would overwrite.
+    If it has none, it gets the checkpoint `start` of another run, if that is given. The caller closes its `files`.
+    Raise `UsageError` if the folder is in use, or holds what a new run would overwrite.
     """
     began = world.now()
     locked = agreed(world, lambda: lock() if world.rank == 0 else None)
@@ -74,13 +103,38 @@ def open_folder(world: World, lock: Callable[[], RunFolder]) -> OpenFolder:
         path = Path(text_of(world, str(files.path)))
         files = locked or RunFolder(path)
         watch_lock(files.path)
-        saved = newest_state(world, files, current_attempt())
-        if saved is None:
+        saved, experiment = newest_state(world, files, current_attempt()), Experiment()
+        if saved is not None:
+            experiment = agreed(world, lambda: _stored_experiment(locked, start) if locked else experiment)
+        else:
             agreed(world, lambda: locked.check_unused() if locked else None)
+            if start is not None:
+                saved = newest_in(start, world)
+                experiment = _stored_experiment(RunFolder(start)) if locked else experiment
+                is_format1 = saved.path == RunFolder(start).format1
+                experiment.start, experiment.profile = str(start if is_format1 else saved.path), []
     except BaseException:
         files.close()
         raise
-    return OpenFolder(files, saved, began)
+    return OpenFolder(files, saved, began, experiment=experiment)
+
+
+def _stored_experiment(run: RunFolder, start: Path | None = None) -> Experiment:
+    """Return what a run has stored of itself. Raise `UsageError` if it has not branched from a given `start`."""
+    try:
+        stored = Experiment.read(run)
+    except UsageError as error:
+        logger.warning("%s", error)
+        return Experiment(start=str(start or ""))
+    if start is None:
+        return stored
+    asked, origin = (Path(os.path.abspath(one)).parts[-3:] for one in (start, stored.start))
+    if not stored.start or (
+        asked != origin and asked[-1] != origin[0]
+    ):  # by names: the runs may have moved, or be gone
+        began = f"has branched from {stored.start}" if stored.start else "began by itself"
+        raise UsageError(f"{run.path} holds a run that {began}, expected a new folder for a branch from {start}")
+    return stored
 
 
 def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:

@@ -27,6 +27,7 @@ from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
+from mpitrain.training.loop.profiling import MOST_ROWS, StepProfile, profile_listings
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, Questions, Signals
 from mpitrain.training.loop.start import OpenFolder
@@ -45,6 +46,7 @@ from mpitrain.training.store.checkpoint import (
 from mpitrain.training.store.migrations import migrate_epoch
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
+from mpitrain.training.trainer.diagnosis import Diagnosis
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.same_data import fingerprint
 from mpitrain.training.trainer.state import OLDER, constant_names, constant_state, state_of
@@ -189,10 +191,11 @@ class TrainingLoop(Run):
         origin = Origin(step, ranks, blas_threads(), self._description, self.trainer.form, self._data)
         return origin._replace(instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set)
 
-    def train(self, signals: Signals, every: Periods, keep: int, progress: str) -> dict[str, Any] | None:
+    def train(self, signals: Signals, every: Periods, keep: int, progress: str, profile: bool) -> dict[str, Any] | None:
         """Take the steps that are left, and write the summary, which it returns. None if a signal ends it before."""
         trainer, world, network = self.trainer, self.world, self._opened.network
         self._begin(signals, every, keep)
+        self._profile = StepProfile(trainer) if profile else None
         epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
         with self._life.running(), closing(self._timeline):
             self._hooks.call("on_start", lambda: (self,), agreeing=True)
@@ -349,9 +352,10 @@ class TrainingLoop(Run):
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:
-            done = self._last_done = trainer.step(asked)
+            done = trainer.step(asked) if self._profile is None else self._profiled_step(self._profile, asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
+        self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
         if done.met:
@@ -365,13 +369,24 @@ class TrainingLoop(Run):
         if self.world.rank == 0:
             self._write("step", done.step, done.epoch, {
                 "loss": done.loss, trainer.task.score.key: done.score, "lr": done.lr, "samples": done.samples,
-                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds, **done.terms,
-                **done.results,
+                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds,
+                "gradient_norm": getattr(trainer.update, "norm", None), **done.terms, **done.results,
             })  # fmt: skip
         self._screen.step(done)
         if done.exchanged.asked is None and trainer.pace is None:
             return self._questions.ask(asked, done.ended - done.begun)
         return Asked(*done.exchanged.asked or ())
+
+    def _profiled_step(self, profile: StepProfile, asked: Asked) -> StepDone:
+        """Take a step. After the last one of the profile, store that and show it."""
+        done = profile.step(lambda: self.trainer.step(asked))
+        if profile.is_complete:
+            self._profile = None
+            self._opened.experiment.profile = stages = profile.stages()
+            if self.world.rank == 0:
+                self._opened.experiment.write(self.files)
+                self._screen.tables(profile_listings(stages, MOST_ROWS))
+        return done
 
     def _write(self, kind: str, step: int, epoch: int, values: Mapping[str, Any]) -> None:
         """Add a line to the metrics, with what callbacks have logged since the last one."""
@@ -411,7 +426,9 @@ class TrainingLoop(Run):
         with self._cut_short_by_signals(True):
             held_out = self.trainer.evaluate() if self.trainer.held_out_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
-            raise Diverged(f"step {self.step}: held-out {held_out.main} {held_out.loss}; try a smaller --lr")
+            symptom = f"the held-out {held_out.main} is {held_out.loss}"
+            diagnosis = Diagnosis(self.trainer._main, self.step, symptom, self.trainer.last_loss, is_held_out=True)
+            raise diagnosis.error(lambda search: self.trainer.evaluate())
         self._held_out = self.step, held_out
         if self._evaluated != self.step:
             # Rank 0's numbers, since sums may differ in their last bit from rank to rank, and callbacks compare them.

@@ -21,7 +21,7 @@ from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
 from mpitrain.training.loop.integer_gain import about_integers, describe_integers
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
-from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
+from mpitrain.training.loop.time_shares import PARTS, TOGETHER, WORTH_SHOWING, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.hardware import hash_of
@@ -246,8 +246,10 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
 
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 
+    data = seconds if (seconds := summary.get("data_seconds") or 0.0) >= WORTH_SHOWING * total else 0.0
+
     def spent(part: str) -> str:
-        seconds = summary[f"{part}_seconds"]
+        seconds = summary[f"{part}_seconds"] - data * (part == "computing")
         return f"{seconds:{'.2f' if summary['network'] is None else '.3g'}} s ({seconds / total:.0%})"
 
     since = f" (times since step {summary['resumed_at']})" if summary["resumed_at"] else ""
@@ -264,6 +266,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         mostly = f", mostly for {slowest}" if waiting > 0.01 * total else ""
         exchanging = {"communicating": spent("communicating"), "waiting": spent("waiting") + mostly}
     flops = None if network else summary["flops_per_second"]  # virtual ranks compute as fast as their model says
+    flops = flops and flops * summary["computing_seconds"] / max(summary["computing_seconds"] - data, 1e-9)
     speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
     frozen = f" ({summary['frozen_parameters']:,} frozen)" if summary["frozen_parameters"] else ""
     alone, replicas = summary["ranks"] == 1, any(sides_of(summary["mesh"]).get(side, 1) > 1 for side in REPLICAS)
@@ -277,7 +280,8 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         ("shares", describe_shares(summary)),
         ("predicted time", f"{summary['total_seconds']:.4g} s on network {network}" if network else ""),
         ("steps", f"{summary['steps']}" + (f", median {summary['step_seconds'] * 1e3:.2f} ms" if timed else "")),
-        ("computing", (f"{total:.3g} s" if alone else spent("computing")) + speed if timed else ""),
+        ("computing", (f"{total:.3g} s" if alone and not data else spent("computing")) + speed if timed else ""),
+        ("waiting for data", spent("data") if data else ""),
         *(() if alone or not timed else exchanging.items()),
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", "" if alone else summary["engine"]),

@@ -12,19 +12,21 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.engines.agreement import first_rank
-from mpitrain.training.loop.timeline import Timeline
+from mpitrain.training.loop.timeline import OF_WHICH_DATA, Timeline
 from mpitrain.training.trainer.base import StepDone
 from mpitrain.world import World
 
 
 class Shares(NamedTuple):
     """Seconds, mean over ranks. `waiting` is None if it is in `communicating`. `slowest` did least of the last one that
-    is there: if that is `waiting`, the others waited for it longest."""
+    is there: if that is `waiting`, the others waited for it longest. `data` is the part of `computing` in which
+    ranks waited for their data; None if that is not known."""
 
     computing: float
     communicating: float
     waiting: float | None
     slowest: int
+    data: float | None = None
 
     @property
     def communication_share(self) -> float:
@@ -35,23 +37,31 @@ class Shares(NamedTuple):
     @property
     def fields(self) -> dict[str, float | None]:
         """The entries that the metrics and the summary have of these times."""
-        return {f"{part}_seconds": getattr(self, part) for part in PARTS} | {"slowest_rank": self.slowest}
+        times = {f"{part}_seconds": getattr(self, part) for part in (*PARTS, "data")}
+        return times | {"slowest_rank": self.slowest}
 
 
 PARTS = "computing", "communicating", "waiting"
 TOGETHER = "computing", "communicating or waiting"
 
+WORTH_SHOWING = 0.1
+"""The share of the steps' time from which on the wait for data gets a line of its own."""
+
 
 class TimeShares:
     """Collects steps, and resolves them into shares. `parts`: `PARTS` if ranks wait for each other only when all
-    exchange, at the end of each step; else `TOGETHER`. `timeline`: what writes some of them down."""
+    exchange, at the end of each step; else `TOGETHER`. `timeline`: what writes some of them down. Unless it
+    `sees_data`, the program reads them itself."""
 
-    def __init__(self, world: World, parts: Sequence[str] = PARTS, timeline: Timeline | None = None):
+    def __init__(
+        self, world: World, parts: Sequence[str] = PARTS, timeline: Timeline | None = None, sees_data: bool = True
+    ):
+        self._sees_data = sees_data
         self.world, self.parts, self.timeline = world, parts, timeline
         self.step_seconds: list[float] = []
         self.samples = 0
         self._open: list[StepDone] = []
-        self._totals = np.zeros(len(parts))  # of this rank
+        self._totals = np.zeros(len(parts) + 1)  # of this rank, and at last for data
 
     def add(self, done: StepDone) -> None:
         self._open.append(done)
@@ -66,12 +76,14 @@ class TimeShares:
         arrivals = np.array([step.exchanged.arrived for step in self._open])
         last_arrivals = self.world.allreduce(arrivals, "max") if self.parts == PARTS else arrivals
         own = divide_time(self._open, last_arrivals)[: len(self.parts)]
+        data = np.array([step.data_seconds for step in self._open])
         if self.timeline is not None:
             most = self.world.allreduce(np.array([self.timeline.a_step, own.sum()]), "max").tolist()
-            self.timeline.write(self._open, dict(zip(self.parts, own, strict=True)), *most)
-        self._totals += own.sum(axis=1)
+            self.timeline.write(self._open, dict(zip((*self.parts, OF_WHICH_DATA), (*own, data), strict=True)), *most)
+        sums = np.append(own.sum(axis=1), data.sum())
+        self._totals += sums
         self._open = []
-        return _summed(self.world, own.sum(axis=1))
+        return self._summed(sums)
 
     @property
     def computing(self) -> float:
@@ -81,7 +93,14 @@ class TimeShares:
     @property
     def total(self) -> Shares:
         """Shares of all resolved steps. Collective."""
-        return _summed(self.world, self._totals)
+        return self._summed(self._totals)
+
+    def _summed(self, own: np.ndarray) -> Shares:
+        """Return the shares of all ranks, given this rank's seconds in each part and for data. Collective."""
+        world = self.world
+        computing, communicating, *waiting, data = (world.allreduce(own.copy()) / world.size).tolist()
+        slowest = first_rank(world, own[-2] == world.allreduce(own[-2:-1].copy(), "min")[0]) or 0
+        return Shares(computing, communicating, next(iter(waiting), None), slowest, data if self._sees_data else None)
 
 
 def divide_time(steps: Sequence[StepDone], last_arrivals: np.ndarray) -> np.ndarray:
@@ -92,10 +111,3 @@ def divide_time(steps: Sequence[StepDone], last_arrivals: np.ndarray) -> np.ndar
     waiting = np.clip(last_arrivals, arrived, ended) - arrived
     communicating = overlapped + (ended - arrived) - waiting
     return np.array([(done - begun) - waiting - communicating, communicating, waiting])
-
-
-def _summed(world: World, own: np.ndarray) -> Shares:
-    """Return the shares of all ranks, given this rank's seconds in each part. Collective."""
-    computing, communicating, *waiting = (world.allreduce(own.copy()) / world.size).tolist()
-    slowest = first_rank(world, own[-1] == world.allreduce(own[-1:].copy(), "min")[0])
-    return Shares(computing, communicating, waiting[0] if waiting else None, slowest or 0)

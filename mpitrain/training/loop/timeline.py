@@ -42,6 +42,9 @@ WINDOWS = 10
 A_STEP, MEMORY = "ms a step", "memory"
 """The counters in the file."""
 
+OF_WHICH_DATA = "of which data"
+"""Among the parts of a step in the first counter: the part of computing in which a rank waited for its data."""
+
 Heard = tuple[Event, tuple[int, ...]]
 """A collective, and its ranks if they are not all."""
 
@@ -93,7 +96,7 @@ class Timeline:
     @property
     def a_step(self) -> float:
         """Events that this rank has to show of a step."""
-        return sum(len(events) + 3 + len(done.waits) for done, events in self._kept) / max(1, len(self._kept))
+        return sum(len(events) + 4 + len(done.waits) for done, events in self._kept) / max(1, len(self._kept))
 
     def write(self, steps: Sequence[StepDone], parts: Mapping[str, np.ndarray], a_step: float, seconds: float) -> None:
         """Where the time of all `steps` went, and what was done in some of them. `a_step` is the most that a rank has
@@ -139,6 +142,9 @@ class Timeline:
                 yield Activity("wait", rank, max(at, start - self.zero), at := min(ended, stop - self.zero))
         if ended > at:
             yield Activity("compute", rank, at, ended)
+        for start, stop in done.data_waits:
+            if stop - start > (ended - begun) / 100:
+                yield Activity("data", rank, start - self.zero, stop - self.zero)
 
     @property
     def _measured(self) -> bool:

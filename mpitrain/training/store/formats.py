@@ -16,7 +16,8 @@
     13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
-were read with seeded generators. Readers need none of these, and pass over what they do not know.
+were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass
+over what they do not know.
 
 migrations.py turns each into the next, and tests/released/ has stored samples of each.
 """

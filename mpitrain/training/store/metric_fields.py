@@ -44,6 +44,7 @@ FIELDS = (
         "Each term that a module has added to that loss, by `add_loss`; or each result of a step of your own.",
     ),
     Field("lr", STEP, "The learning rate of the step."),
+    Field("gradient_norm", STEP, "The norm of the gradient before clipping; unless you log a value of this name."),
     Field("samples", STEP, "The number of samples in the global batch."),
     Field("seconds", STEP, "The time of the step on rank 0."),
     Field("exchange_seconds", STEP, "The part of that time which the exchange of gradients took."),
@@ -58,6 +59,7 @@ FIELDS = (
     Field(f"test_{TERM}", EVALUATED, "Each term's part of `test_loss`."),
     Field("samples_per_second", EPOCH, "The samples of the epoch, divided by the time of its steps."),
     Field("computing_seconds", EPOCH, "The time that a rank computed in the epoch: the mean over ranks."),
+    Field("data_seconds", EPOCH, "The part of that time in which it waited for its data; unless you log this name."),
     Field("communicating_seconds", EPOCH, "The same for communication, with waiting if that has no field."),
     Field("waiting_seconds", EPOCH, "The same for waiting. Only where all ranks are synchronous data parallel ones."),
     Field("slowest_rank", EPOCH, "The rank that waited least, so that the others waited for it."),
@@ -73,7 +75,10 @@ FIELDS = (
     Field("lost_seconds", EVENTS, "The time of the steps that are taken again, and of the restart."),
 )
 
-_NAMES = {field.name for field in FIELDS if field.kinds != EVENTS} - {SCORE, TERM}
+YIELDING = ("gradient_norm", "data_seconds")
+"""Fields whose names programs of earlier releases may log. Then theirs count."""
+
+_NAMES = {field.name for field in FIELDS if field.kinds != EVENTS} - {SCORE, TERM, *YIELDING}
 _PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))
 
 

@@ -2,6 +2,7 @@
 
     runs/20261123-152117-mlp/
         config.toml           complete: `--config` of it runs the same again
+        mpitrain.json         what tells it from other runs: see experiment.py
         metrics.jsonl         a line for each step, epoch, evaluation and failure, each flushed; see metric_fields.py
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
@@ -24,6 +25,7 @@ import errno
 import json
 import os
 import re
+import shutil
 import sys
 import time
 from collections import deque
@@ -71,6 +73,9 @@ UNSEALED = re.compile(
 )
 """What a run that was killed in its first save leaves below checkpoints/."""
 
+KEPT_NAMED = 20
+"""Steps in a message, at most."""
+
 SWEEP = "sweep.json"
 """The file by which the folder of a sweep is known."""
 
@@ -114,9 +119,22 @@ def is_there(path: Path) -> bool:
         return path.exists()
 
 
+def _run_around(path: Path) -> tuple[Path, int | None]:
+    """Return the run and the step of a path such as RUN/checkpoints/24; any other path with None."""
+    whole = path if path.parent.name else Path(os.path.abspath(path))
+    if whole.name.isdecimal() and whole.parent.name == "checkpoints":
+        is_gone = not os.path.exists(path) and sealed_in(whole.parent)
+        if is_gone or os.path.exists(path / MANIFEST):
+            return whole.parent.parent, int(whole.name)
+    return path, None
+
+
 class RunFolder:
+    """The files of the run in a `path`. If that names one of its checkpoints, only that `step` counts as saved."""
+
     def __init__(self, path: Path):
-        self.path = path
+        path, self.step = _run_around(path)
+        self.path, self.experiment = path, path / "mpitrain.json"
         self.config, self.metrics, self.summary = path / "config.toml", path / "metrics.jsonl", path / "summary.json"
         self.timeline, self.calls = path / "timeline.json", path / "calls"
         self.checkpoints, self.weights = path / "checkpoints", path / "weights.safetensors"
@@ -131,32 +149,37 @@ class RunFolder:
 
     @classmethod
     def create(cls, config: Options) -> "RunFolder":
-        """A new folder named by time and name. `UsageError` if it cannot be made."""
-        stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{config.name}"
+        """Make a `dated` folder for a training of the command line, with its options."""
+        folder = cls.dated(config.run_dir, str(config.name))
+        folder.write_config(config)
+        return folder
+
+    @classmethod
+    def dated(cls, run_dir: Path, name: str) -> "RunFolder":
+        """Make and lock a folder that is named by the time and a `name`. Raise `UsageError` if that fails."""
+        stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{name}"
         number = 1
         while True:
-            path = config.run_dir / (stem if number == 1 else f"{stem}-{number}")
+            path = run_dir / (stem if number == 1 else f"{stem}-{number}")
             try:
                 path.mkdir(parents=True)
             except FileExistsError as error:
                 if not path.is_dir():
-                    raise UsageError(
-                        f"--run-dir {config.run_dir}: {error.filename} is a file: expected a folder"
-                    ) from None
+                    raise UsageError(f"--run-dir {run_dir}: {error.filename} is a file: expected a folder") from None
                 number += 1
                 continue
             except OSError as error:
                 raise UsageError(
-                    f"--run-dir {config.run_dir}: cannot make {path}: {error.strerror}; choose another folder"
+                    f"--run-dir {run_dir}: cannot make {path}: {error.strerror}; choose another folder"
                 ) from None
             folder = cls(path)
             folder.lock()
-            folder.write_config(config)
             return folder
 
     @classmethod
     def at(cls, path: Path) -> "RunFolder":
         """The folder `path`, which is made if it is not there, kept from other processes."""
+        cls(path).check_is_run()
         try:
             path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -170,12 +193,36 @@ class RunFolder:
         """The folder of each checkpoint by its step, the newest first. They may be damaged."""
         found = {format1_step(self.format1): self.format1} if is_there(self.format1 / FORMAT1_FILE) else {}
         found |= sealed_in(self.checkpoints)
-        return dict(sorted(found.items(), reverse=True))
+        if self.step is not None and self.step not in found:
+            kept = ", ".join(map(str, sorted(found)[-KEPT_NAMED:]))
+            raise UsageError(
+                f"{self.path} has no checkpoint of step {self.step}, expected one that it has kept: {kept}"
+            )
+        return {step: found[step] for step in sorted(found, reverse=True) if self.step in (None, step)}
 
     @property
     def saved_steps(self) -> list[int]:
         """The steps of the checkpoints, the newest first."""
         return list(self.saved)
+
+    def check_is_run(self) -> None:
+        """Raise `UsageError` if the path names a checkpoint, where a run is to be written."""
+        if self.step is not None:
+            raise UsageError(
+                f"{self.checkpoints / str(self.step)}: a checkpoint, expected the folder of a run; to go on from it "
+                f"in a new folder, add --folder NEW to --resume, or use fit(trainer, NEW, start=it)"
+            )
+
+    def take_history(self, other: "RunFolder") -> None:
+        """Copy what a branch of an `other` run needs of it: its metrics without events, and its pretrained files."""
+        with reading(other.metrics):
+            lines = other.metrics.read_text(errors="replace").splitlines(True) if other.metrics.exists() else []
+        write_whole(self.metrics, [line.encode() for line in lines if not line.startswith(EVENTS_BEGIN)])
+        try:
+            if other.pretrained.exists():
+                shutil.copytree(other.pretrained, self.pretrained, copy_function=shutil.copyfile, dirs_exist_ok=True)
+        except OSError as error:
+            raise cannot_write(self.pretrained, error) from None
 
     def check_unused(self) -> None:
         """Raise `UsageError` if a run that starts here at step 0 would overwrite or delete anything of value.
@@ -348,6 +395,7 @@ class RunFolder:
 
     def lock(self) -> None:
         """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""
+        self.check_is_run()
         for link in filter(Path.is_symlink, (self.checkpoints, self.format1, self.frozen)):
             raise UsageError(f"--resume: {link} is a link: expected a folder inside the run's own")
         try:

@@ -20,6 +20,7 @@ from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.base import StepDone as StepDone
 from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.descent import Descended
+from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, translated
@@ -49,7 +50,8 @@ class Trainer(BaseTrainer):
         steps: End after this many steps, if that is earlier. The schedule of the learning rate stays the same.
         seed: The seed of the initial weights, the order of the samples, and dropout.
         initial: The weights to start from instead of random ones: all parameters and buffers by name, a .safetensors
-            file, or the folder of a run. Default: those that `mpitrain.load` has given to layers of the model, if any.
+            file, or the folder of a run or of one of its checkpoints. Default: those that `mpitrain.load` has given to
+            layers of the model, if any.
         reinitialise: Patterns, as for `freeze`, of parameters that start from random values all the same: a new head.
         optimisation: Frozen parameters, groups, clipping, and the moving average.
         parallelism: The mesh, microbatches, recomputation, and whether the bits may depend on the ranks.
@@ -112,7 +114,7 @@ class Trainer(BaseTrainer):
             each other instead: they have `met`.
 
         Raises:
-            Diverged: The loss or the gradient is not finite.
+            Diverged: The loss or the gradient is not finite. The passes are repeated once, to say where that began.
         """
         self.passes.clock.begin()
         step = self.passes.next_step(self.done, asked)
@@ -122,7 +124,7 @@ class Trainer(BaseTrainer):
         with self._products:
             descended = self._main.descent.step(step, counted, reported, self._ask_rate)  # passes, exchange and update
         self._main.unify_copies(after_step=True)
-        return self._record(descended, reported)
+        return self._record(descended, counted, reported)
 
     def _ask_rate(self, step: int) -> float:
         """Return the learning rate of the `step` that is being taken, and note it."""
@@ -145,14 +147,17 @@ class Trainer(BaseTrainer):
             return counted, batches.totals(step, of_replica=not strategy.alike)
         return counted, counted
 
-    def _record(self, descended: Descended, batch: Totals) -> StepDone:
+    def _record(self, descended: Descended, counted: Totals, batch: Totals) -> StepDone:
         """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._main.check_vectors()
         exchanged, updated, terms, lr = descended
         own_loss, added = exchanged.loss_sum / (batch.targets or 1), sum(terms.values())
         loss = own_loss + added
         if self._main.has_diverged(loss, updated):
-            self._main.report_divergence(self.done, loss, self.last_loss, terms)
+            diagnosis = Diagnosis(self._main, self.done + 1, symptom_of(loss, terms), self.last_loss)
+            raise diagnosis.error(
+                lambda search: self.passes.repeat(self.batches, self.done, counted, search.note_gradient)
+            )
         self.passes.count(UPDATE_FLOPS * self.layout.count)
         self._count_steps(self.done + 1, together=self.pace is None)
         self.last_loss = loss
@@ -172,6 +177,7 @@ class Trainer(BaseTrainer):
             targets=batch.targets,
         )
         done.terms, self._last_step = terms, done
+        done.data_waits = tuple(self.batches.waits)
         return done
 
     def _record_meeting(self, meeting: Meeting) -> StepDone:

@@ -63,10 +63,17 @@ class StepDone(_StepFields):
         targets: The targets in the global batch that count.
         terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
         results: By name, the means of what the step of a `StepTrainer` has returned, and of its models' terms.
+        data_waits: From when to when this rank waited for its data.
     """
 
     terms: Mapping[str, float] = {}
     results: Mapping[str, float] = {}
+    data_waits: tuple[tuple[float, float], ...] = ()
+
+    @property
+    def data_seconds(self) -> float:
+        """The time for which this rank has waited for its data."""
+        return sum(end - start for start, end in self.data_waits)
 
 
 class BaseTrainer(ABC):

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 
@@ -13,18 +13,17 @@ from mpitrain.array import Array, to_host
 from mpitrain.data import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import rows
-from mpitrain.errors import Diverged, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gathered_on_first
-from mpitrain.rank_names import numbered
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_in, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
+from mpitrain.training.trainer.diagnosis import largest_magnitude
 from mpitrain.training.trainer.initial import Start
 from mpitrain.training.trainer.model_checks import compare_ranks
 from mpitrain.world import World
@@ -57,6 +56,7 @@ class BoundLearner:
         shown: Some numbers by which the samples are known.
         positions: The number of predictions that a sample has.
         forward: The sketches of the model's custom code and constants.
+        largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
     """
 
     def __init__(self, world: World, run: Description, given: Ingredients):
@@ -77,6 +77,7 @@ class BoundLearner:
         self._vectors = {
             name: getattr(self.strategy._between_replicas, name) for name in ("values", "gradients", "masters")
         }
+        self.largest_at_start = largest_magnitude(self.strategy.masters)
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
@@ -157,24 +158,6 @@ class BoundLearner:
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
         return not (math.isfinite(loss) and (updated or self.update.loss_scale is not None))
-
-    def report_divergence(self, done: int, loss: float, last_loss: float, terms: Mapping[str, float]) -> NoReturn:
-        """Raise `Diverged` for the step after so many are `done`."""
-        if not self.strategy.alike:
-            raise Diverged(
-                f"rank {self.world.rank}, step {done + 1}: the loss is {loss}, or the gradient is not finite; try "
-                f"a smaller learning rate (--lr), or a warm-up (--warmup-steps)",
-                agreed=False,
-            )
-        finite = rows(self.world, np.array([math.isfinite(float(self.passes.own_sums[0]))]))
-        culprits = [rank for rank in range(self.world.size) if not finite[rank]]
-        wrong = (f"the term {name} of the loss is {value}" for name, value in terms.items() if not math.isfinite(value))
-        where = next(wrong, "the gradient is not finite")
-        where = f"the loss is {loss}, on {numbered(culprits)}" if culprits else where
-        last = f"the last finite step is {done}, loss {last_loss:.6g}" if done else "no step was finite"
-        raise Diverged(
-            f"step {done + 1}: {where}; {last}; try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"
-        )
 
     def without_gradient(self) -> list[str]:
         """Return the trainable parameters that no backward of any rank has reached. Only modules can have such."""

@@ -62,6 +62,8 @@ class GraphedPasses(Passes):
         return batches
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        if self.is_plain:
+            return super().forward_and_backward(batches, step, counted)
         scale, weight = (self.strategy.update.scale / (count or 1) for count in (counted.targets, counted.samples))
         sums, summands = [], Summands()
         for number in range(batches.microbatches):

@@ -212,6 +212,7 @@ class StepTrainer(BaseTrainer):
             targets=samples,
         )
         done.results, self._last_step = results, done
+        done.data_waits = tuple(batches.waits)
         return done
 
     def _resume(self) -> None:

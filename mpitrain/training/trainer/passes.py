@@ -10,17 +10,19 @@
 
 import math
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.array import Array
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
-from mpitrain.parallel.gradients import GradientAccumulator
+from mpitrain.parallel.gradients import GradientAccumulator, UnsummedGradients
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.robust import TrimmedMean
@@ -62,6 +64,7 @@ class Passes:
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
+        self.is_plain = False  # for a profile: every layer runs, even if a graph could stand for all
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
 
     def _accumulator(self) -> GradientAccumulator:
@@ -109,6 +112,17 @@ class Passes:
             loss = whole.share
         replica.terms.begin()
         self._run(microbatches, counted)
+
+    def repeat(self, batches: Batches, step: int, counted: Totals, finished: Callable[[str, Array], None]) -> None:
+        """Run the passes of a step again, in the plain way and unknown to the strategy. Collective for the replica.
+
+        `finished` gets each unit with a microbatch's gradient of it.
+        """
+        again: Any = copy(self)
+        again.gradients = UnsummedGradients(self.partition, self.strategy, finished)
+        again.probe = None
+        again._forward_done = again.computed = lambda *_: None
+        Passes.forward_and_backward(again, batches, step, counted)
 
     def _forward_only(self, microbatches: list[Microbatch]) -> None:
         """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""

@@ -17,6 +17,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
 from mpitrain.nn.container import joined
+from mpitrain.nn.first_nan import NanSearch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
@@ -31,6 +32,7 @@ from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
 from mpitrain.training.trainer.assembly import Ingredients, checked_group
 from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.initial import Initial, Start, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
@@ -150,7 +152,8 @@ class StepLearner(BoundLearner):
         own = {at: one for at, one in enumerate(arguments) if isinstance(one, list | dict)}  # which it may fill
         arguments = tuple(None if at in own else mapped(plain, one) for at, one in enumerate(arguments))
         lesson = Lesson(partial(self._add_loss, loss, len(call.samples), own), arguments)
-        _, recording = objective.forward(lesson, call._replace(sample_weight=self.update.scale / (samples or 1)))
+        call = call._replace(sample_weight=self.update.scale / (samples or 1))
+        _, recording = objective.forward(lesson, call)
         self.adopt_writes()
         self.passes.own_sums = sum(total for _, total in self.replica.terms.summands), float(bool(recording.uses))
         strategy.scored(*self.passes.own_sums)
@@ -163,10 +166,12 @@ class StepLearner(BoundLearner):
         self.check_vectors()
         mean = exchanged.loss_sum / (samples or 1)
         if self.has_diverged(mean, updated):
-            try:
-                self.report_divergence(call.step, mean, self._last_loss, {})
-            except Diverged as error:
-                raise Diverged(f"{self.name}, {error}", error.agreed) from None
+
+            def repeat(search: NanSearch) -> None:
+                objective.backward(objective.forward(lesson, call)[1], None, input_gradient=False)
+
+            error = Diagnosis(self, call.step + 1, symptom_of(mean, {}), self._last_loss).error(repeat)
+            raise Diverged(f"{self.name}, {error}", error.agreed)
         if math.isnan(self._last_loss) and not exchanged.score_sum:
             raise refusal(
                 f"{self.name}.learn: the loss does not call {self.name}, so it has no gradient: expected the call "

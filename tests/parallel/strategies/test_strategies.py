@@ -179,7 +179,7 @@ def test_replicas_of_several_ranks_do_what_single_ones_do(name, mesh):
 
 def test_a_rank_that_diverges_is_named(tmp_path):
     settings = config(tmp_path, strategy="dpsgd", lr=1e30)
-    with pytest.raises(Diverged, match=r"^rank \d, step \d: the loss is (nan|inf).*try a smaller learning rate"):
+    with pytest.raises(Diverged, match=r"^step \d, rank \d: .*has diverged.*try a smaller learning rate"):
         run(settings, 3)
 
 

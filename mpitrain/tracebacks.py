@@ -1,0 +1,62 @@
+"""Uncaught errors as users should see them: their own frames and the message, without ours in between.
+
+`python -X dev` shows all frames. Needs nothing but Python.
+"""
+
+import os
+import sys
+from collections.abc import Iterator
+from itertools import groupby
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from traceback import FrameSummary
+
+OURS = (os.path.dirname(__file__) + os.sep, "<frozen runpy>")
+
+MOST_LINES = 3
+"""Of the user's program, that are shown with a refusal: the innermost."""
+
+
+def _is_ours(frame: "FrameSummary") -> bool:
+    return frame.filename.startswith(OURS)
+
+
+def format_error(error: BaseException, trace: TracebackType | None) -> str:
+    """Return the traceback of an error and of its causes, in which one line stands for each run of our frames.
+
+    An error whose frames are all ours is likely a fault of ours, so it keeps them.
+    """
+    from traceback import TracebackException
+
+    whole = TracebackException(type(error), error, trace, compact=True)
+    one: TracebackException | None = whole
+    while one is not None and not sys.flags.dev_mode:
+        if not all(map(_is_ours, one.stack)):
+            vars(one.stack)["format"] = lambda stack=one.stack, **_: [*_shortened(stack)]
+        one = one.__cause__ or one.__context__
+    return "".join(whole.format()).rstrip()
+
+
+def _shortened(stack: "list[FrameSummary]") -> Iterator[str]:
+    from traceback import StackSummary
+
+    for is_ours, run in groupby(stack, _is_ours):
+        frames = list(run)
+        shown = frames if not is_ours else frames[-1:] * (frames[-1] is stack[-1])
+        if (hidden := len(frames) - len(shown)) and frames[0] is not stack[0]:
+            yield f"  [{hidden} frame{'s' * (hidden > 1)} in mpitrain]\n"
+        yield from StackSummary(shown).format()
+
+
+def format_refusal(error: BaseException, trace: TracebackType | None) -> str:
+    """Return the one line of an error that is no bug, and below it the lines of the program that have led to it."""
+    from traceback import extract_tb
+
+    if sys.flags.dev_mode:
+        return format_error(error, trace)
+    libraries = (os.path.dirname(os.__file__), "<frozen")
+    own = [one for one in extract_tb(trace) if not _is_ours(one) and not one.filename.startswith(libraries)]
+    lines = (f"  at {one.filename}:{one.lineno}: {one.line}".rstrip(": ") for one in own[::-1][:MOST_LINES])
+    return "\n".join([str(error), *lines])

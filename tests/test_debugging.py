@@ -1,0 +1,158 @@
+"""`breakpoint()` on any rank, and uncaught errors, as a user sees them."""
+
+import os
+import pty
+import re
+import select
+import subprocess
+import sys
+import time
+
+import pytest
+from failing_hosts import SETTINGS, SSH, has_namespaces
+
+pytestmark = pytest.mark.jobs
+
+STOPS = """
+import sys, mpitrain
+with mpitrain.init(stall_warn=1, stall_abort=2) as world:
+    value = 41000 + world.rank
+    for _ in range(int(sys.argv[2])):
+        if str(world.rank) in sys.argv[1]:
+            breakpoint()
+        world.barrier()
+    print("ended")
+"""
+
+WAYS = {
+    "mpirun": (3, "job.py"),
+    "run": (0, "-m", "mpitrain", "run", "-n", "3", "job.py"),
+    "survive": (0, "-m", "mpitrain", "run", "--survive", "-n", "3", "job.py"),
+    "virtual": (0, "-m", "mpitrain", "exec", "--virtual", "3", "job.py"),
+}
+
+
+class Terminal:
+    """A pseudo-terminal with a command in it."""
+
+    def __init__(self, command, folder):
+        self.fd, own = pty.openpty()
+        self.process = subprocess.Popen(command, cwd=folder, stdin=own, stdout=own, stderr=own, start_new_session=True)
+        os.close(own)
+        self.seen, self._read = "", 0
+
+    def expect(self, pattern):
+        deadline = time.monotonic() + 90
+        while not (found := re.compile(pattern).search(self.seen, self._read)):
+            assert select.select([self.fd], [], [], max(0, deadline - time.monotonic()))[0], self.seen
+            self.seen += os.read(self.fd, 4096).decode()
+        self._read = found.end()
+        return found
+
+    def type(self, line):
+        os.write(self.fd, f"{line}\n".encode())
+
+    def close(self):
+        self.process.terminate()
+        self.process.wait(30)
+        os.close(self.fd)
+
+
+@pytest.fixture
+def terminal(tmp_path):
+    opened = []
+    yield lambda *words: opened.append(Terminal([sys.executable, *words], tmp_path)) or opened[-1]
+    for one in opened:
+        one.close()
+
+
+@pytest.mark.parametrize("way", ["run", "survive", "virtual"])
+def test_ranks_take_turns_in_a_terminal_and_nothing_stalls(terminal, tmp_path, way):
+    (tmp_path / "job.py").write_text(STOPS)
+    screen, seen = terminal(*WAYS[way][1:], "12", "1"), set()
+    for pause in 4, 0:
+        rank = screen.expect(r"\(Pdb rank (\d)\)")[1]
+        time.sleep(pause)  # beyond both limits for stalls
+        screen.type("p value")
+        seen.add(screen.expect(rf"(4100{rank})\s+\(Pdb rank {rank}\)")[1])
+        screen.type("c")
+    screen.expect(r"(?s)ended.*ended.*ended")
+    assert screen.process.wait(30) == 0 and seen == {"41001", "41002"} and "mpitrain:" not in screen.seen
+
+
+@pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")
+def test_a_rank_on_another_host_gets_the_terminal(terminal, tmp_path, monkeypatch):
+    (tmp_path / "job.py").write_text(STOPS)
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    for name, value in (SETTINGS | {"TEMPORARY": str(tmp_path), "OMPI_MCA_btl_tcp_if_include": "lo"}).items():
+        monkeypatch.setenv(name, value)
+    hosts = "--ssh", str(tmp_path / "ssh"), "--hosts", "127.0.0.2,127.0.0.3"
+    screen = terminal("-m", "mpitrain", "run", *hosts, "job.py", "1", "1")
+    screen.expect(r"\(Pdb rank 1\)")
+    screen.type("p value, __import__('socket').gethostname()")
+    screen.expect(r"\(41001, 'h3'\)")
+    screen.type("c")
+    screen.expect(r"(?s)ended.*ended")
+    assert screen.process.wait(30) == 0
+
+
+def test_a_step_over_a_collective_lets_the_next_rank_have_its_turn(terminal, tmp_path):
+    (tmp_path / "job.py").write_text(STOPS)
+    screen = terminal(*WAYS["run"][1:], "02", "1")
+    first = screen.expect(r"\(Pdb rank (\d)\)")[1]
+    screen.type("n")
+    screen.expect(rf"\(Pdb rank {2 - int(first)}\)")
+    screen.type("c")
+    screen.expect(rf"\(Pdb rank {first}\)")
+    screen.type("q")
+    screen.expect(f"rank {first} of 3 has quit the debugger")
+    assert screen.process.wait(30) == 1 and "Traceback" not in screen.seen
+
+
+@pytest.mark.parametrize("way", ["mpirun", "run", "virtual"])
+def test_commands_may_come_from_a_pipe_and_without_input_one_line_is_printed(launch, tmp_path, way):
+    (tmp_path / "job.py").write_text(STOPS)
+    job = launch(*WAYS[way], "2", "1", stdin=subprocess.PIPE)
+    out, err = job.communicate("p value\nc\n", timeout=60)
+    assert job.returncode == 0 and "41002" in out and out.count("ended") == 3, err
+    job = launch(*WAYS[way], "012", "5")
+    out, err = job.communicate(timeout=60)
+    assert (job.returncode, out) == (0, "ended\n" * 3)
+    assert re.fullmatch(r"mpitrain: rank \d: the breakpoint at job.py:7 is skipped, since the job has no input\n", err)
+
+
+FAILS = """
+import sys, numpy as np, mpitrain
+from mpitrain import data, models, nn
+
+class Net(nn.Module):
+    def __init__(self):
+        self.head = nn.Linear(2, 2)
+
+    def __call__(self, x):
+        if self.training:
+            np.asarray(x + self.head(x)) if sys.argv[1] == "refused" else {}[world.rank]
+        return self.head(x)
+
+world, points = mpitrain.init(), np.ones((8, 2), np.float32)
+samples = data.Features("ones", 2, points, np.arange(8) % 2, points, np.arange(8) % 2)
+mpitrain.fit(mpitrain.Trainer(world, Net(), models.CLASSES, samples, lr=0.1, global_batch=8), "run")
+"""
+
+
+@pytest.mark.parametrize("ranks", [0, 5])
+def test_an_error_of_all_ranks_is_printed_once_and_without_our_frames(launch, tmp_path, ranks):
+    (tmp_path / "job.py").write_text(FAILS)
+    job = launch(ranks, "job.py", "bug")
+    err = job.communicate(timeout=60)[1]
+    assert job.returncode == 1 and err.count("KeyError") == 1 and " frames in mpitrain]" in err
+    assert re.findall(r'File ".*/(.*)", line (\d+)', err) == [("job.py", "16"), ("job.py", "11")]
+
+
+def test_a_refusal_takes_three_lines_without_a_launcher(launch, tmp_path):
+    (tmp_path / "job.py").write_text(FAILS)
+    job = launch(0, "job.py", "refused")
+    first, *others = job.communicate(timeout=60)[1].splitlines()
+    assert job.returncode == 2 and re.match(r"mpitrain: .*job.py:11: np.asarray\(x\)", first)
+    assert [re.match(r"  at .*job.py:(\d+): ", line)[1] for line in others] == ["11", "16"]
