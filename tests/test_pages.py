@@ -236,6 +236,29 @@ def test_the_programs_of_the_readme_run(tmp_path):
     assert "space=3" in str(summary["mesh"]) and summary["details"]["beats_guess"]
 
 
+@pytest.mark.parametrize(
+    ("number", "ranks", "changes"),
+    [
+        (0, 3, {}),
+        (1, 3, {"[177] = 0": "[177, 1] = np.nan"}),
+        (2, 1, {"points[177] = 0": "", "lr=0.1": "lr=1e4"}),
+        (4, 3, {"np.sqrt((x * x).sum(axis=1, keepdims=True))": "x[:, 9]"}),
+    ],
+)
+def test_the_guide_to_debugging_shows_what_is_printed(tmp_path, number, ranks, changes):
+    blocks = BLOCK.findall(PAGES["debugging.md"])
+    program, branch = (block for kind, block in blocks if kind == "python")
+    for old, new in changes.items():
+        program = program.replace(old, new)
+    (tmp_path / "model.py").write_text(program)
+    printed = shell(f"! mpitrain run -n {ranks} model.py 2>&1 </dev/null", tmp_path).replace(f"{tmp_path}/", "")
+    shown = [block for kind, block in blocks if not kind][number]
+    assert OutputChecker().check_output(f"...{shown.strip()}...", printed, ELLIPSIS), printed
+    if not changes:
+        (tmp_path / "model.py").write_text(program.partition("mpitrain.fit")[0] + branch)
+        assert shown.replace(", rank 2", "").removesuffix("; ...\n") in shell("! python model.py 2>&1", tmp_path)
+
+
 def test_the_code_of_the_guide_to_inference_runs(tmp_path):
     """tests/against_torch has the other libraries."""
     write_data(tmp_path)

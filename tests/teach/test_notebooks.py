@@ -1,5 +1,6 @@
 """The lessons' notebooks run from top to bottom, as a student runs them: `make test-course`."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -24,3 +25,13 @@ def test_a_notebook_runs(path, tmp_path):
     assert number in (1, 6) or pages  # lessons about schedules show them
     steps = [cell for cell in notebook.cells if cell.cell_type == "code" and "yield Step(" in cell.source]
     assert number not in (2, 3) or steps  # the first exercises that ask for them
+
+
+def test_the_cells_of_the_tutorial_run_again_and_fit_shows_its_curve(tmp_path):
+    cells = re.findall(r"^```python\n(.*?)^```$", (COURSE.parent / "tutorial.md").read_text("utf-8"), re.M | re.S)
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(one) for one in (*cells, cells[-1])])
+    nbclient.NotebookClient(notebook, timeout=120, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    for cell in notebook.cells[-2:]:
+        (picture,) = [one.data["image/svg+xml"] for one in cell.outputs if "image/svg+xml" in one.get("data", {})]
+        assert picture.count("<polyline") == 2 and cell.outputs[-1].text.endswith("True\n")
+    assert len([*tmp_path.glob("runs/*")]) == 2
