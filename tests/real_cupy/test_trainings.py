@@ -242,7 +242,8 @@ def test_many_ranks_sum_bfloat16_in_float32(check):
 
 NOT_FINITE = """
 import numpy as np, mpitrain
-from mpitrain import data, models, nn
+from mpitrain import data, device, models, nn
+from mpitrain.engines.devices.transport import reach_devices
 
 class Log(nn.Module):
     def __call__(self, x):
@@ -252,14 +253,12 @@ points = np.ones((8, 2), np.float32)
 points[5, 1] = -1
 items = [(point, 1) for point in points]
 model, samples = nn.Sequential(log=Log(), head=nn.Linear(2, 2)), data.from_dataset(items, items[:2])
-options = {"lr": 0.1, "global_batch": 8, "device": "cuda"}
-mpitrain.Trainer(mpitrain.init(), model, models.CLASSES, samples, **options).step()
+with reach_devices(mpitrain.init(), gpu := device.find("cuda")) as world:
+    mpitrain.Trainer(world, model, models.CLASSES, samples, lr=0.1, global_batch=8, device=gpu).step()
 """
 
 
 def test_the_first_nan_on_a_gpu_is_named(python, tmp_path):
     (tmp_path / "job.py").write_text(NOT_FINITE)
-    code, _, errors = python(2, "-m", "mock_cuda", "job.py")
-    assert code == 1 and re.search(r"NaN first in the forward of log, at job.py:7 \(np.log\), from sample 5", errors), (
-        errors
-    )
+    code, _, errors = python(0, "-m", "mock_cuda", "job.py")
+    assert code == 1 and "NaN first in the forward of log, at job.py:8 (np.log), from sample 5" in errors, errors
