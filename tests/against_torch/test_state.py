@@ -342,6 +342,7 @@ def test_further_ranks_draw_other_numbers_if_the_program_seeds_them_so(offset, d
     assert len(set(drawn)) == 1 + different
 
 
+@pytest.mark.gate
 def test_other_ranks_get_the_mean_of_the_errors_of_compression():
     def body(step, model, optimiser, state):
         if step.number == 4:

@@ -42,7 +42,7 @@ class Allreduce(DataParallel):
 class UsersUpdate:
     """What a strategy has in the place of `Update`. Unless it `moves` the values, it notes what was `applied`."""
 
-    average = None
+    average = loss_scale = None
     scale = 1.0
 
     def __init__(self, values: np.ndarray, **_: Any):
