@@ -164,9 +164,10 @@ def test_a_rank_that_leaves_while_the_others_wait_in_gloo_ends_the_job(monkeypat
     assert "rank 1 of 2 has left the loop in step 3" in run(2, "leaving.py", "1", "pass", codes=(1,)).stderr
 
 
-def test_a_refusal_without_a_launcher_gets_one_line():
+def test_a_refusal_without_a_launcher_gets_one_line_and_its_place():
     Path("wrong.py").write_text("import mpitrain.torch\nmpitrain.torch.State('run', best=3)")
-    assert re.fullmatch(r"mpitrain: State: best= is of type int, .*\n", run(0, "wrong.py", codes=(2,)).stderr)
+    told = run(0, "wrong.py", codes=(2,)).stderr
+    assert re.fullmatch(r"mpitrain: State: best= is of type int, .*\n  at .*wrong.py:2: .*\n", told)
 
 
 def test_nccl_without_a_gpu_gets_one_line():
