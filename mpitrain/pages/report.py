@@ -119,7 +119,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "ranks": [_ranks(run) for run in runs],
         "a step, median": [_step(run) for run in runs],
         "time in steps": [_shares(run) if run.ranks > 1 else "" for run in runs],
-        "waiting for data": [_data_share(run) for run in runs],
+        "waiting for data": ["" if run.ranks > 1 and "data" in _shares(run) else _data_share(run) for run in runs],
         "time outside of steps": [_outside(run) for run in runs],
         "algorithm": [run.summary.get("algorithm", "") if run.ranks > 1 else "" for run in runs],
         "reproducible": [describe_parts(run.summary) for run in runs],
@@ -174,7 +174,7 @@ def _rate(run: RunData) -> str:
     rates = [step["lr"] for step in run.steps if "lr" in step]
     if not rates:
         return ""
-    highest, given = f"{max(rates):.3g}", run.options.get("lr")
+    highest, given = f"{max(rates):.3g}", run.options.get("lr") if "model" in run.options else None  # of a command
     text = highest if min(rates) == max(rates) else f"{highest} at its highest"
     return text if not isinstance(given, int | float) or f"{given:.3g}" == highest else f"{text} (--lr {given:g})"
 

@@ -192,7 +192,9 @@ class TorchRun:
         def prepare() -> None:
             self._folder.experiment.model = self._model_name
             kinds = {name: type(one).__name__ for name, one in self.objects.optimisers.items()}
-            self._folder.experiment.options = {"ranks": world.size, "lr": self.objects.rate(), **kinds, **self._options}
+            begun = {} if self._folder.is_branching else self._folder.experiment.options
+            rate = begun.get("lr", self.objects.rate())  # at a resume, a scheduler has changed it
+            self._folder.experiment.options = {"ranks": world.size, "lr": rate, **kinds, **self._options}
             with notes_hidden() if output.progress == "none" else nullcontext():
                 self._folder.prepare(self.step, self._last, self._changes)
             if output.tensorboard:
