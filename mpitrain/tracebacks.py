@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 OURS = (os.path.dirname(__file__) + os.sep, "<frozen runpy>")
 
 MOST_LINES = 3
-"""Of the user's program, that are shown with a refusal: the innermost."""
+"""The most lines of the user's program that a refusal shows: the innermost ones."""
 
 
 def _is_ours(frame: "FrameSummary") -> bool:

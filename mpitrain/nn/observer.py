@@ -111,7 +111,7 @@ def float_arrays(nested: Any) -> list[Array]:
 
 
 class PassObserver:
-    """Is told of each call in the passes that it is `observing`. A subclass defines `enter` and `leave`.
+    """Receives each call in the passes that it is `observing`. A subclass defines `enter` and `leave`.
 
     Those two must not wait for other ranks.
     """

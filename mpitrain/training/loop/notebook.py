@@ -8,7 +8,7 @@ from collections.abc import Sequence
 WIDTH, HEIGHT, LEFT, MARGIN = 640, 260, 64, 28
 
 POINTS = 300
-"""Of a curve, at most: each is the mean of some steps."""
+"""The most points in a curve. Each is the mean loss of some steps."""
 
 REFRESH_SECONDS = 1.0
 

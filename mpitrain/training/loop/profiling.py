@@ -16,10 +16,10 @@ WARM_UP, STEPS = 2, 5
 """The steps that are left out, since they allocate memory, and those that are timed."""
 
 MOST_ROWS = 30
-"""On a screen."""
+"""The most layers in a table on the screen."""
 
 Rows = Sequence[Sequence[Any]]
-"""Of a stage: name, kind, seconds of forward and backward and operations in a step, and the bytes that are kept."""
+"""A row for each layer of a stage: name, kind, seconds of forward and backward, operations, and bytes kept."""
 
 
 class StepProfile:

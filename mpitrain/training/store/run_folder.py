@@ -74,7 +74,7 @@ UNSEALED = re.compile(
 """What a run that was killed in its first save leaves below checkpoints/."""
 
 KEPT_NAMED = 20
-"""Steps in a message, at most."""
+"""The most steps of kept checkpoints that a message names."""
 
 SWEEP = "sweep.json"
 """The file by which the folder of a sweep is known."""
