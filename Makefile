@@ -232,7 +232,7 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
-	$(PIP_INSTALL) --editable '.[$(WHEEL)plot,tables,images,hub]'
+	$(PIP_INSTALL) --editable '.[$(WHEEL)plot,tables,images,arrays,hub]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 

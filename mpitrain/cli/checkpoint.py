@@ -162,7 +162,7 @@ def _export_onnx(run: Path, output: Path, best: bool) -> int:
     assert saved.form is not None
     model = saved.bound()
     annotate(model, scaling=Scaling.of(saved.form, saved.schema))
-    print(f"{output}: {export_onnx(model, random_samples(saved.form), output)}")
+    print(f"{output}: {export_onnx(model, random_samples(saved.form, saved.schema.forecast), output)}")
     if saved.schema.kind == "features" and saved.schema.columns:
         print(one_line(f"the input has, in this order: {listed(feature_names(saved.schema.columns), 20)}"))
     return 0

@@ -12,6 +12,7 @@ from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.models.task import with_digits
 from mpitrain.sizes import format_size
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.trials import Groups, Result, Trial, TrialSignals
@@ -93,7 +94,7 @@ def table(found: dict[str, Result]) -> Any:
             continue
         known = summary["bytes_a_step"] or summary["ranks"] == 1  # a strategy of one's own may not say it
         rows.add_row(
-            name, summary["shown_score"], f"{summary['test_loss']:.4f}", f"{summary['total_seconds']:.3g} s",
+            name, summary["shown_score"], with_digits(summary["test_loss"]), f"{summary['total_seconds']:.3g} s",
             f"{summary['samples_per_second']:,.0f}", format_size(summary["bytes_a_step"]) if known else "unknown",
             f"{summary['communication_share']:.0%}",
         )  # fmt: skip

@@ -54,6 +54,7 @@ def eval(
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.models.task import with_digits
     from mpitrain.nn.predict import check_precision
     from mpitrain.parallel.mesh import shown as shown_mesh
     from mpitrain.training.command.build import build, on_device
@@ -102,9 +103,9 @@ def eval(
         held_out, score = trainer.evaluate(), trainer.task.score
         details = held_out.details(trainer)
         if world.rank == 0:
-            results = {"loss": f"{held_out.loss:.4f}"}
+            results = {"loss": with_digits(held_out.loss)}
             results.setdefault(score.label, score.shown(held_out.score))
-            results |= {metric.name: f"{held_out.metrics[metric.name]:.4f}" for metric in trainer.task.metrics}
+            results |= {metric.name: with_digits(held_out.metrics[metric.name]) for metric in trainer.task.metrics}
             shown = ", ".join(f"{name} {value}" for name, value in results.items())
             print(f"{samples.name}, {samples.test_count:,} held-out samples: {shown}  (step {step:,})")
             _show(details and details | {"class_weights": "class-weights" in stored})

@@ -54,8 +54,8 @@ ARRANGING = ("mesh", "shard", "microbatches", "recompute", "pipeline", "network"
 
 PLANNED = (
     "model", "size", "hidden", "experts", "experts_per_token", "lora", "lora_modules", "data", "target", "inputs",
-    "lead", "history", "rollout", "sequence", "global_batch", "optimiser", "precision", "device", "reproducible",
-    "reproducible_parts", "strategy", "compress", *ARRANGING,
+    "lead", "history", "rollout", "axes", "sequence", "global_batch", "optimiser", "precision", "device",
+    "reproducible", "reproducible_parts", "strategy", "compress", *ARRANGING,
 )  # fmt: skip
 """The options of a training that this command takes."""
 

@@ -7,9 +7,11 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain import __version__
+from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.stores import ONLY_A_DIMENSION
-from mpitrain.data.samples.report import Grid
+from mpitrain.data.samples.report import PREDICTED_BY, Grid, OutputArray
 from mpitrain.errors import UsageError
 from mpitrain.files import private_name
 
@@ -20,7 +22,8 @@ def write_netcdf(
     path: Path,
     grid: Grid,
     shape: tuple[int, ...],
-    variables: Sequence[tuple[str, Mapping[str, Any]]],
+    space: int,
+    variables: Sequence[OutputArray],
     blocks: Iterable[Sequence[np.ndarray]],
 ) -> None:
     """Write a file whole or not at all. Raise `UsageError` if it cannot be written.
@@ -29,8 +32,9 @@ def write_netcdf(
         path: The file.
         grid: The names of the dimensions, and their coordinates.
         shape: The lengths of the dimensions.
-        variables: The name and the attributes of each variable.
-        blocks: For some samples after another, the values of each variable.
+        space: How many of them, the last ones, are space.
+        variables: What is predicted.
+        blocks: For some samples after another, the values of each variable, with all its channels on one last axis.
     """
     h5py = library("h5py", f"--output {path}: NetCDF")
     if path.exists() and not path.is_file():
@@ -39,7 +43,7 @@ def write_netcdf(
     unfinished = private_name(final)
     try:
         with h5py.File(unfinished, "w", locking=False, track_order=True) as file:
-            _write(file, grid, shape, variables, blocks)
+            _write(file, grid, shape, space, variables, blocks)
         unfinished.replace(final)
     except (OSError, RuntimeError) as fault:  # the second if HDF5 cannot close the file
         reason = os.strerror(number) if (number := getattr(fault, "errno", None)) else str(fault)[:200]
@@ -52,7 +56,8 @@ def _write(
     file: Any,
     grid: Grid,
     shape: tuple[int, ...],
-    variables: Sequence[tuple[str, Mapping[str, Any]]],
+    space: int,
+    variables: Sequence[OutputArray],
     blocks: Iterable[Sequence[np.ndarray]],
 ) -> None:
     def create(name: str, axes: Sequence[str], attributes: Mapping[str, Any], **content: Any) -> Any:
@@ -60,29 +65,56 @@ def _write(
         while name in file:
             name += "_"
         array = file.create_dataset(name, **content)
-        for key, value in attributes.items():  # text of a fixed length is what older tools read
-            array.attrs[key] = np.bytes_(value.encode(errors="replace")) if isinstance(value, str) else value
+        _set_attributes(array, attributes)
         for dimension, axis in zip(array.dims, axes, strict=False):
             dimension.attach_scale(scales[axis])
         return array
 
+    _set_attributes(file, {**grid.attributes, PREDICTED_BY: f"mpitrain {__version__}"})
+    labels = {**grid.coordinates, **grid.others}
+    lengths = dict(zip(grid.axes, shape, strict=True))
+    lengths |= {axis: length for one in variables for axis, length in one.channels.items()}
+    lengths = {
+        axis: length for one in labels.values() for axis, length in zip(one.axes, one.values.shape, strict=True)
+    } | lengths
     scales = {}
-    for axis, length in zip(grid.axes, shape, strict=True):
-        if (own := grid.coordinates.get(axis)) is not None:
-            scales[axis] = create(axis, (), own.attributes, data=own.values)
+    for axis, length in lengths.items():
+        own = labels.pop(axis) if axis in labels and list(labels[axis].axes) == [axis] else None
+        if own is not None:
+            scales[axis] = create(axis, (), own.attributes, data=_storable(own.values))
         else:
             scales[axis] = create(axis, (), {}, shape=(length,), dtype="f4")
         scales[axis].make_scale(axis if own else f"{ONLY_A_DIMENSION.decode()}.{length:10}")
-    others = {name: one for name, one in grid.coordinates.items() if name not in scales}
-    for name, one in others.items():
-        create(name, one.axes, one.attributes, data=one.values)
-    shared = {"coordinates": " ".join(others)} if others else {}
+    for name, one in labels.items():
+        create(name, one.axes, one.attributes, data=_storable(one.values))
     arrays, start = list[Any](), 0
     for block in blocks:
-        arrays = arrays or [
-            create(name, grid.axes, {**attributes, **shared}, shape=shape, dtype=values.dtype)
-            for (name, attributes), values in zip(variables, block, strict=True)
-        ]
-        for array, values in zip(arrays, block, strict=True):
-            array[start : start + len(values)] = values
+        for number, (variable, values) in enumerate(zip(variables, block, strict=True)):
+            place = len(shape) - space * variable.before_space
+            axes = [*grid.axes[:place], *variable.channels, *grid.axes[place:]]
+            if number == len(arrays):
+                named = [name for name, one in labels.items() if name in grid.coordinates and {*one.axes} <= {*axes}]
+                attributes = {
+                    **variable.attributes,
+                    **grid.shared,
+                    **({"coordinates": " ".join(named)} if named else {}),
+                }
+                arrays.append(
+                    create(variable.name, axes, attributes, shape=[lengths[axis] for axis in axes], dtype=values.dtype)
+                )
+            values = np.moveaxis(values, -1, place).reshape(len(values), *arrays[number].shape[1:])
+            arrays[number][start : start + len(values)] = values
         start += len(block[0])
+
+
+def _set_attributes(holder: Any, attributes: Mapping[str, Any]) -> None:
+    for key, value in attributes.items():  # text of a fixed length is what older tools read
+        holder.attrs[key] = np.bytes_(value.encode(errors="replace")) if isinstance(value, str) else value
+
+
+def _storable(values: np.ndarray) -> np.ndarray:
+    """Return the values of a coordinate in a type that NetCDF has."""
+    if values.dtype.kind not in "SUO":
+        return values.astype(np.int8) if values.dtype == bool else values
+    texts = [attribute_text(text).encode(errors="replace") for text in values.flat]
+    return np.array(texts, library("h5py", "NetCDF").string_dtype()).reshape(values.shape)

@@ -144,8 +144,10 @@ class Reading(NamedTuple):
 
     def in_own_unit(self, outputs: np.ndarray, part: slice) -> np.ndarray:
         """Return the network's outputs for some of the samples as predictions."""
-        outputs, forecast = Scaling.of(None, self.schema).outputs(outputs), self.schema.forecast
-        return outputs if forecast is None else forecast.masked(self.samples.test_inputs[part], outputs)
+        outputs = Scaling.of(None, self.schema).outputs(outputs)
+        if self.schema._missing_with:
+            outputs = self.schema._masked(self.samples.test_inputs[part], outputs)
+        return np.flip(outputs, self.samples.report.turned) if self.schema.per_position else outputs
 
 
 def _run_and_file(run: Path | None, file: Path | None, options: FileFlags) -> tuple[Path, Path, FileFlags]:
@@ -205,7 +207,8 @@ def _check_ensemble(readings: Sequence[Reading]) -> None:
     def predicted(one: Reading) -> Any:
         schema, samples = one.schema, one.samples
         sides = schema.per_position and samples.shape[:-1]
-        return schema.classes, schema.targets, schema.forecast, sides, samples.test_count
+        forecast = schema.forecast and replace(schema.forecast, changes=())
+        return schema.classes, schema.targets, forecast, sides, samples.test_count
 
     first = readings[0]
     for other in readings[1:]:

@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.cli import netcdf_output
+from mpitrain.cli.coordinate_columns import with_coordinates
 from mpitrain.cli.table_output import WRITERS, OutputTable, write_table
 from mpitrain.data.samples.protocols import sides_of
-from mpitrain.data.samples.report import Grid, Keys, Predictions
+from mpitrain.data.samples.report import Grid, Keys, OutputArray, Predictions
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import function_named
 from mpitrain.data.wording import counted, listed
@@ -125,6 +126,8 @@ def show(answers: Answers, samples: Any, blocks: Blocks, output: Path | None, na
             print(f"{one_line(key[0])}\t{answers.line(answer)}" if named else answers.line(answer))
     elif output.suffix.lower() in WRITERS:
         table = _table(answers, keys, blocks, samples.test_count, positions, rollout)
+        if samples.report.grid is not None:
+            table = with_coordinates(table, samples.report.grid(), samples.test_count, positions, rollout)
         write_table(output, table)
         print(f"{output}: {counted(table.row_count, 'row')}")
     elif output.suffix.lower() in netcdf_output.ENDINGS:
@@ -185,17 +188,40 @@ def _write_netcdf(path: Path, answers: Answers, samples: Any, blocks: Blocks, sh
     """Write a variable of this `shape` for each answer."""
     schema, names = answers.schema, answers.names()
     forecast, grid = schema.forecast, samples.report.grid() if samples.report.grid else Grid(())
-    attributes: list[dict[str, Any]] = [{} for _ in names]
+    grid = grid if grid.axes else Grid(("sample", *AXES[len(shape) - 1]))
     if forecast is not None:
-        attributes = [{"units": one.unit} if one.unit else {} for one in forecast.targets] * (1 + answers.ensemble)
+        arrays = list(grid.arrays)
+        arrays += [
+            one._replace(name=f"{one.name}_spread", attributes=_of_spread(one)) for one in arrays
+        ] * answers.ensemble
     elif schema.classes:
         meanings = " ".join("_".join(name.split()) for name in schema.classes)
-        attributes[0] = {"flag_values": np.arange(len(schema.classes), dtype=np.int32), "flag_meanings": meanings}
+        flags = {"flag_values": np.arange(len(schema.classes), dtype=np.int32), "flag_meanings": meanings}
+        arrays = [OutputArray(names[0], flags), *map(OutputArray, names[1:])]
+    else:
+        target = next(iter(grid.arrays), OutputArray(""))
+        arrays = [OutputArray(name, _of_spread(target)) for name in names]
+        for place, entry in enumerate(
+            schema._target_names if len(schema._target_names) == len(schema.target_mean) else ()
+        ):
+            own = {"long_name": entry} if entry != names[place] else {}
+            arrays[place] = OutputArray(names[place], {**target.attributes, **own})
+    ends = np.cumsum([math.prod(one.channels.values()) for one in arrays])[:-1]
 
     def variables(outputs: np.ndarray) -> list[np.ndarray]:
         outputs = np.moveaxis(outputs, -2, 1) if forecast is not None and forecast.rollout > 1 else outputs
-        return [one.astype(np.int32 if one.dtype.kind == "i" else np.float32) for one in answers.columns(outputs)]
+        columns = (
+            [one[..., np.newaxis] for one in answers.columns(outputs)]
+            if forecast is None
+            else np.split(outputs, ends, -1)
+        )
+        return [one.astype(np.int32 if one.dtype.kind == "i" else np.float32) for one in columns]
 
-    grid = grid if grid.axes else Grid(("sample", *AXES[len(shape) - 1]))
-    netcdf_output.write_netcdf(path, grid, shape, list(zip(names, attributes, strict=True)), map(variables, blocks))
-    print(one_line(f"{path}: {listed(names)} of {sides_of(shape)} ({', '.join(grid.axes)})"))
+    space = len(samples.shape) - 1 if schema.per_position else 0
+    netcdf_output.write_netcdf(path, grid, shape, space, arrays, map(variables, blocks))
+    print(one_line(f"{path}: {listed(one.name for one in arrays)} of {sides_of(shape)} ({', '.join(grid.axes)})"))
+
+
+def _of_spread(array: OutputArray) -> dict[str, Any]:
+    """Return the attributes that the spread of an array shares with it."""
+    return {key: value for key, value in array.attributes.items() if key == "units"}

@@ -1,7 +1,7 @@
 """Readers of data sets, and how their samples are dealt to ranks."""
 
 from mpitrain.compat.names import add_old_names
-from mpitrain.data.catalogue import NAMES, load
+from mpitrain.data.catalogue import NAMES, from_xarray, load
 from mpitrain.data.readers.mnist_cifar import read_idx
 from mpitrain.data.samples.adapters import Stream, from_dataset
 from mpitrain.data.samples.batch import IGNORED, Batch
@@ -31,6 +31,7 @@ __all__ = [
     "Stream",
     "epoch_order",
     "from_dataset",
+    "from_xarray",
     "load",
     "preprocessing_of",
     "read_idx",

@@ -1,4 +1,4 @@
-"""The account of some data, which is shown before training: the role of each column, and one sample.
+"""The account of some data, which is shown before training: the role of each column or axis, and one sample.
 
 input: query, passage
 not used: id: it only numbers the rows
@@ -22,8 +22,10 @@ MOST_SHOWN, MOST_NUMBERS = 300, 12
 
 
 def account_of(samples: Any) -> list[tuple[str, str]]:
-    """Return a label and a line for each role, and for one sample; none unless the samples were read from columns."""
+    """Return a label and a line for each role, and for one sample; for fields one for their axes; else none."""
     schema = schema_in(samples)
+    if schema is not None and schema.field_axes is not None and schema.field_axes.axes:
+        return [("axes", one_line(schema.field_axes.described()))]
     if schema is None or not schema.roles:
         return []
     groups = defaultdict[tuple[str, str], list[str]](list)

@@ -3,7 +3,7 @@
 import errno
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from difflib import get_close_matches
 from functools import lru_cache, partial
@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from mpitrain.data.editions import EDITION, Rules, rules_of
 from mpitrain.data.loading.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
+from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.fitting import check_kind, check_task
 from mpitrain.data.loading.folders import is_pattern
 from mpitrain.data.loading.request import Options, Purpose, Request
@@ -38,8 +39,9 @@ FORMATS = {
     "npy": ("readers.arrays:read_npy", ".npy"),
     "npz": ("readers.arrays:read_npz", ".npz"),
     "safetensors": ("readers.arrays:read_safetensors", "safetensors"),
-    "hdf5": ("readers.arrays:read_hdf5", "HDF5"),
-    "zarr": ("readers.arrays:read_zarr", "Zarr"),
+    "hdf5": ("readers.arrays:read_store", "HDF5"),
+    "netcdf3": ("readers.arrays:read_store", "NetCDF-3"),
+    "zarr": ("readers.arrays:read_store", "Zarr"),
     "files": ("readers.arrays:read_files", "files of arrays"),
     "forecast": ("readers.simulations.forecasts:read_forecasts", "simulations"),
     "text": ("text.corpus:read_text", "plain text"),
@@ -101,13 +103,14 @@ READERS = {
 NAMES = (*EMBEDDED, *READERS)
 """The names that `load` takes in place of a path: of included data, and of readers."""
 
-WITH_TIME = ("npz", "hdf5", "zarr", "files")
+WITH_TIME = ("npz", "hdf5", "netcdf3", "zarr", "files")
 """The formats that are read as a forecast if there is a lead."""
 
 TAKEN_BY = {
     "target": ("table", "npy", "safetensors", *WITH_TIME, "forecast", "text classes", "conll"),
     "inputs": ("table", "npy", "safetensors", *WITH_TIME, "forecast"),
     **dict.fromkeys(("categories", "numbers"), ("table", "npy", "safetensors", *WITH_TIME)),
+    "axes": (*WITH_TIME, "forecast"),
     "ignore": ("table", "conll"),
     **dict.fromkeys(("separator", "decimal", "header", "dates", "sheet", "keep_rows"), ("table",)),
     "encoding": ("table", "text", "text classes", "conll", "lines"),
@@ -151,19 +154,56 @@ def load(
     Raises:
         UsageError: The name, an option or the content of a file is wrong.
     """
-    if unknown := options.keys() - {one.name for one in fields(Options)}:
-        raise TypeError(f"load() got an unexpected keyword argument {min(unknown)!r}")
-    for one in fields(Options):
-        if one.default == () and (value := options.get(one.name, ())) != ():
-            several = isinstance(value, Sequence) and not isinstance(value, str)
-            options[one.name] = () if value is None else tuple(value) if several else (value,)
+    given = _options_of("load", options | {"sequence": sequence, "stride": stride})
     if edition not in range(1, EDITION + 1):
         raise UsageError(f"edition={edition!r}: expected 1 to {EDITION}; omit it for today's rules")
-    given = Options(sequence=sequence, stride=stride, **options)
     purpose: Purpose = "train" if schema is None else "score"
     samples = read(name, path, given, schema=schema, purpose=purpose, edition=1 if old_rules else edition)
     if schema is None and not old_rules:
         _READERS[samples] = partial(read, name, path, given)
+    return _with_notes_logged(samples)
+
+
+def from_xarray(dataset: Any, *, schema: Schema | None = None, **options: Any) -> DescribedSamples:
+    """Return the samples in a `Dataset` or `DataArray` of xarray, as `load` does those of a NetCDF file.
+
+    Use it for layouts that `load` does not read, such as GRIB, groups or staggered grids. The fields are read when a
+    batch needs them, and are not copied. All ranks must give the same data.
+
+    Args:
+        dataset: The variables. A `DataArray` needs a name.
+        schema: The `schema` of other samples. These are read alike, and all of them count as held out.
+        **options: Those of `load`, such as `inputs`, `target`, `lead` or `axes`.
+
+    Raises:
+        UsageError: An option or the dataset is wrong.
+    """
+    xarray, given = library("xarray", "from_xarray"), _options_of("from_xarray", options)
+    if isinstance(dataset, xarray.DataArray) and dataset.name is not None:
+        dataset = dataset.to_dataset()
+    if not isinstance(dataset, xarray.Dataset):
+        raise UsageError(f"from_xarray: {type(dataset).__name__}, expected a Dataset, or a DataArray with a name")
+    purpose: Purpose = "train" if schema is None else "score"
+    wanted = Wanted("dataset", Path("dataset"), "files", given, schema, purpose, Rules())
+    return _with_notes_logged(_read(wanted, Stamp("", 0), None, Team(), dataset))
+
+
+def _options_of(function: str, keywords: dict[str, Any]) -> Options:
+    """Return the keywords that a `function` has got as the options of a reader."""
+    if unknown := keywords.keys() - {one.name for one in fields(Options)}:
+        raise TypeError(f"{function}() got an unexpected keyword argument {min(unknown)!r}")
+    for one in fields(Options):
+        if one.default == () and (value := keywords.get(one.name, ())) != ():
+            several = isinstance(value, Sequence) and not isinstance(value, str)
+            keywords[one.name] = () if value is None else tuple(value) if several else (value,)
+    if isinstance(axes := keywords.get("axes"), Mapping):
+        keywords["axes"] = ",".join(f"{axis}={role}" for axis, role in axes.items()) or None
+    elif not isinstance(axes, str | None):
+        raise UsageError(f"axes={axes!r}: expected the role of each axis, as in {{'level': 'channel'}}")
+    return Options(**keywords)
+
+
+def _with_notes_logged(samples: DescribedSamples) -> DescribedSamples:
     for note in notes_of(samples):
         logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
     return samples
@@ -264,9 +304,10 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
     return Wanted(shown or str(source), source, None, options, None, "train", Rules())
 
 
-def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> DescribedSamples:
+def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team, dataset: Any = None) -> DescribedSamples:
     cache = Cache(folder, team, wanted.path, stamp.digest)
     request = Request(wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, wanted.rules)
+    request.dataset = dataset
     try:
         format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
         format = "forecast" if _is_forecast(wanted, format) else format

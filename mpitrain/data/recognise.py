@@ -6,10 +6,12 @@ from itertools import islice
 from pathlib import Path
 
 from mpitrain.data.loading.cache import files_of
+from mpitrain.data.loading.datasets import NETCDF3
 from mpitrain.data.loading.folders import HDF5_ENDINGS, ending, is_pattern, is_zarr, part_named, stores_in, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
 from mpitrain.data.readers import image_files, sounds
+from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY
 from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
@@ -21,6 +23,7 @@ from mpitrain.errors import UsageError
 MAGIC = {
     b"\x93NUMPY": "npy",
     b"\x89HDF\r\n\x1a\n": "hdf5",
+    **dict.fromkeys(NETCDF3, "netcdf3"),
     b"PAR1": "table",
     b"\x89PNG": "pictures",
     b"\xff\xd8\xff": "pictures",
@@ -51,7 +54,7 @@ KINDS_OF_FILES = {
 """Which files of a folder a reader may take, as `BY_ENDING` names them; "text" stands for all other endings."""
 
 OTHERS = {
-    b"CDF": "NetCDF-3, expected NetCDF-4; convert it with: nccopy -k nc4 OLD NEW",
+    b"GRIB": f"GRIB, expected NetCDF; in a program, read it with {FROM_XARRAY}",
     b"\xd0\xcf\x11\xe0": "an old Excel file, or one with a password, expected xlsx or CSV; save it as such",
     b"MATLAB 5.0": "a MATLAB file before version 7.3, expected HDF5; save it with -v7.3",
     b"ARROW1": "an Arrow file, expected Parquet or CSV; save it as such",
@@ -99,7 +102,7 @@ def _of_pattern(request: Request) -> str:
     stores = stores_in(request.path)
     if not stores:
         raise UsageError(f"{request.path}: no such file or folder, and none matches it as a pattern; check the path")
-    if not stores[0].is_dir() and _of_file(request, stores[0]) not in ("hdf5", "npz"):
+    if not stores[0].is_dir() and _of_file(request, stores[0]) not in ("hdf5", "netcdf3", "npz"):
         raise UsageError(
             f"{request.path}: it matches {stores[0]}, expected NetCDF, HDF5 or Zarr; for other files, give their folder"
         )
@@ -219,7 +222,7 @@ def _of_folder(request: Request) -> str:
         example = next(name for name in names if BY_ENDING.get(ending(name)) == found)
         if found != "safetensors":
             if found == "hdf5":
-                _of_file(request, path / example)  # says so if it is NetCDF-3
+                _of_file(request, path / example)  # says so if it is an old MATLAB file
             return "files"
         raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")
     return found

@@ -63,6 +63,13 @@ def find_name(name: str, names: Sequence[str]) -> str | None:
     return None if place is None else names[place]
 
 
+def in_order_of(known: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Return `names`, as many as are `known`: each at the place of its namesake, the others in their order."""
+    same = [find_name(name, names) for name in known]
+    others = iter(name for name in names if name not in same)
+    return [name or next(others) for name in same]
+
+
 def resolved(option: str, given: Iterable[str], names: Sequence[str], where: str) -> list[str]:
     """Return the `names` that an option means. Commas separate names, unless they are part of one.
 

@@ -7,6 +7,7 @@ inputs and targets.
 """
 
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from mpitrain.array import Array
 from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric, Task
 from mpitrain.nn.layer import Layer
@@ -25,8 +27,11 @@ from mpitrain.tape.traced import flattened
 NORMALISED_RMSE = "normalised_rmse"
 """The score by which forecasts are compared: the RMSE, with each variable divided by its standard deviation."""
 
+GAIN = 0.3
+"""The factor of a network's output, as a share of the usual change. So a new network begins near persistence."""
+
 FIRST_GAIN = 0.1
-"""The factor of the changes that a new network predicts, so that it begins near persistence."""
+"""Where the runs of 0.5.0 began to learn that factor, as a share of the variable's deviation."""
 
 
 def rollout_of(schema: Schema | None) -> int:
@@ -34,38 +39,50 @@ def rollout_of(schema: Schema | None) -> int:
     return 1 if schema is None or schema.forecast is None else schema.forecast.rollout
 
 
-def next_inputs(forecast: Forecast, inputs: Array, output: Array) -> Array:
-    """Return the inputs of the next step: the oldest step is dropped, and the `output` becomes the newest.
+def next_inputs(forecast: Forecast, inputs: Array, output: Array, forcings: Array | None = None) -> Array:
+    """Return the inputs of the next step: the oldest step is dropped, and `output` and `forcings` become the newest.
 
-    Both arrays are normalised, or both are in the units of the data. Each varying input must be a target.
+    All arrays are normalised, or all are in the units of the data.
     """
-    width, order = len(forecast.varying), [forecast.targets.index(one) for one in forecast.varying]
-    is_in_order = order == list(range(len(forecast.targets)))
+    width, known = len(forecast.varying), forecast.targets + forecast.forcings
+    order = [known.index(one) for one in forecast.varying]
+    newest = output if forcings is None else np.concatenate([output, forcings], axis=-1)
     parts = [inputs[..., width : forecast.history * width]] if forecast.history > 1 else []
-    parts += [output] if is_in_order else [output[..., target : target + 1] for target in order]
+    for _, run in groupby(enumerate(order), lambda pair: pair[1] - pair[0]):
+        channels = [channel for _, channel in run]
+        parts.append(newest if len(channels) == len(known) else newest[..., channels[0] : channels[-1] + 1])
     parts += [inputs[..., forecast.history * width :]] if forecast.constants else []
     return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
 
 
-class FromPersistence(Module):
-    """Lets a network predict how the targets change: it adds its output, times a learnt gain, to their newest inputs.
+def _newest_targets(x: Array, newest: tuple[int | None, ...]) -> Array:
+    """Return the channels of the inputs that `Forecast.newest` names, with 0 for a target that is no input."""
+    first, count = newest[0], len(newest)
+    if first is not None and newest == tuple(range(first, first + count)):
+        return x[..., first : first + count]
+    return np.concatenate([0 * x[..., :1] if at is None else x[..., at : at + 1] for at in newest], -1)
 
-    Where little changes in a step, a network that must rebuild the whole field hardly beats persistence.
+
+class FromPersistence(Module):
+    """Lets a network predict how the targets change: it adds its output, times a gain, to their newest inputs.
+
+    Where little changes in a step, a network that must rebuild the whole field hardly beats persistence. The gain
+    follows from the usual change, and is not learnt: for a slow field, one step of Adam would be far larger.
     """
 
     static = True
 
     def __init__(self, network: Layer, forecast: Forecast):
         self.changes, self._newest = network, forecast.newest
-        self.gain = Weight([1.0 if channel is None else FIRST_GAIN for channel in self._newest])
+        if forecast.changes:
+            self.always_frozen = ("gain",)
+        gains = [GAIN * change for change in forecast.changes] or [FIRST_GAIN] * len(self._newest)
+        self.gain = Weight(
+            [1.0 if channel is None else gain for channel, gain in zip(self._newest, gains, strict=True)]
+        )
 
     def __call__(self, x: Array) -> Array:  # type: ignore[override]
-        first, count = self._newest[0], len(self._newest)
-        if first is not None and self._newest == tuple(range(first, first + count)):
-            newest = x[..., first : first + count]
-        else:
-            newest = np.concatenate([0 * x[..., :1] if at is None else x[..., at : at + 1] for at in self._newest], -1)
-        return newest + self.changes(x) * self.gain
+        return _newest_targets(x, self._newest) + self.changes(x) * self.gain
 
 
 def unrolled(network: Layer, forecast: Forecast | None) -> Layer:
@@ -84,15 +101,34 @@ class Unrolled(Module):
     def __init__(self, network: Layer, forecast: Forecast):
         setattr(self, "", network)
         self._forecast = forecast
+        if isinstance(network, FromPersistence) and network.always_frozen:
+            self.always_frozen = network.always_frozen
 
     def _apply(self, x: Any) -> Any:
         # Not in `__call__`: this module has the path of its network, and would be recomputed in that one's place.
         network, forecast, outputs = getattr(self, ""), self._forecast, list[Array]()
-        for _ in range(forecast.rollout):
-            x = next_inputs(forecast, x, outputs[-1]) if outputs else x
+        width, forced, given = len(forecast.channels), len(forecast.forcings), x
+        if forced:
+            _check_forcings(forecast, x.shape[-1])
+            x = given[..., :width]
+        missing = _newest_targets(x, forecast.newest) == 0 if forecast.keeps_missing else None
+        for step in range(forecast.rollout):
+            if outputs:
+                output = outputs[-1] if missing is None else np.where(missing, 0, outputs[-1])
+                forcings = given[..., width + (step - 1) * forced : width + step * forced] if forced else None
+                x = next_inputs(forecast, x, output, forcings)
             outputs.append(network(x))
             _check_output(outputs[-1], (*x.shape[1:-1], len(forecast.targets)))
         return np.stack(outputs, axis=-2)
+
+
+def _check_forcings(forecast: Forecast, channels: int) -> None:
+    """Raise `UsageError` unless inputs of so many channels hold the forcings of all steps."""
+    if channels != len(forecast.rollout_channels):
+        raise UsageError(
+            f"rollout: inputs with {channels} channels, expected {len(forecast.rollout_channels)}: those of one step, "
+            f"and then {listed(one.name for one in forecast.forcings)} at each of the {forecast.rollout - 1} later ones"
+        )
 
 
 def _check_output(output: Any, expected: tuple[int, ...]) -> None:

@@ -44,7 +44,12 @@ class Score(NamedTuple):
 
     def shown(self, value: float) -> str:
         """Return `value` as text, with the unit."""
-        return f"{value:{self.text}}{self.unit}"
+        return f"{with_digits(value) if self.text == '.4f' else format(value, self.text)}{self.unit}"
+
+
+def with_digits(value: float) -> str:
+    """Return a number with four decimals; or with four significant digits, if those would show fewer than three."""
+    return f"{value:#.4g}" if 0 < abs(value) < 0.01 else f"{value:.4f}"
 
 
 LOSS = Score("loss", "loss", lambda loss, score: loss, ".4g", higher_is_better=False)

@@ -10,6 +10,7 @@ import numpy as np
 from mpitrain import __version__
 from mpitrain.data.loading.extras import library
 from mpitrain.data.readers.tables.features import feature_names
+from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
@@ -158,15 +159,16 @@ def _checked(runtime: Any, model: Layer, scaling: Scaling, examples: Any, floats
     return proto, worst
 
 
-def random_samples(form: Form) -> Any:
-    """Return some random samples of this `form`, in the range of the data."""
+def random_samples(form: Form, forecast: Forecast | None = None) -> Any:
+    """Return some random samples of this `form`, in the range of the data; for a `forecast`, with all its forcings."""
     generator, shape = np.random.default_rng(0), (EXAMPLES, *form.shape)
     if form.kind in ("text", "texts"):
         return generator.integers(form.cardinalities[0] if form.cardinalities else form.outputs, size=shape)
     if form.kind == "table":
         ids = generator.integers(form.cardinalities, size=(shape[0], len(form.cardinalities)))
         return generator.standard_normal(shape[:2], np.float32), ids
-    return generator.standard_normal(shape) * (form.deviation or 1) + (form.mean or 0)
+    samples = generator.standard_normal(shape) * (form.deviation or 1) + (form.mean or 0)
+    return samples if forecast is None else samples[..., forecast.rollout_channels]
 
 
 def _examples(model: Layer, inputs: Any, scaling: Scaling) -> Any:
@@ -209,12 +211,13 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
     graph, given = OnnxGraph(), _named("input", inputs)
     x = raw = flattened(inputs)[1](Recorded(graph, name, array) for name, array in given.items())
     if scaling.of_inputs is not None and not isinstance(raw, tuple):
-        mean, deviation = scaling.of_inputs
+        mean, deviation = scaling.for_channels(inputs.shape[-1])
         graph.nodes.append(Node("Sub", ["input", mean.astype(inputs.dtype)], ["centred"], {}, ""))
         raw = Recorded(
             graph, graph.add("Cast", "centred", to=TYPE_NUMBERS["float32"]), (inputs - mean).astype(np.float32)
         )
         x = np.where(np.isnan(raw), 0, raw / deviation)
+        x = x if scaling.forecast is None else scaling.forecast.marked(raw, x)
     found = _named("output", scaling.masked(raw, scaling.outputs(through(model, x))))
     if graph.refusal is not None:  # the network's code has caught it
         raise graph.refusal
@@ -231,7 +234,8 @@ def _metadata(scaling: Scaling) -> dict[str, str]:
         return {}
     about = {key: text for key, text in metadata_of(schema).items() if key not in INSIDE}
     names = feature_names(schema.columns) if schema.kind == "features" and schema.columns else list(schema.inputs)
-    names = [one.name for one in schema.forecast.channels] if schema.forecast else names
+    if schema.forecast is not None:
+        names = [schema.forecast.channels[channel].name for channel in schema.forecast.rollout_channels]
     more = {"inputs": names, "axes": schema.axes, "forecast": schema.forecast and schema.forecast.to_dict()}
     return about | {key: json.dumps(value) for key, value in more.items()}
 

@@ -41,6 +41,7 @@ def test_data_describes_a_forecast(here, tmp_path):
         "target    h after 12 hours, and on to 36 hours in 3 predictions",
         "            h    mean 2, deviation 0.894427, in m",
         "            bed  mean 0, deviation 1",
+        "axes      time (dim_0), space (dim_1)",
         "model     unet",
     ]
 
@@ -67,7 +68,8 @@ def test_a_forecast_is_written_with_its_coordinates(here, tmp_path):
     network, land = mpitrain.load(tmp_path / "run"), np.isnan(truth.h.values[0])
     steps = [np.stack([truth.u[part], truth.h[part]], axis=-1) for part in (slice(0, -2), slice(2, None))]
     for lead in range(3):
-        steps.append(network.predict(np.concatenate(steps[-2:], axis=-1))[..., ::-1])
+        predicted = network.predict(np.concatenate(steps[-2:], axis=-1))[..., ::-1]
+        steps.append(np.where(np.isnan(steps[-1]), np.nan, predicted))  # land stays missing
         np.testing.assert_allclose(three.u[:, lead], steps[-1][..., 0], atol=1e-4)
         np.testing.assert_allclose(three.h[:, lead], np.where(land, np.nan, steps[-1][..., 1]), atol=1e-3)
     np.testing.assert_allclose(one.h, three.h[:, 0], atol=1e-3)

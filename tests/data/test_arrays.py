@@ -1,5 +1,6 @@
 """Data sets of arrays with names: from .npy, .npz and .safetensors, and what does not fit word by word."""
 
+from dataclasses import replace
 from functools import partial
 
 import h5py
@@ -293,14 +294,17 @@ def test_a_large_packed_array_goes_to_the_cache_and_not_to_memory(tmp_path, monk
     )
 
 
-def test_axes_in_another_order_are_refused_and_masked_pixels_are_missing(tmp_path):
+def test_axes_in_another_order_are_transposed_and_masked_pixels_are_missing(tmp_path):
     for name, axes in (("a", ["time", "lat", "lon"]), ("b", ["time", "lon", "lat"])):
         group = zarr.open_group(tmp_path / name, mode="w")
         group.create_array("images", data=np.where(np.eye(6), np.nan, RGB[:, :6, :, 0]), dimension_names=axes)
         group["labels"] = TURNS
     data = load(tmp_path / "a")
     assert not data.batch(slice(None))[0][:, range(6), range(6)].any() and "count as missing" in data.report.notes[0]
-    assert "images has the axes lon, lat, expected lat, lon" in refused(load, tmp_path / "b", schema=data.schema)
+    a, b = (load(tmp_path / name, schema=data.schema).test_inputs[:] for name in "ab")
+    np.testing.assert_array_equal(b, a.swapaxes(1, 2))
+    released = replace(data.schema, field_axes=None)
+    assert "images has the axes lon, lat, expected lat, lon" in refused(load, tmp_path / "b", schema=released)
 
 
 def test_a_virtual_dataset_follows_the_file_behind_it(tmp_path):

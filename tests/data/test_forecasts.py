@@ -144,6 +144,11 @@ def test_files_of_one_step_and_files_of_one_variable(tmp_path):
     assert pairs_of(tmp_path / "by_*", inputs=["u", "bed"]) == [[-step, 7, step + 1] for step in range(11)]
     (tmp_path / "by_u_5.nc").unlink()
     assert refusal(tmp_path / "by_*", inputs="u", target="h", lead=1) == (
+        "DIR/by_*: the forcing u has 5 steps in 1 simulation, and lacks some for the sample at the time 152 days since "
+        "2000-01-01 00:00:00, expected it at the inputs of each prediction; give it for more times, or a lower "
+        "--rollout"
+    )
+    assert refusal(tmp_path / "by_*", target="h,u", lead=1) == (
         "DIR/by_*: u has 5 steps in 1 simulation, expected 12 in 1 as h has; give both for the same times"
     )
 
@@ -287,11 +292,12 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
         (
             {"grid": (3, 5)},
             "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); "
-            "interpolate it to that grid, or leave it out",
+            "leave it out, or interpolate it to that grid and use mpitrain.data.from_xarray("
+            "xarray.open_mfdataset(FILES), ...)",
         ),
         (
-            {"x": [3, 2, 1, 0]},
-            "DIR/b.h5: x runs from 3 over 1 to 0, expected 0 over 2 to 3 as in DIR/a.h5; interpolate to one grid",
+            {"x": [1, 2, 3, 4]},
+            "DIR/b.h5: x runs from 1 over 3 to 4, expected 0 over 2 to 3 as in DIR/a.h5; interpolate to one grid",
         ),
         (
             {"units": "days since 2000-01-01"},
@@ -331,9 +337,13 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, other, text):
             "--target bed: it has no time, expected a variable that changes; give it to --inputs",
         ),
         (
-            {"inputs": "h,u", "target": "h", "lead": 1, "rollout": 2},
-            "--rollout 2: the input u has a time axis and is not predicted, expected every such input among the "
-            "targets, since they are the next inputs; add it to --target, or use --rollout 1",
+            {"target": "h", "lead": 1, "axes": "z=channel"},
+            "--axes z=channel: expected one of the axes of DIR: time, y, x",
+        ),
+        (
+            {"target": "h", "lead": 1, "axes": {"y": "level"}},
+            "--axes y=level: expected each axis once, with one of the roles time, space, member, channel, as in "
+            "level=channel,step=time",
         ),
         (
             {"inputs": "h,u", "target": "h"},
@@ -414,10 +424,3 @@ def test_a_mask_of_a_single_time_is_a_constant(tmp_path):
     write(tmp_path / "mask.h5", [0], h=None, land=(("time", "y", "x"), np.eye(3, 4)[None]))
     samples = load(tmp_path, inputs=["h", "land"], target="h", lead=1, rollout=2)
     assert ((samples.batch(np.arange(samples.count))[0][..., 1] > 0) == np.eye(3, 4)).all()
-
-
-def test_a_coordinate_in_the_other_order_than_the_runs_is_refused(tmp_path):
-    write(tmp_path / "run.h5", range(9))
-    write(tmp_path / "new.h5", range(9), x=np.arange(4)[::-1])
-    with pytest.raises(UsageError, match=r"new.h5: x falls, expected the other order as in the run; reverse that axis"):
-        load(tmp_path / "new.h5", schema=load(tmp_path / "run.h5", target="h", lead=1).schema)

@@ -271,7 +271,8 @@ def test_missing_pixels_of_a_mask_do_not_count(tmp_path):
         file["masks"].attrs["_FillValue"] = np.uint8(255)
     whole = load(tmp_path / "a.h5", schema=load(tmp_path / "a.h5").schema)
     np.testing.assert_array_equal(whole.test_targets[:], np.where(masks == 255, -100, masks.astype(int)))
-    assert refused(load, tmp_path / "a.h5", numbers="masks").endswith("fill the gaps, as xarray's fillna does")
+    numbers = load(tmp_path / "a.h5", schema=load(tmp_path / "a.h5", numbers="masks").schema)
+    np.testing.assert_array_equal(numbers.test_batch(slice(None)).target_mask[..., 0], masks != 255)
 
 
 @pytest.mark.parametrize(

@@ -20,9 +20,9 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
-from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, spread
+from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
-from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, bands
+from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import order_by_chunks
@@ -64,6 +64,7 @@ class Found(NamedTuple):
     keys: Keys | None = None
     channels: Sequence[str] = ()  # a name for each channel; one that has none is not normalised
     resized: bool = False  # the images are already as a published model expects them
+    has_gaps: bool = False  # some numbers of the target fields may be missing
 
 
 def assemble(request: Request, found: Found) -> Labelled:
@@ -105,7 +106,7 @@ def assemble(request: Request, found: Found) -> Labelled:
         report=request.report(how, counts, found.keys),
         own_order=order,
         from_path=request.rules.computes_order,
-        unlabelled=_some_unlabelled(parts, counts),
+        unlabelled=found.has_gaps or _some_unlabelled(parts, counts),
     )
 
 
@@ -167,7 +168,7 @@ def _all_held_out(request: Request, found: Found, parts: Sequence[Part], counts:
         schema=schema,
         report=report,
         from_path=request.rules.computes_order,
-        unlabelled=_some_unlabelled(parts, counts),
+        unlabelled=found.has_gaps or _some_unlabelled(parts, counts),
     )
 
 
@@ -255,8 +256,8 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
     """Return the reader's schema with the statistics of the part to train on. `bounds` are those of its chunks."""
     inputs, targets = _both(train)
 
-    def measure() -> dict[str, list[float]]:
-        measured: dict[str, list[float]] = {}
+    def measure() -> dict[str, list[Any]]:
+        measured: dict[str, list[Any]] = {}
         if found.schema.kind != "texts" and found.schema.preprocessing is None:
             some = sampled(inputs, bounds) if request.rules.samples_statistics else inputs
             mean, deviation = _statistics(request, some)
@@ -271,12 +272,19 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
             measured |= {"target_mean": mean.tolist(), "target_deviation": deviation.tolist()}
         elif not found.schema.classes:
             measured |= {"target_mean": [0.0] * targets.shape[-1], "target_deviation": [1.0] * targets.shape[-1]}
+        if found.has_gaps:
+            both, width = sampled(Stacked([inputs, targets], len(inputs.shape) - 1), bounds), inputs.shape[-1]
+            measured["missing_with"] = missing_together(both, width, range(width))
         return measured
 
     once = partial(request.once, measure, "measuring the samples")
     cheap = not request.rules.samples_statistics or math.prod(inputs.shape) * inputs.dtype.itemsize <= SMALL
     cheap = cheap or found.schema.preprocessing is not None  # the inputs are not measured
-    numbers = once() if cheap else request.prepared(["statistics", found.identity], lambda draft: once()).about
+    numbers = (
+        once()
+        if cheap
+        else request.prepared(["statistics", found.identity, found.schema.targets], lambda draft: once()).about
+    )
     fields: dict[str, Any] = {name: tuple(values) for name, values in numbers.items()}
     return replace(found.schema, shape=tuple(inputs.shape[1:]), edition=request.rules.edition, **fields)
 

@@ -21,7 +21,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,7 +37,7 @@ from mpitrain.tensor_files import releasable
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
 
-VERSION = 7
+VERSION = 8
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
 
 SMALL = 1 << 22
@@ -46,6 +46,7 @@ SMALL = 1 << 22
 AT_ONCE = 1 << 22  # bytes that one task writes
 ABANDONED = 7 * 24 * 3600  # seconds after which an unfinished entry is taken for that of a job that was killed
 INDEX = "entry.json"
+LONGEST_WAIT = 60  # seconds for which a process waits for another one that makes the same entry
 
 
 class Stamp(NamedTuple):
@@ -216,31 +217,36 @@ class Cache:
         self.folder, self.team, self.source, self.stamp = folder, team, source, stamp
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
-    def entry(self, what: object, make: Callable[[Draft], Any]) -> Entry:
+    def entry(self, what: object, make: Callable[[Draft], Any], in_turns: bool = False) -> Entry:
         """Return the entry for `what`, which `make` prepares if it is not there. Call it on all members of the team.
 
         `what` is all that the entry depends on besides the source. It, and what `make` returns, must fit into JSON.
+        `in_turns`: of processes that are no team, such as the ranks of a program, one makes it and the others wait.
         """
         if self.folder is None:
             self._temporary = tempfile.TemporaryDirectory(prefix="mpitrain-")
             self.folder = Path(self._temporary.name)
-        folder = self.folder
+        folder, lasting = self.folder, self._temporary is None
+
+        def entry_name() -> str:
+            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what]))
+            return f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
 
         def find() -> tuple[str, str]:
-            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what]))
-            name = f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
+            name = entry_name()
             return name, "" if _index(folder / name) else _begin(folder, name)
 
-        name, unfinished = self.team.once(find)
-        if unfinished:
-            draft = Draft(folder / unfinished, self.team)
-            try:
-                self._check_shared(draft.folder)
-                about = make(draft)
-                self.team.once(lambda: _finish(draft, about, folder / name, lasting=self._temporary is None))
-            except BaseException:
-                shutil.rmtree(draft.folder, ignore_errors=True)
-                raise
+        with _turn(folder / entry_name()) if in_turns and self.team.size == 1 and lasting else nullcontext():
+            name, unfinished = self.team.once(find)
+            if unfinished:
+                draft = Draft(folder / unfinished, self.team)
+                try:
+                    self._check_shared(draft.folder)
+                    about = make(draft)
+                    self.team.once(lambda: _finish(draft, about, folder / name, lasting))
+                except BaseException:
+                    shutil.rmtree(draft.folder, ignore_errors=True)
+                    raise
         self._check_shared(folder / name)
         index = _index(folder / name)
         if index is None:
@@ -266,6 +272,26 @@ class Cache:
                 raise UsageError(f"not all ranks see {folder}; set {VARIABLE} to a folder that all nodes share")
 
         self.team.map("", check, range(self.team.size))
+
+
+@contextmanager
+def _turn(entry: Path) -> Iterator[None]:
+    """Wait while another process makes an entry. Go on at once if it is there, or if the file system has no locks."""
+    lock, end = entry.with_name(f".{entry.name}.lock"), time.monotonic() + LONGEST_WAIT
+    with ExitStack() as held:
+        with suppress(OSError):
+            file = None
+            while not (entry / INDEX).exists() and time.monotonic() < end:
+                if file is None:
+                    entry.parent.mkdir(parents=True, exist_ok=True)
+                    file = held.enter_context(lock.open("ab"))
+                    held.callback(lock.unlink, missing_ok=True)
+                try:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    time.sleep(0.1)
+        yield
 
 
 def _digest(content: object) -> str:

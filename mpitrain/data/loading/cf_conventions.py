@@ -29,7 +29,8 @@ DEFAULT_FILLS = {
 """What NetCDF stores where nothing was written, if a variable has no _FillValue. Bytes have no number to spare."""
 
 MARKS = ("_FillValue", "missing_value")
-ATTRIBUTES = (*MARKS, "scale_factor", "add_offset", "_Unsigned", "valid_range", "valid_min", "valid_max", "units")
+CODING_ATTRIBUTES = (*MARKS, "scale_factor", "add_offset", "_Unsigned", "valid_range", "valid_min", "valid_max")
+ATTRIBUTES = (*CODING_ATTRIBUTES, "units")
 
 NAT = np.iinfo(np.int64).min
 """The whole number that stands for "not a time" in datetime64 and timedelta64."""
@@ -164,5 +165,7 @@ class Described(NamedTuple):
 
 
 def attribute_text(value: Any) -> str:
-    """Return the value of an attribute as text."""
+    """Return the value of an attribute as text. One of NetCDF's type `string` is an array of texts."""
+    if isinstance(value, np.ndarray) and value.dtype.kind in "SUO":
+        return " ".join(map(attribute_text, value.ravel().tolist()))
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -44,6 +44,7 @@ class Options:
     lead: int | None = None
     history: int | None = None
     rollout: int | None = None
+    axes: str | None = None
     kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
     per_step: bool = False  # the model can give a target for each step, so (n, length) is no row of numbers
     preprocessing: Preprocessing | None = None  # that a published model expects
@@ -69,11 +70,13 @@ class Request:
     notes: list[str] = field(default_factory=list)
     roles: Roles = field(default_factory=Roles)
     reader: str = ""
+    dataset: Any = None  # of xarray: it is read in the place of the path
+    variant: Any = None  # what else the entries of the cache depend on from here on
 
     @classmethod
-    def alone(cls, path: Path) -> "Request":
-        """Return a request for one file that needs no other rank."""
-        return cls(path.name, path, Cache(None, Team(), path, ""), Options())
+    def alone(cls, path: Path, dataset: Any = None) -> "Request":
+        """Return a request for one file, or a `dataset`, that needs no other rank."""
+        return cls(path.name, path, Cache(None, Team(), path, ""), Options(), dataset=dataset)
 
     @property
     def team(self) -> Team:
@@ -130,10 +133,11 @@ class Request:
         result, self.notes = self.team.once(lambda: (action(), self.notes), title)
         return result
 
-    def prepared(self, what: object, make: Callable[[Draft], Any]) -> Entry:
+    def prepared(self, what: object, make: Callable[[Draft], Any], in_turns: bool = False) -> Entry:
         """Return the entry of the cache for `what`, as `Cache.entry` does. The notes of `make` are kept with it."""
         before = len(self.notes)
-        entry = self.cache.entry([what, self.rules], lambda draft: (make(draft), self.notes[before:]))
+        key = [what, self.rules, *([self.variant] if self.variant else [])]
+        entry = self.cache.entry(key, lambda draft: (make(draft), self.notes[before:]), in_turns)
         about, notes = entry.about
         for note in notes:
             self.note(note)

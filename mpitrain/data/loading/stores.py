@@ -44,6 +44,8 @@ class Store(NamedTuple):
         objects: Has the same value for names that are links to one array.
         scalars: The names of the arrays without axes, which are not among the `arrays`.
         stored: Returns an array or a scalar as its library has it, and how it is decoded. None: the `arrays` are that.
+        attributes: Returns those of the whole file.
+        has_named_axes: Whether any array may have names for its axes.
     """
 
     arrays: Mapping[str, Callable[[], Rows]]
@@ -53,6 +55,8 @@ class Store(NamedTuple):
     objects: Mapping[str, Hashable] = {}
     scalars: Collection[str] = ()
     stored: Callable[[str], tuple[Any, Coding]] | None = None
+    attributes: Callable[[], Mapping[str, Any]] = dict
+    has_named_axes: bool = False
 
     def raw(self, name: str) -> tuple[Any, Coding]:
         """Return an array that takes an index for each axis, and how its numbers are decoded."""
@@ -71,7 +75,7 @@ def open_hdf5(request: Request) -> Store:
     h5py = library("h5py", f"{path}: HDF5")
     with library_faults(str(path)):
         file = _open_file(h5py, path)
-        objects, coordinates, broken, scalars = _hdf5_names(h5py, file)
+        objects, coordinates, broken, scalars, has_scales = _hdf5_names(h5py, file)
         if not request.rules.decodes_as_xarray:
             visited: list[str] = []
             file.visit(visited.append)
@@ -88,7 +92,7 @@ def open_hdf5(request: Request) -> Store:
                 rows: Rows = releasable(np.memmap(array.file.filename, array.dtype, "r", offset, array.shape))
             else:
                 rows = Chunked(f"{path}: {name}", array)
-            return _decoded(request, name, rows, _hdf5_described(array)) if array.dtype.kind in "iuf" else rows
+            return decoded(request, name, rows, _hdf5_described(array)) if array.dtype.kind in "iuf" else rows
 
     def stored(name: str) -> tuple[Any, Coding]:
         array = _closing(file[name])
@@ -104,7 +108,7 @@ def open_hdf5(request: Request) -> Store:
         others.pop(str(path), None)
         behind = sum(Path(other).stat().st_size for other in others)
         with library_faults(str(path)):
-            _check_arrays(path, {name: _closing(file[name]) for name in names}, behind)
+            check_arrays(path, {name: _closing(file[name]) for name in names}, behind)
         return list(others)
 
     def check(names: Sequence[str]) -> None:
@@ -122,7 +126,7 @@ def open_hdf5(request: Request) -> Store:
             return ["" if scale is None else scales[scale.id] for scale in attached]
 
     openers = {name: partial(opened, name) for name in [*objects, *broken]}
-    return Store(openers, check, axes, coordinates, objects, scalars, stored)
+    return Store(openers, check, axes, coordinates, objects, scalars, stored, lambda: file.attrs, has_scales)
 
 
 def linked_files(path: Path) -> Iterator[Path]:
@@ -168,10 +172,10 @@ def _close(properties: Any) -> None:
         properties.close()
 
 
-def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], dict[str, str], list[str]]:
-    """Return the object behind each array's name, the coordinates, where broken links point to, and the scalars."""
+def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], dict[str, str], list[str], bool]:
+    """Return each array's object, the coordinates, the aims of broken links, the scalars, and if axes have names."""
     objects: dict[str, Hashable] = {}
-    coordinates, broken, scalars = set(), {}, []
+    coordinates, broken, scalars, has_scales = set(), {}, [], False
     entered: Counter[Any] = Counter()
     groups: deque[tuple[str, Any, tuple[Any, ...]]] = deque([("", file, (file["/"].id,))])
     while groups:
@@ -193,13 +197,14 @@ def _hdf5_names(h5py: Any, file: Any) -> tuple[dict[str, Hashable], set[str], di
                 groups.append((f"{name}/", item, (*above, item.id)))
             elif isinstance(item, h5py.Dataset) and item.shape:
                 if item.is_scale:
+                    has_scales = True
                     if (h5py.h5ds.get_scale_name(item.id) or b"").startswith(ONLY_A_DIMENSION):
                         continue
                     coordinates.add(name)
                 objects[name] = getattr(link, "filename", ""), hash(item.id)
             elif isinstance(item, h5py.Dataset) and item.shape == ():
                 scalars.append(name)
-    return objects, coordinates, broken, scalars
+    return objects, coordinates, broken, scalars, has_scales
 
 
 def _find(name: str, holder: Any) -> Path | None:
@@ -280,7 +285,7 @@ def open_zarr(request: Request) -> Store:
         with library_faults(f"{path}: {name}"):
             array = arrays[name]
             rows = Chunked(f"{path}: {name}", array)
-            return _decoded(request, name, rows, _zarr_described(array)) if rows.dtype.kind in "iuf" else rows
+            return decoded(request, name, rows, _zarr_described(array)) if rows.dtype.kind in "iuf" else rows
 
     def stored(name: str) -> tuple[Any, Coding]:
         array = every[name]
@@ -288,7 +293,7 @@ def open_zarr(request: Request) -> Store:
 
     def check_chunks(names: Sequence[str]) -> None:
         with library_faults(str(path)):
-            _check_arrays(path, {name: arrays[name] for name in names})
+            check_arrays(path, {name: arrays[name] for name in names})
             for name in names:
                 check_zarr_chunks(path, arrays[name])
 
@@ -298,7 +303,8 @@ def open_zarr(request: Request) -> Store:
     coordinates = {name for name in arrays if axes[name] == [name.rpartition("/")[2]]}
     openers = {name: partial(opened, name) for name in arrays}
     coordinates = coordinates if request.rules.decodes_as_xarray else set()
-    return Store(openers, check, axes.__getitem__, coordinates, {}, sorted(every.keys() - arrays.keys()), stored)
+    scalars, has_names = sorted(every.keys() - arrays.keys()), any(map(any, axes.values()))
+    return Store(openers, check, axes.__getitem__, coordinates, {}, scalars, stored, lambda: root.attrs, has_names)
 
 
 def _zarr_described(array: Any) -> Described:
@@ -311,7 +317,7 @@ def _zarr_described(array: Any) -> Described:
 # Both.
 
 
-def _check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> None:
+def check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> None:
     """Raise `UsageError` for arrays that cannot be samples, or unpack to too much for `path` and the bytes `behind` it.
 
     Strings, and the chunks that hold the same rows, are in memory together. All arrays may be copied to the cache.
@@ -330,7 +336,7 @@ def _check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> Non
     check_room(path, at_once - TIMES * behind)
 
 
-def _decoded(request: Request, name: str, rows: Rows, described: Described) -> Rows:
+def decoded(request: Request, name: str, rows: Rows, described: Described) -> Rows:
     """Return the rows with the values that their numbers stand for, and note what is in doubt."""
     today, small = described.coding(), math.prod(rows.shape) * rows.dtype.itemsize <= SMALL
     coding = today if request.rules.decodes_as_xarray else described.coding_as_released()

@@ -36,13 +36,15 @@ from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
+from mpitrain.data.loading.stores import Store
 from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
+from mpitrain.data.readers.named_axes import KIND_OF_SPACE, MOST_COLOURS, NamedAxes
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
-from mpitrain.data.readers.simulations.file_sets import coordinates_of
-from mpitrain.data.readers.simulations.joined_files import JoinedFiles
+from mpitrain.data.readers.simulations.axis_roles import names_of_axes
+from mpitrain.data.readers.simulations.file_sets import open_store
+from mpitrain.data.readers.simulations.joined_files import JoinedFiles, OneFile
 from mpitrain.data.readers.tables.cells import (
     CLASS_NAMES,
     FEW_CLASSES,
@@ -52,12 +54,13 @@ from mpitrain.data.readers.tables.cells import (
     is_missing,
     number_text,
 )
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, SampleKind, Stacked, bands, described, sides_of
-from mpitrain.data.samples.report import Coordinate, Grid
+from mpitrain.data.samples.report import Grid
 from mpitrain.data.samples.schema import Schema
-from mpitrain.data.wording import counted, find_name, listed, resolved
+from mpitrain.data.wording import counted, find_name, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder
 from mpitrain.tensor_files import open_safetensors
@@ -70,17 +73,15 @@ MASKS = ("masks", "mask")
 ANY_PART = re.compile("|".join(PARTS | MORE_PARTS), re.IGNORECASE)
 AT_AN_END = (r"(?P<before>)(?P<part>{})(?:_set)?[-_/.](?P<after>.+)", r"(?P<before>.+)[-_/.](?P<part>{})(?P<after>)")
 BETWEEN_GROUPS = r"(?P<before>.+/)(?P<part>{})/(?P<after>.+)"
-MOST_COLOURS = 4
 FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
 NO_LABEL = ("unknown", "unlabeled", "unlabelled")  # beside the words for a missing cell of a table
-
-Coordinates = Callable[[str, Sequence[str]], dict[str, Coordinate]]
-"""Returns the coordinates of the array of a name along some axes."""
 
 
 def read_npz(request: Request) -> Labelled:
     """Read a .npz archive."""
-    return _samples(request, Store(open_npz(request.path, request), partial(check_members, request.path)))
+    return _samples(
+        request, OneFile(request, Store(open_npz(request.path, request), partial(check_members, request.path)))
+    )
 
 
 def read_npy(request: Request) -> Labelled:
@@ -94,7 +95,8 @@ def read_npy(request: Request) -> Labelled:
         inside = (file for file in sorted(path.glob("*/[!.]*.npy")) if is_only_a_part(file.parent.name))
         named = {f"{file.parent.name}/{file.stem}": file for file in inside}
     used: list[str] = []
-    samples = _samples(request, Store({name: partial(open_npy, file) for name, file in named.items()}, used.extend))
+    store = Store({name: partial(open_npy, file) for name, file in named.items()}, used.extend)
+    samples = _samples(request, OneFile(request, store))
     assert samples.schema is not None
     used += [name for name in named if _split_name(request, name)[1] in samples.schema.targets]
     return replace(samples, report=samples.report._replace(files=tuple(named[name] for name in used)))
@@ -103,79 +105,123 @@ def read_npy(request: Request) -> Labelled:
 def read_safetensors(request: Request) -> Labelled:
     """Read a .safetensors file."""
     arrays = open_safetensors(request.path)
-    return _samples(request, Store({name: partial(arrays.__getitem__, name) for name in arrays}))
+    return _samples(request, OneFile(request, Store({name: partial(arrays.__getitem__, name) for name in arrays})))
 
 
-def read_hdf5(request: Request) -> Labelled:
-    """Read an HDF5 or NetCDF-4 file."""
-    return _samples(request, open_hdf5(request))
-
-
-def read_zarr(request: Request) -> Labelled:
-    """Read a Zarr folder."""
-    return _samples(request, open_zarr(request))
+def read_store(request: Request) -> Labelled:
+    """Read an HDF5 or NetCDF file, or a Zarr folder."""
+    return _samples(request, OneFile(request, open_store(request)))
 
 
 def read_files(request: Request) -> Labelled:
-    """Read the files of a folder or a pattern like one file that holds all their samples."""
+    """Read the files of a folder or a pattern, or a program's dataset, like one file that holds all their samples."""
     files = JoinedFiles(request)
-    return _samples(request, files.store, files.coordinates)
+    if request.dataset is None:
+        request.format = f"{counted(len(files.paths), 'file')} of arrays"
+    return _samples(request, files)
 
 
-def _samples(request: Request, store: Store, coordinates: Coordinates | None = None) -> Labelled:
+def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
+    store = files.store
     inputs, target, names = _chosen(request, store)
-    store.check([name for part in names for name in part.values()])
-    axes = {part[base]: tuple(store.axes(part[base])[1:]) for part in names for base in inputs}
-    order = _same_axes(request, axes)
-    if target is not None and request.rules.checks_task:
-        _same_axes(request, axes | {part[target]: tuple(store.axes(part[target])[1:]) for part in names})
+    store.check(chosen := [name for part in names for name in part.values()])
+    if isinstance(files, OneFile) and not files.has_samples_first(chosen):
+        return _samples(request, JoinedFiles(request))
     opened = [
         {base: without_times(request, name, store.arrays[name]()) for base, name in part.items()} for part in names
     ]
+    named = [_named_axes(request, files, part, rows, inputs) for part, rows in zip(names, opened, strict=True)]
+    space = named[0] and named[0].space(KINDS.get(inputs[0].rpartition("/")[2].lower()))
+    space = space if all(named) else None
+    order = tuple(store.axes(names[0][inputs[0]])[1:])
+    if space is None:
+        axes = {part[base]: tuple(store.axes(part[base])[1:]) for part in names for base in inputs}
+        order = _same_axes(request, axes)
+        if target is not None and request.rules.checks_task:
+            _same_axes(request, axes | {part[target]: tuple(store.axes(part[target])[1:]) for part in names})
+    else:
+        request.variant = [request.variant, space, request.schema and repr(request.schema.field_axes)]
     parts: list[Part] = []
-    kind = None
-    for part, rows in zip(names, opened, strict=True):
+    kind = None if space is None else request.schema.kind if request.schema else KIND_OF_SPACE[len(space)]
+    for part, rows, own in zip(names, opened, named, strict=True):
         first = rows[inputs[0]]
         for base, other in rows.items():
             if not other.shape or len(other) != len(first):
                 found = f"{len(other)} of them" if other.shape else "one number"
                 expected = f"{len(first)}, as many as {part[inputs[0]]}" if first.shape else "a row for each sample"
                 raise UsageError(f"{request.path}: {part[base]}: {found}, expected {expected}")
-        joined = _joined(request, {part[base]: _fit_to_shuffle(request, part[base], rows[base]) for base in inputs})
-        stacked, wanted = len(inputs) > 1, () if target is None else rows[target].shape[1:]
-        kind = kind or _kind(request, part[inputs[0]], inputs[0], joined, stacked, wanted)
-        shaped = _with_axes(request, part[inputs[0]], inputs[0], joined, stacked, kind)
+        arrays = {base: _fit_to_shuffle(request, part[base], rows[base]) for base in inputs}
+        if own and space is not None:
+            shaped = _joined(
+                request, {part[base]: own.arranged(base, arrays[base], space) for base in inputs}, 1 + len(space)
+            )
+            rows |= {} if target is None else {target: own.arranged(target, rows[target], space)}
+        else:
+            joined = _joined(request, {part[base]: arrays[base] for base in inputs})
+            stacked, wanted = len(inputs) > 1, () if target is None else rows[target].shape[1:]
+            kind = kind or _kind(request, part[inputs[0]], inputs[0], joined, stacked, wanted)
+            shaped = _with_axes(request, part[inputs[0]], inputs[0], joined, stacked, kind)
         parts.append(Part(shaped, None))
         if shaped.shape[1:] != (expected_shape := parts[0].inputs.shape[1:]):
             raise UsageError(
                 f"{request.path}: {part[inputs[0]]} of shape {shaped.shape}, expected {(-1, *expected_shape)}"
             )
     assert kind is not None
-    schema = Schema(kind=kind, inputs=tuple(inputs), axes=order)
+    name, sides = names[0][inputs[0]], parts[0].inputs.shape[1:-1]
+    if space is None:
+        after_channels = opened[0][inputs[0]].shape[1 : 1 + len(sides)] != sides
+        of_space = list(store.axes(name)[1 + after_channels :][: len(sides)])
+    else:
+        of_space = [axis.name for axis in space]
+    roles = None
+    if request.schema is None and files.labels(name) is not None:
+        has_roles = named[0] and (all(store.axes(name)) or request.options.axes) and request.preprocessing is None
+        roles = named[0].described(of_space) if named[0] and has_roles else FieldAxes()
+    schema, has_gaps = (
+        Schema(kind=kind, inputs=tuple(inputs), axes=order if all(order) else (), field_axes=roles),
+        False,
+    )
     if target is not None:
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
-        parts, classes, per_position = _with_targets(request, target, by_name, parts)
+        parts, classes, per_position, has_gaps = _with_targets(request, target, by_name, parts)
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
     if len(parts[0].inputs.shape) == 5 and not (request.schema or schema).per_position:
         raise UsageError(
             f"{request.path}: {inputs[0]}: 5 dimensions, expected 3 or 4 for images; volumes need a field as target"
         )
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
-    samples = assemble(request, Found(schema, parts, identity, recorded=True))
-    if request.purpose != "predict" or len(parts) > 1:
+    samples = assemble(request, Found(schema, parts, identity, recorded=True, has_gaps=has_gaps))
+    if request.schema is None or request.purpose != "predict":
         return samples
-    name, sides = names[0][inputs[0]], samples.shape[:-1] if samples.per_position else ()
-    grid = partial(_grid, store, coordinates or partial(coordinates_of, store), name, opened[0][inputs[0]].shape, sides)
-    return replace(samples, report=samples.report._replace(grid=grid))
+    turned = [1 + of_space.index(axis) for axis in named[0].turned(space)] if named[0] and space else []
+    axes_named = store.axes(name)
+    has_grid = len(parts) == 1 and axes_named and all(axes_named) and len(set(axes_named)) == len(axes_named)
+    predicted = "".join(request.schema.targets[:1])
+    grid = (
+        partial(files.grid, name, of_space if samples.per_position else (), predicted)
+        if has_grid
+        else partial(Grid, ())
+    )
+    return replace(samples, report=samples.report._replace(grid=grid, turned=tuple(turned)))
 
 
-def _grid(store: Store, coordinates: Coordinates, name: str, shape: tuple[int, ...], sides: tuple[int, ...]) -> Grid:
-    """Return the axes of the samples and of these `sides` as the input `name` of this `shape` has them, if it does."""
-    axes, first = store.axes(name), 1 if shape[1 : 1 + len(sides)] == sides else 2
-    if not axes or not all(axes) or len(set(axes)) < len(axes):
-        return Grid(())
-    axes = [axes[0], *axes[first : first + len(sides)]]
-    return Grid(axes, coordinates(name, axes))
+def _named_axes(
+    request: Request, files: OneFile | JoinedFiles, part: dict[str, str], rows: dict[str, Rows], inputs: list[str]
+) -> NamedAxes | None:
+    """Return the axes of the arrays of one part; None unless the inputs' have names, or roles by their numbers."""
+    labels, sides = files.labels(part[inputs[0]]), {}
+    if labels is None:
+        return None
+    for base, name in part.items():
+        axes = list(files.store.axes(name) or [""] * len(rows[base].shape))
+        numbered = [axis for axis in names_of_axes([""] * (len(axes) + len(labels[1]) - 1)) if axis not in labels[1]]
+        sides[base] = dict(zip(axes[1:] if all(axes[1:]) else numbered, rows[base].shape[1:], strict=False))
+        is_known = (
+            all(axes) or request.options.axes or (request.schema and (request.schema.field_axes or FieldAxes()).axes)
+        )
+        if len(sides[base]) != len(axes) - 1 or (base in inputs and not is_known):
+            return None
+    return NamedAxes(request, *labels, sides, inputs)
 
 
 # Which arrays are used.
@@ -219,6 +265,8 @@ def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list
             f"copy it; to predict it at a later step, add --lead 1"
         )
     inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, objects, True)
+    if schema is not None and len(inputs) == len(schema.inputs):
+        inputs = in_order_of(schema.inputs, inputs)
     if len(target) > 1:
         raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
     wanted = [*inputs, *target] if labelled else inputs
@@ -305,15 +353,18 @@ def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
     return request.prepared(["rows first", name], lambda draft: draft.copy(*copy)).arrays["rows"]
 
 
-def _joined(request: Request, arrays: dict[str, Rows]) -> Rows:
-    """Return the one array; or several as the channels of one, in the cache."""
+def _joined(request: Request, arrays: dict[str, Rows], axes: int | None = None) -> Rows:
+    """Return the one array; or several as the channels of one, in the cache. They share their first `axes`, or all."""
     (first, rows), *others = arrays.items()
     if not others:
         return rows
     for name, other in others:
-        if other.shape != rows.shape:
+        if other.shape[:axes] != rows.shape[:axes]:
             raise UsageError(f"{request.path}: {name} of shape {other.shape}, expected {rows.shape} like {first}")
-    copy = ("rows", "joining the arrays", Stacked(list(arrays.values())), *chunk_sides(rows))
+    stacked = Stacked(list(arrays.values()), axes)
+    if request.dataset is not None:
+        return stacked
+    copy = ("rows", "joining the arrays", stacked, *chunk_sides(rows))
     return request.prepared(["joined", list(arrays)], lambda draft: draft.copy(*copy)).arrays["rows"]
 
 
@@ -383,9 +434,9 @@ def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
 
 def _with_targets(
     request: Request, base: str, arrays: dict[str, Rows], parts: list[Part]
-) -> tuple[list[Part], tuple[str, ...], bool]:
-    """Return the parts with their targets, the names of the classes (none for numbers), and whether there is a target
-    for each position. `arrays` has the targets of each part."""
+) -> tuple[list[Part], tuple[str, ...], bool, bool]:
+    """Return the parts with their targets, the names of the classes (none for numbers), whether there is a target for
+    each position, and whether some of those numbers may be missing. `arrays` has the targets of each part."""
     (first_name, first), *others = arrays.items()
     for name, rows in others:
         if rows.shape[1:] != first.shape[1:]:
@@ -396,10 +447,23 @@ def _with_targets(
     view, shift = _values_last(request, base, first_name, first, parts[0].inputs.shape[1:-1])
     per_position = shift is not None
     parts = [part._replace(targets=rows) for part, rows in zip(parts, arrays.values(), strict=True)]
+    if request.dataset is not None and per_position and _are_numbers(request, base, first):  # so they stay unread
+        lazy = [
+            part._replace(targets=Converted(rows, view, shift))
+            for part, rows in zip(parts, arrays.values(), strict=True)
+        ]
+        return lazy, (), True, True
     labelled = _labelled(request, dict(zip(arrays, parts, strict=True)), per_position)
     arrays = {name: part.targets for name, part in labelled.items() if part.targets is not None}
-    targets, classes = _targets(request, base, arrays, view, shift)
-    return [Part(part.inputs, own) for part, own in zip(labelled.values(), targets, strict=True)], classes, per_position
+    targets, classes, has_gaps = _targets(request, base, arrays, view, shift)
+    parts = [Part(part.inputs, own) for part, own in zip(labelled.values(), targets, strict=True)]
+    return parts, classes, per_position, has_gaps
+
+
+def _are_numbers(request: Request, base: str, rows: Rows) -> bool:
+    """Return whether an option, a name or the first values show that targets are no classes."""
+    wanted = _wanted_as_classes(request, base)
+    return wanted is False or (wanted is None and _has_fractions(np.asarray(rows[:1])))
 
 
 def _labelled(request: Request, parts: dict[str, Part], per_position: bool) -> dict[str, Part]:
@@ -476,22 +540,22 @@ def _is_one_hot_array(rows: Rows) -> bool:
 
 def _targets(
     request: Request, base: str, arrays: dict[str, Rows], view: Callable[[Any], np.ndarray], shift: int | None
-) -> tuple[list[Rows], tuple[str, ...]]:
-    """Return the targets of each part, and the names of the classes; none for numbers. `view` gives their shape."""
+) -> tuple[list[Rows], tuple[str, ...], bool]:
+    """Return the targets of each part in the shape of `view`, their classes if any, and if numbers are missing."""
     first, per_position = next(iter(arrays.values())), shift is not None
     viewed: dict[str, Rows] = {name: Converted(rows, view, shift) for name, rows in arrays.items()}
-    classes = request.once(lambda: _classes(request, base, viewed, described(first)), "reading the targets")
+    classes, has_gaps = request.once(lambda: _classes(request, base, viewed, described(first)), "reading the targets")
     if classes is None:
         kept = [
             view(rows) if per_position and _reads_fast(rows) else _kept(request, name, Converted(rows, view, shift))
             for name, rows in arrays.items()
         ]
-        return kept, ()
+        return kept, (), has_gaps
     numbers = {name: number for number, name in enumerate(classes)}
     dtype = np.min_scalar_type(-len(classes)) if per_position else np.dtype(np.int32)  # masks are large
     encode = partial(_class_numbers, numbers, dtype)
     kept = [_kept(request, name, Converted(rows, encode, shift=0), classes) for name, rows in viewed.items()]
-    return kept, tuple(classes)
+    return kept, tuple(classes), False
 
 
 def _values_last(
@@ -566,15 +630,17 @@ def _class_numbers(numbers: dict[str, int], dtype: np.dtype[Any], labels: np.nda
     return np.array([numbers.get(name, IGNORED) for name in names], dtype)[places].reshape(labels.shape[:-1])
 
 
-def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) -> list[str] | None:
-    """Check targets (n, ..., values), and return the names of their classes in order; None if they are numbers to
-    predict. `stored` describes them as the file has them."""
+def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) -> tuple[list[str] | None, bool]:
+    """Check targets (n, ..., values). Return their classes in order, or None for numbers; and whether some are NaN.
+
+    `stored` describes them as the file has them.
+    """
     first = next(iter(arrays.values()))
     strings, width, per_position = first.dtype.kind in "SUOT", first.shape[-1], len(first.shape) > 2
     wanted = _wanted_as_classes(request, base) if not strings else True
     names: set[str] = set()
-    one_hot, trained = width > 1, None
-    has_gaps = per_position and width == 1 and request.rules.decodes_as_xarray  # which classes may have
+    one_hot, trained, has_nan = width > 1, None, False
+    has_gaps = per_position and request.rules.decodes_as_xarray
     for name, rows in arrays.items():
         for start, block in _blocks(rows):
             if (
@@ -583,7 +649,8 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
             ):
                 raise UsageError(f"{request.path}: {name}: damaged strings, expected Unicode; copy the file again")
             if not strings:
-                _check_finite(request.path, name, start, block, has_gaps and wanted is not False)
+                _check_finite(request.path, name, start, block, has_gaps)
+                has_nan = has_nan or (block.dtype.kind == "f" and bool(np.isnan(block.min())))
             if width > 1:
                 one_hot = one_hot and _is_one_hot(block)
             elif wanted is not False and len(names) <= MOST_CLASSES:
@@ -602,10 +669,9 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
             taken, other = ("classes", "--numbers") if wanted else ("numbers", "--categories")
             request.note(f"{base} is taken for {taken} to predict; {other} {base} changes that")
     if not wanted:
-        for name, rows in arrays.items() if gaps else ():
-            for start, block in _blocks(rows):
-                _check_finite(request.path, name, start, block)
-        return None
+        if has_nan:
+            request.note(f"{base} is missing in some cells, which do not count for the loss and the score")
+        return None, has_nan
     if per_position and request.rules.checks_task:
         known = request.schema.classes if request.schema else trained or ()
         gaps |= set(_marks(names - {str(IGNORED)}, lambda: set(known) - {str(IGNORED)}))
@@ -632,11 +698,11 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
         request.note(f"the label {IGNORED} in {base} does not count for the loss and the score")
     if one_hot:
         known = request.schema.classes if request.schema else ()
-        return list(known) if len(known) == width else [str(number) for number in range(width)]
+        return (list(known) if len(known) == width else [str(number) for number in range(width)]), False
     from_zero = whole and not strings and not request.rules.numbers_present_classes
     if from_zero and all(0 <= int(name) < MOST_CLASSES for name in names):
-        return [str(number) for number in range(max(map(int, names)) + 1)]
-    return in_order(names)
+        return [str(number) for number in range(max(map(int, names)) + 1)], False
+    return in_order(names), False
 
 
 def _wanted_as_classes(request: Request, base: str) -> bool | None:
@@ -658,5 +724,7 @@ def _check_finite(path: Path, name: str, start: int, block: np.ndarray, but_nan:
     wrong = (np.isinf(numbers) if but_nan else ~np.isfinite(numbers)).any(axis=1)
     if wrong.any():
         place = start + int(wrong.argmax())
-        remedy = "; fill the gaps, as xarray's fillna does" * bool(block.ndim > 2 and np.isnan(numbers).any())
+        remedy = "; fill the gaps, as xarray's fillna does" * bool(
+            block.ndim > 2 and not but_nan and np.isnan(numbers).any()
+        )
         raise UsageError(f"{path}: {name}: the target of sample {place} is not a finite number, expected one{remedy}")

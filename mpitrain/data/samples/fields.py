@@ -11,6 +11,7 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import SampleKind
+from mpitrain.data.samples.scaling import Scaling
 
 
 @dataclass(frozen=True, eq=False)
@@ -18,7 +19,7 @@ class Forecasts(Labelled):
     """Fields of 1, 2 or 3 dimensions, with later fields as their targets; `schema.forecast` has the layout.
 
     Missing inputs become 0, the mean. Unless the targets are known to be `complete`, a batch has a `target_mask` of
-    their shape, which is False where they are missing.
+    their shape. It is False where they are missing, and where their input is: persistence has no forecast there.
     """
 
     _: KW_ONLY
@@ -28,6 +29,12 @@ class Forecasts(Labelled):
     def kind(self) -> SampleKind:  # type: ignore[override]
         """Return "series" for fields of one dimension, else "images"."""
         return "series" if len(self.shape) == 2 else "images"
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Return the shape of the inputs of one step. Those of a rollout go on with its later forcings."""
+        assert self.schema is not None and self.schema.forecast is not None
+        return (*self.train_inputs.shape[1:-1], len(self.schema.forecast.channels))
 
     @property
     def axes(self) -> tuple[str, ...]:  # type: ignore[override]
@@ -45,5 +52,6 @@ class Forecasts(Labelled):
     def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
         assert self.schema is not None
         scales = Statistics(np.array(self.schema.target_mean), np.array(self.schema.target_deviation))
-        pair = self.statistics.normalised(rows, gaps=True), scales.normalised(targets, gaps=True)
-        return pair if self.complete else Batch(*pair, target_mask=~np.isnan(targets))
+        inputs = Scaling(self.statistics, None, len(self.shape), self.schema).inputs(rows)
+        pair = inputs, scales.normalised(targets, gaps=True)
+        return pair if self.complete else Batch(*pair, target_mask=self.schema._masked(rows, ~np.isnan(targets), False))

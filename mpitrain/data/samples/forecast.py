@@ -6,16 +6,21 @@
     targets    (samples, *space, targets), or (samples, *space, rollout, targets) for a rollout of more than 1
 
 A variable has one mean and one deviation, as an input and as a target. So an output can be the next input as it is.
+A forcing is a varying input that is no target. For a rollout, the inputs go on with the forcings at each later step.
 """
 
+import re
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 
+NOT_QUITE_ZERO = 2.0**-24
+"""Stands for a normalised input of 0 where 0 means missing. It is the smallest number that float16 has."""
+
 
 class Variable(NamedTuple):
-    """A variable of a simulation. Its `unit` is empty if the file names none."""
+    """A variable of a simulation, or one entry of its channel axes. Its `unit` is empty if the file names none."""
 
     name: str
     unit: str = ""
@@ -41,6 +46,9 @@ class Forecast:
         step: The time between two steps of the data.
         step_unit: Its unit, such as "hours". It is "steps" if the data have no times, and empty if these have no unit.
         rises: For each axis of space that has a coordinate, whether that rises.
+        months: The calendar months of a step; 0 if it has one length, or if that was not stored.
+        changes: For each target, the root mean square of its normalised change in one prediction. Empty up to 0.5.0.
+        keeps_missing: A cell that is missing in the newest input is missing in all later inputs of a rollout.
     """
 
     lead: int
@@ -52,6 +60,9 @@ class Forecast:
     step: float = 1.0
     step_unit: str = "steps"
     rises: dict[str, bool] = field(default_factory=dict, hash=False)
+    months: int = 0
+    changes: tuple[float, ...] = ()
+    keeps_missing: bool = False
 
     @property
     def channels(self) -> tuple[Variable, ...]:
@@ -64,14 +75,22 @@ class Forecast:
         first = (self.history - 1) * len(self.varying)
         return tuple(first + self.varying.index(one) if one in self.varying else None for one in self.targets)
 
-    def masked(self, inputs: Any, outputs: Any) -> Any:
-        """Return the `outputs` for some raw `inputs`, with NaN where the newest input of a target is missing.
+    @property
+    def forcings(self) -> tuple[Variable, ...]:
+        """The varying inputs that are not predicted."""
+        return tuple(one for one in self.varying if one not in self.targets)
 
-        The loss has never counted such places as land, so that the outputs there mean nothing.
-        """
-        is_input = np.array([channel is not None for channel in self.newest])
-        missing = np.isnan(inputs[..., [channel or 0 for channel in self.newest]]) & is_input
-        return np.where(missing[..., np.newaxis, :] if outputs.ndim > inputs.ndim else missing, np.nan, outputs)
+    @property
+    def rollout_channels(self) -> list[int]:
+        """For each channel of the inputs of a whole rollout, the channel of one step's inputs with that variable."""
+        later = [self.varying.index(one) for one in self.forcings]
+        return [*range(len(self.channels)), *later * (self.rollout - 1)]
+
+    def marked(self, raw: Any, normalised: Any) -> Any:
+        """Return `normalised` inputs that are 0 only where the `raw` ones are missing, if a rollout needs to know."""
+        if not self.keeps_missing or self.rollout == 1:
+            return normalised
+        return np.where((normalised == 0) & ~np.isnan(raw), np.float32(NOT_QUITE_ZERO), normalised)
 
     def lead_time(self, predictions: int = 1) -> str:
         """Return how far ahead so many predictions in a row reach, such as "12 hours"."""
@@ -84,7 +103,13 @@ class Forecast:
     @classmethod
     def from_dict(cls, content: dict[str, Any]) -> "Forecast":
         """Return the forecast of `content`, which is `to_dict` after a way through JSON."""
-        fields = dict(content)
+        fields: dict[str, Any] = dict(content, changes=tuple(content.get("changes", ())))
+        fields["step_unit"] = _without_brackets(content.get("step_unit", cls.step_unit))
         for key in ("varying", "constants", "targets"):
-            fields[key] = tuple(Variable(*one) for one in content[key])
+            fields[key] = tuple(Variable(name, _without_brackets(unit)) for name, unit in content[key])
         return cls(**fields)
+
+
+def _without_brackets(unit: str) -> str:
+    """Return a stored unit as the file has it. 0.5.0 stored one of NetCDF's type `string` as the text of a list."""
+    return re.sub(r"^\['|'\]$", "", unit)

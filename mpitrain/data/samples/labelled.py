@@ -43,7 +43,7 @@ class Labelled:
     own_order: Callable[[int, int, int], Order] | None = None  # from global batch, seed and epoch
     normalisation: Statistics | None = None
     from_path: bool = False  # not by a name: a long order is computed, and NaN is missing in images, too
-    unlabelled: bool = False  # some labels are IGNORED; in NumPy's arrays that is found out
+    unlabelled: bool = False  # some labels are IGNORED, which is found out in NumPy's arrays; or some numbers are NaN
 
     kind: ClassVar[SampleKind]
     gaps: ClassVar[bool] = True  # inputs may be NaN
@@ -63,7 +63,7 @@ class Labelled:
                 )
             if len(inputs) != len(targets):
                 raise UsageError(f"{self.name}: {len(inputs)} inputs {part}, but {len(targets)} targets")
-            if isinstance(targets, np.ndarray) and targets.dtype.kind == "f":
+            if isinstance(targets, np.ndarray) and targets.dtype.kind == "f" and not self._has_missing_numbers:
                 self._check_finite(part, targets)
             if self.classes is not None and isinstance(targets, np.ndarray) and len(targets):
                 self._check_labels(part, targets, self.classes)
@@ -114,13 +114,20 @@ class Labelled:
         return tuple(targets.shape[1:] if self.classes is not None else targets.shape[1:-1])
 
     @property
+    def _has_missing_numbers(self) -> bool:
+        """Whether some regression targets of fields may be NaN, so that batches have a `target_mask`."""
+        return self.unlabelled and self.classes is None and self.per_position
+
+    @property
     def per_position(self) -> bool:
         """Return True if a sample has a target for each pixel or step, and not only one."""
         return bool(self._positions(self.train_targets))
 
     @cached_property
     def predictions(self) -> int | None:
-        """Return the number of predictions for one sample; None if some labels are `IGNORED`, so that it varies."""
+        """Return the number of predictions for one sample; None if some targets are missing, so that it varies."""
+        if self._has_missing_numbers:
+            return None
         if self.per_position and self.classes is not None:
             arrays = [targets for targets in (self.train_targets, self.test_targets) if isinstance(targets, np.ndarray)]
             if self.unlabelled or any(labels.dtype.kind == "i" and labels.min(initial=0) < 0 for labels in arrays):
@@ -208,7 +215,11 @@ class Labelled:
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
     def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
-        return self.statistics.normalised(rows, self.gaps or self.from_path), targets
+        inputs = self.statistics.normalised(rows, self.gaps or self.from_path)
+        if not self._has_missing_numbers:
+            return inputs, targets
+        counted = ~np.isnan(targets)
+        return Batch(inputs, np.where(counted, targets, np.float32(0)), target_mask=counted)
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         if self.classes is None:
@@ -238,7 +249,7 @@ class Images(Labelled):
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
-        unlabelled: some labels are `IGNORED`. It is needed only for labels that are no NumPy arrays.
+        unlabelled: some labels are `IGNORED` (needed only if they are no NumPy arrays), or some target fields have NaN.
         augment: crop and flip the images in training, and with them targets for each pixel.
 
     Raises:
@@ -313,7 +324,7 @@ class Series(Labelled):
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
-        unlabelled: some labels are `IGNORED`. It is needed only for labels that are no NumPy arrays.
+        unlabelled: some labels are `IGNORED` (needed only if they are no NumPy arrays), or some target fields have NaN.
 
     Raises:
         UsageError: the arrays cannot be trained on.

@@ -5,7 +5,7 @@ through a file of which it needs a share. Every rank finds the same numbers. Val
 count.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -129,6 +129,21 @@ def parts_of(rows: Rows) -> Iterator[np.ndarray]:
     for band in bands(rows):
         for start in range(0, few, step):
             yield band[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
+
+
+def missing_together(rows: Rows, inputs: int, candidates: Sequence[int]) -> list[int | None]:
+    """Return for each target one of the `candidates` among the inputs without which it is never there, or None.
+
+    The channels of the `rows` are so many `inputs`, and then the targets. Of several, it is the one most often missing.
+    """
+    gaps = np.zeros(len(candidates))
+    is_there = np.zeros((len(candidates), rows.shape[-1] - inputs), bool)
+    for part in parts_of(rows):
+        missing = np.isnan(part[:, candidates])
+        gaps += missing.sum(axis=0)
+        is_there |= missing.T.astype(np.float32) @ np.isfinite(part[:, inputs:]).astype(np.float32) > 0
+    worth = np.where(is_there, 0, gaps[:, np.newaxis])
+    return [candidates[int(own.argmax())] if own.any() else None for own in worth.T]
 
 
 def _of_bytes(rows: Rows) -> Statistics:

@@ -257,11 +257,12 @@ class Picked:
 
 
 class Stacked:
-    """Several arrays of one shape as the channels of one."""
+    """Several arrays as the channels of one. They have the same first `axes`, by default all; the rest are channels."""
 
-    def __init__(self, arrays: Sequence[Rows]):
-        self.arrays = arrays
-        self.shape = (*arrays[0].shape, len(arrays))
+    def __init__(self, arrays: Sequence[Rows], axes: int | None = None):
+        self.arrays, self.axes = arrays, axes or len(arrays[0].shape)
+        self._widths = [math.prod(array.shape[self.axes :]) for array in arrays]
+        self.shape = (*arrays[0].shape[: self.axes], sum(self._widths))
         self.dtype = np.result_type(*{np.dtype(array.dtype) for array in arrays})
         self.in_files = any(map(in_files, arrays))
 
@@ -269,11 +270,12 @@ class Stacked:
         return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
-        return np.stack([array[indices] for array in self.arrays], axis=-1)
+        parts = zip((np.asarray(array[indices]) for array in self.arrays), self._widths, strict=True)
+        return np.concatenate([part.reshape(*part.shape[: self.axes], width) for part, width in parts], axis=-1)
 
     def window(self, axis: int, part: range) -> Rows:
         """Return the rows with only this part of an axis of space."""
-        return Stacked([window_of(array, axis, part) for array in self.arrays])
+        return Stacked([window_of(array, axis, part) for array in self.arrays], self.axes)
 
 
 def window_of(rows: Rows, axis: int, part: range) -> Rows:

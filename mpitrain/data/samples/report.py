@@ -6,6 +6,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+PREDICTED_BY = "mpitrain_prediction"
+"""The attribute of a NetCDF file that `predict` has written. Readers of many files pass over such a file."""
+
 
 class Keys(NamedTuple):
     """What tells samples apart in the output of `predict`: names of columns, and a function that yields their rows."""
@@ -19,14 +22,36 @@ class Coordinate(NamedTuple):
 
     axes: Sequence[str]
     values: np.ndarray
-    attributes: Mapping[str, str] = {}
+    attributes: Mapping[str, Any] = {}
+
+
+class OutputArray(NamedTuple):
+    """An array of predictions: its name, its attributes, and its channel axes, which may stand `before_space`."""
+
+    name: str
+    attributes: Mapping[str, Any] = {}
+    channels: Mapping[str, int] = {}
+    before_space: bool = False
 
 
 class Grid(NamedTuple):
-    """Where predictions are: the names of the axes of the samples, of a rollout if any, and of space."""
+    """Where predictions are.
+
+    Attributes:
+        axes: The names of the axes of the samples, of a rollout if any, and of space.
+        coordinates: What labels them.
+        others: Arrays that the coordinates or the predictions refer to, such as bounds or a projection.
+        arrays: For a forecast, the arrays that hold its targets, in order.
+        shared: The attributes that all predictions get.
+        attributes: Those of the file.
+    """
 
     axes: Sequence[str]
     coordinates: Mapping[str, Coordinate] = {}
+    others: Mapping[str, Coordinate] = {}
+    arrays: Sequence[OutputArray] = ()
+    shared: Mapping[str, Any] = {}
+    attributes: Mapping[str, Any] = {}
 
 
 class Report(NamedTuple):
@@ -40,6 +65,7 @@ class Report(NamedTuple):
     grid: Callable[[], Grid] | None = None  # reads the coordinates of the held-out samples, for `predict`
     reader: str = ""  # its key in `catalogue.FORMATS`
     files: tuple[Path, ...] = ()  # those that hold the samples, if the reader has chosen them by name
+    turned: tuple[int, ...] = ()  # the axes of the samples that run the other way in the files
 
 
 class Predictions(NamedTuple):

@@ -37,22 +37,30 @@ class Scaling(NamedTuple):
         return None if self.schema is None else self.schema.forecast
 
     def masked(self, raw: Any, outputs: Any) -> Any:
-        """Return the outputs for some `raw` inputs; if they are the fields of a forecast, as its `masked` does."""
-        if self.forecast is None or getattr(outputs, "shape", ())[-1:] != (len(self.forecast.targets),):
+        """Return the outputs for some `raw` inputs; if they are fields, with NaN where nothing is predicted."""
+        if self.schema is None or getattr(outputs, "shape", ())[-1:] != (len(self.schema._missing_with),):
             return outputs
-        return self.forecast.masked(raw, outputs)
+        return self.schema._masked(raw, outputs) if not isinstance(raw, tuple) else outputs
+
+    def for_channels(self, channels: int) -> Statistics:
+        """Return the statistics of inputs with so many channels: those of one step, or of a rollout with forcings."""
+        assert self.of_inputs is not None
+        if self.forecast is None or channels != len(places := self.forecast.rollout_channels):
+            return self.of_inputs
+        return Statistics(self.of_inputs.mean[places], self.of_inputs.deviation[places])
 
     def inputs(self, raw: Any) -> Any:
         """Return a batch as the network got it in training. NaN is missing, and becomes the mean."""
         if self.of_inputs is None or isinstance(raw, tuple):
             return raw
-        channels = len(self.of_inputs.mean)
-        if raw.ndim != 1 + self.axes or raw.shape[-1] != channels:
+        statistics = self.for_channels(raw.shape[-1])
+        if raw.ndim != 1 + self.axes or raw.shape[-1] != len(statistics.mean):
             raise UsageError(
                 f"predict: inputs of shape {raw.shape[1:]} for each sample, expected {self.axes} "
-                f"ax{'i' if self.axes == 1 else 'e'}s with {channels} on the last, as in training"
+                f"ax{'i' if self.axes == 1 else 'e'}s with {len(statistics.mean)} on the last, as in training"
             )
-        return self.of_inputs.normalised(raw, gaps=True)
+        normalised = statistics.normalised(raw, gaps=True)
+        return normalised if self.forecast is None else self.forecast.marked(raw, normalised)
 
     def outputs(self, scaled: Any) -> Any:
         """Return outputs or targets of the network in the unit of the data.

@@ -5,10 +5,13 @@ a class or an id has the same number for the network in every file.
 """
 
 import json
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
+
 from mpitrain.data.editions import EDITION
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import Form, SampleKind
@@ -63,6 +66,8 @@ class Schema:
         roles: for each column or key of the data, whether it is an input, a target or unused, and why.
         options: those that the reader was given, each as "name=value"; None if they were not stored.
         forecast: the variables with their units, and the steps, of data that were read with `lead`; None for others.
+        field_axes: the role of each axis of arrays. None: they are read as in 0.5.0, by their names and places.
+        missing_with: for each target of a field, a channel of the inputs without which it was never there, or None.
     """
 
     kind: SampleKind
@@ -91,6 +96,29 @@ class Schema:
     roles: tuple[Role, ...] = ()
     options: tuple[str, ...] | None = field(default=None, compare=False)
     forecast: Forecast | None = None
+    field_axes: FieldAxes | None = None
+    missing_with: tuple[int | None, ...] = ()
+
+    @property
+    def _missing_with(self) -> tuple[int | None, ...]:
+        """For each target, the channel of the inputs without which it is not predicted; empty if there is none."""
+        channels = self.missing_with or (self.forecast.newest if self.forecast else ())
+        return channels if any(channel is not None for channel in channels) else ()
+
+    def _masked(self, inputs: Any, outputs: Any, fill: Any = np.nan) -> Any:
+        """Return the `outputs` for some raw `inputs`, with `fill` in the cells that are not predicted, such as land."""
+        if not (channels := self._missing_with):
+            return outputs
+        has_input = np.array([channel is not None for channel in channels])
+        missing = np.isnan(inputs[..., [channel or 0 for channel in channels]]) & has_input
+        return np.where(missing[..., np.newaxis, :] if outputs.ndim > inputs.ndim else missing, fill, outputs)
+
+    @property
+    def _target_names(self) -> tuple[str, ...]:
+        """The names of the targets; of an array with channel axes, those of its entries."""
+        if self.field_axes is None or self.forecast is not None:
+            return self.targets
+        return tuple(entry for name in self.targets for entry in self.field_axes.entries(name))
 
     @property
     def _task(self) -> DataTask | None:
@@ -134,6 +162,8 @@ class Schema:
             content["preprocessing"] = self.preprocessing.to_dict()
         if self.forecast is not None:
             content["forecast"] = self.forecast.to_dict()
+        if self.field_axes is not None:
+            content["field_axes"] = asdict(self.field_axes)
         return json.dumps(content | {"edition": self.edition}) + "\n"
 
     @classmethod
@@ -146,6 +176,8 @@ class Schema:
             content["preprocessing"] = Preprocessing.from_dict(dict(content["preprocessing"]))
         if "forecast" in content:
             content["forecast"] = Forecast.from_dict(content["forecast"])
+        if "field_axes" in content:
+            content["field_axes"] = FieldAxes.from_dict(content["field_axes"])
         content.setdefault("edition", 1 if content.pop("old_rules", False) else 2)  # before format 9
         return cls(**content)
 

@@ -127,6 +127,13 @@ class FileOptions:
         "Predictions in a row, each from the one before. Default: 1, or as in the run that is used.",
         POSITIVE,
     )
+    axes: str | None = option(
+        COLUMNS,
+        None,
+        "Roles of the axes of fields, such as level=channel,step=time: time, space, member or channel. Default: by "
+        "their coordinates.",
+        UTF8,
+    )
     separator: str | None = option(
         FILES, None, 'What stands between the cells of a CSV file, such as ";", tab or space.'
     )

@@ -223,5 +223,6 @@ def _describe_data(place: DataPlace, sample: str, schema: Schema | None) -> str:
 
 def _column_names(schema: Schema, role: str) -> list[str]:
     if schema.forecast is not None:
-        return [one.name for one in (schema.forecast.channels if role == "inputs" else schema.forecast.targets)]
+        inputs = [schema.forecast.channels[channel] for channel in schema.forecast.rollout_channels]
+        return [one.name for one in (inputs if role == "inputs" else schema.forecast.targets)]
     return list(([one.name for one in schema.columns] or schema.inputs) if role == "inputs" else schema.targets)

@@ -1,8 +1,14 @@
-"""Many files of arrays with a time axis, from their paths to samples.
+"""Files of fields, from their paths to samples.
 
-file_sets.py      what each file holds, and the steps of a variable in all of them, read lazily
+file_sets.py      which files there are, what each holds, and how one is opened
+labels.py         what xarray finds of a variable: its coordinates, and what they say of its axes
+survey.py         that, of all files, in the cache
+axis_roles.py     which axes are time, space, members and channels; how they meet those of a run
+tiles.py          files that are pieces of one field, along any coordinate
 timeline.py       which steps are one simulation, and where its gaps are; calendars.py converts their times
-variables.py      which axes are time, ensemble and space; all variables on one grid
-forecasts.py      with --lead: windows over the steps, the hold-out, the statistics
+steps.py          the steps of a variable in all files as rows, read lazily
+variables.py      all variables on one grid
+forecasts.py      with --lead: windows over the steps and the hold-out; scales.py measures them
 joined_files.py   without it: the files as one store of samples
+output_labels.py  the coordinates and attributes that predictions get; forecast_labels.py adds the dates
 """

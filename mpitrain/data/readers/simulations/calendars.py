@@ -1,14 +1,20 @@
 """The units of a time coordinate, such as "hours since 1979-01-01", in the calendars of the CF conventions (4.4).
 
-Times stay numbers. Two files are compared by converting the numbers of one to the units of the other.
+Times stay numbers. Two files are compared by converting the numbers of one to the units of the other. So ranks need no
+library for it. Only to count on in months, and to write dates as text, cftime is imported.
 """
 
 import re
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.loading.extras import library
+
 DAY = 86400
+MONTH = 365.2425 / 12  # days
 UNITS = {
     "days": (DAY, "d"),
     "hours": (3600, "h hr hrs"),
@@ -52,6 +58,11 @@ class Clock(NamedTuple):
         return SECONDS.get(word)
 
     @property
+    def has_dates(self) -> bool:
+        """Whether its times are dates of a calendar that is known."""
+        return self.seconds is not None and bool(self._origin())
+
+    @property
     def _calendar(self) -> str:
         name = self.calendar.strip().lower()
         return CALENDARS.get(name, name)
@@ -76,6 +87,30 @@ class Clock(NamedTuple):
                 return float(round(count)), unit
         return float(f"{time:.6g}"), self.unit
 
+    def months_in(self, step: Any) -> Any:
+        """Return how many months a difference of dates may be, given that these vary in length; else 0."""
+        days = step * (self.seconds or 0) / DAY * (" since " in self.units)
+        length = 30 if self._calendar == "360_day" else MONTH
+        months = np.rint(days / length)
+        return np.where((abs(days - months * length) <= 2.5) & (days >= 28), months, 0).astype(int)
+
+    def dates(self, times: np.ndarray) -> np.ndarray:
+        """Return times as dates of cftime. The clock must have dates."""
+        cftime = library("cftime", f"times in {self.units}: to count their dates")
+        return np.asarray(cftime.num2date(times, self.units, self._calendar))
+
+    def months_later(self, times: np.ndarray, apart: int, months: np.ndarray) -> np.ndarray:
+        """Return the times some `months` after the last of some `times`, which are so many months `apart`.
+
+        They have the place in the month that those have: its middle, its last day, or one day of each.
+        """
+        dates = self.dates(times)
+        before = apart * np.arange(1 - len(dates), 1)
+        rules = list(_places_in_month(dates[-1], apart))
+        fitting = (rule for rule in rules if [rule(month) for month in before.tolist()] == dates.tolist())
+        later = list(map(next(fitting, rules[-1]), months.tolist()))
+        return np.asarray(library("cftime", "dates").date2num(later, self.units, self._calendar), np.float64)
+
     def _origin(self) -> tuple[float, ...] | None:
         """Return the day and the second of the time 0; nothing if no date is given, and None if it is unreadable."""
         _, *date = re.split(r"\s+since\s+", self.units.strip().lower(), maxsplit=1)
@@ -88,6 +123,27 @@ class Clock(NamedTuple):
         zone = (zone_hours * 60 + zone_minutes) * (-1 if found[7] == "-" else 1)
         number = _day_number(year, month, day, self._calendar)
         return None if number is None else (number, (hours * 60 + minutes - zone) * 60 + seconds)
+
+
+def _places_in_month(date: Any, apart: int) -> Iterator[Callable[[int], Any]]:
+    """Yield the rules by which a date may stand for a period of `apart` months. Each gives the date some months on."""
+
+    def first(months: int) -> Any:
+        year, month = divmod(date.year * 12 + date.month - 1 + months, 12)
+        return date.replace(year=year, month=month + 1, day=1, hour=0, minute=0, second=0, microsecond=0)
+
+    def middle(begin: int, months: int) -> Any:
+        return first(begin + months) + (first(begin + months + apart) - first(begin + months)) / 2
+
+    def same_day(months: int) -> Any:
+        days = (first(months + 1) - first(months)).days
+        return date.replace(year=first(months).year, month=first(months).month, day=min(date.day, days))
+
+    for begin in {-(apart // 2), -((apart - 1) // 2)}:
+        yield partial(middle, begin)
+    if (first(1) - date).total_seconds() <= DAY:
+        yield lambda months: first(months + 1) - (first(1) - date)
+    yield same_day
 
 
 def _day_number(year: int, month: int, day: int, calendar: str) -> int | None:

@@ -7,12 +7,12 @@
 Of `FEWEST_SIMULATIONS` or more, a tenth is held out whole. Of fewer, the last tenth of each.
 """
 
-import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,157 +20,319 @@ from mpitrain.data.loading.chunked import KEPT, MOST_LANES
 from mpitrain.data.loading.fitting import compare_ranges
 from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations import axis_roles, scales
 from mpitrain.data.readers.simulations.calendars import Clock
-from mpitrain.data.readers.simulations.file_sets import Steps, bytes_of, coordinates_of, open_store
-from mpitrain.data.readers.simulations.timeline import Timeline, stretches, tolerance_of, usual_step
-from mpitrain.data.readers.simulations.variables import (
-    Simulations,
-    find_variables,
-    fit_to_shuffle,
-    lanes_of,
-    names_in,
-    paths_of,
-    simulations_in,
+from mpitrain.data.readers.simulations.file_sets import File, FileSet, bytes_of
+from mpitrain.data.readers.simulations.forecast_labels import ForecastLabels, Source
+from mpitrain.data.readers.simulations.steps import Steps, fit_to_shuffle, lanes_of
+from mpitrain.data.readers.simulations.timeline import (
+    Stride,
+    Timeline,
+    months_of,
+    steps_at,
+    stretches,
+    times_after,
+    tolerance_of,
+    usual_step,
 )
+from mpitrain.data.readers.simulations.variables import Simulations, simulations_in, surveyed
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.fields import Forecasts
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
-from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, parts_of
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
-from mpitrain.data.samples.report import Coordinate, Grid
 from mpitrain.data.samples.schema import Schema
-from mpitrain.data.samples.shuffle import Order, epoch_order, order_by_chunks
-from mpitrain.data.wording import counted, listed
+from mpitrain.data.samples.shuffle import Order, order_by_chunks
+from mpitrain.data.wording import counted, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
 
 FEWEST_SIMULATIONS = 5
-MEASURED = 1024  # steps, at most, from which the statistics come
 
 
 def read_forecasts(request: Request) -> Forecasts:
     """Read the files of simulations, for `--lead`."""
-    paths, run = paths_of(request), request.schema and request.schema.forecast
-    files, (inputs, targets) = find_variables(request, paths, _named(request, paths))
-    found = simulations_in(request, paths, files, list(dict.fromkeys([*targets, *inputs])))
-    forecast, step = _forecast(request, found, inputs, targets)
-    later = forecast.rollout if request.purpose != "predict" else 0
-    span = (forecast.history - 1 + later) * forecast.lead
-    starts = _starts(request, found.timeline, step, span)
-    simulations = counted(len(found.timeline.bounds) - 1, "simulation")
-    request.format = f"{counted(len(paths), 'file')} with {counted(len(found.timeline.times), 'step')} of {simulations}"
-    train, test, how = starts, starts, "all"
-    if request.purpose == "train" and run and run.rollout != forecast.rollout:
-        train, test, how = _split_as_run(request, paths, found.timeline, step, starts, span, run)
-    elif request.purpose == "train":
-        train, test, how = _split(request, paths, found.timeline, starts, span)
+    file_set, run = FileSet(request), request.schema and request.schema.forecast
+    if request.purpose == "train" and file_set.by_labels:
+        file_set.omit_later_parts()
+    files, inputs, targets = _named(file_set)
+    found = _simulations(file_set, files, inputs, targets)
+    forecast, stride, sources = _forecast(request, found, inputs, targets)
+    axes = found.axes if request.schema is None else request.schema.field_axes or FieldAxes()
+    paths, timeline, labelled = file_set.paths, found.timeline, request.purpose != "predict"
+    span = (forecast.history - 1 + forecast.rollout * labelled) * stride.steps
     kept = KEPT // len(found.variables)
     rows = {name: fit_to_shuffle(request, steps, kept) for name, steps in found.variables.items()}
+    windows = _Windows(found, axes, rows, *sources, stride)
+    starts = windows.with_forcings(request, forecast, _starts(request, timeline, stride.time, span))
+    request.format = f"{counted(len(timeline.times), 'step')} of {counted(len(timeline.bounds) - 1, 'simulation')}"
+    request.format = f"{counted(len(paths), 'file')} with " * (request.dataset is None) + request.format
+    train, test, how = starts, starts, "all"
+    if request.purpose == "train" and run and run.rollout != forecast.rollout:
+        train, test, how = _split_as_run(request, paths, timeline, stride.time, starts, span, run)
+    elif request.purpose == "train":
+        train, test, how = _split(request, paths, timeline, starts, span)
     if request.schema is None:
-        schema = _measured(request, found, rows, forecast, _steps_of(train, span, forecast.lead))
+        schema = _measured(file_set, windows, forecast, train, span)
     else:
         schema = replace(request.schema, forecast=forecast)
-    parts = [windows for some in (train, test) for windows in _windows(forecast, rows, some, bool(later))]
+    assert schema.forecast is not None
+    forecast = schema.forecast
+    parts = [one for some in (train, test) for one in windows.of(forecast, some, labelled)]
     if run and request.purpose != "train":
-        names = [one.name for one in forecast.channels]
-        request.once(partial(compare_ranges, request, schema, parts[0], names))
+        one_step = windows.of(replace(forecast, rollout=1), starts, labelled=False)[0]
+        request.once(partial(compare_ranges, request, schema, one_step, [one.name for one in forecast.channels]))
+    newest = test + (forecast.history - 1) * stride.steps
+    labels = ForecastLabels(file_set, found, forecast, axes, windows.targets | windows.inputs, stride, newest)
+    turned = [1 + place for place, axis in enumerate(found.axes.with_role("space")) if axis.name in found.turned]
+    stored = {source.name: windows.channels(source, found.variables) for source in windows.targets.values()}
+    has_no_mask = labelled and not any(set(schema.missing_with) - {None, *forecast.newest})
     return Forecasts(
         request.name,
         None,
         *parts,
         schema=schema,
-        report=request.report(how)._replace(grid=partial(_grid, found, forecast, test, step)),
-        own_order=_order(list(rows.values()), train),
+        report=request.report(how)._replace(grid=labels.grid, turned=tuple(turned)),
+        own_order=_order([one for name, one in rows.items() if len(one) == len(timeline.times)], train),
         from_path=True,
-        complete=not later or _are_complete(request, [found.variables[one.name] for one in forecast.targets]),
+        complete=not labelled or (has_no_mask and scales.are_complete(request, stored)),
     )
 
 
-def _named(request: Request, paths: Sequence[Path]) -> dict[str, Sequence[str]]:
-    """Return the names of the inputs and of the targets. Each defaults to those of the run, or else to the other."""
-    inputs, targets = request.options.inputs, request.options.target
-    if request.schema is not None:
-        inputs, targets = inputs or request.schema.inputs, targets or request.schema.targets
+def _arrays_of_run(request: Request, variables: Sequence[Variable]) -> list[str]:
+    """Return the arrays that hold some variables of the run."""
+    assert request.schema is not None
+    return (request.schema.field_axes or FieldAxes()).arrays_of(one.name for one in variables)
+
+
+def _named(file_set: FileSet) -> tuple[list[File], list[str], list[str]]:
+    """Return what the files hold of the inputs and the targets, and their names. Collective.
+
+    Each defaults to those of the run, or else stays empty.
+    """
+    request, run = file_set.request, file_set.request.schema and file_set.request.schema.forecast
+    inputs, targets = list(request.options.inputs), list(request.options.target)
+    if run:
+        inputs = inputs or _arrays_of_run(request, run.varying + run.constants)
+        targets = targets or _arrays_of_run(request, run.targets)
+    names = list(dict.fromkeys(name for own in file_set.names for name in own))
     if not inputs and not targets:
-        names = request.once(partial(names_in, paths[0]))
-        raise UsageError(f"--lead: expected --target, too, with some variables of {paths[0]}: {listed(names, 30)}")
-    return {"--inputs": inputs, "--target": () if request.purpose == "predict" else targets}
+        raise UsageError(
+            f"--lead: expected --target, too, with some variables of {file_set.paths[0]}: {listed(names, 30)}"
+        )
+    given = {"--inputs": inputs, "--target": [] if request.purpose == "predict" else targets}
+    texts = [text for some in given.values() for text in some]
+    files = surveyed(file_set, {*texts, *(name for text in texts for name in text.split(","))})
+    found = dict.fromkeys(name for file in files for name in file.arrays)
+    every = list(dict.fromkeys([*names, *found]))
+    inputs, targets = (
+        resolved(option, some, every, f"the variables of {request.path}") for option, some in given.items()
+    )
+    if unused := [name for name in names if name not in found and name.lower() not in axis_roles.TIME_NAMES]:
+        request.note(f"not used: {listed(unused)}")
+    return files, inputs, targets
 
 
-def _forecast(request: Request, found: Simulations, inputs: list[str], targets: list[str]) -> tuple[Forecast, float]:
-    """Return the variables and steps that the options or the run ask for, and the step in the unit of the times."""
+def _simulations(file_set: FileSet, files: Sequence[File], inputs: list[str], targets: list[str]) -> Simulations:
+    """Return the steps of the inputs and the targets, with what a run knows of them. Collective."""
+    request, run = file_set.request, file_set.request.schema and file_set.request.schema.forecast
+    changing = _arrays_of_run(request, run.varying + run.targets) if run else []
+    forcings = (
+        _arrays_of_run(request, run.forcings) if run else [name for name in inputs if name not in (targets or inputs)]
+    )
+    return simulations_in(file_set, files, list(dict.fromkeys([*targets, *inputs])), forcings, changing)
+
+
+Sources = dict[str, Source]
+
+
+def _forecast(
+    request: Request, found: Simulations, inputs: list[str], targets: list[str]
+) -> tuple[Forecast, Stride, tuple[Sources, Sources]]:
+    """Return what the options or the run ask for, the steps of one prediction, and where inputs and targets are."""
 
     def variables(names: Sequence[str]) -> tuple[Variable, ...]:
-        return tuple(Variable(name, next(iter(found.variables[name].arrays.values())).unit) for name in names)
+        return tuple(Variable(entry, _unit(found, name)) for name in names for entry in found.axes.entries(name))
 
     options, inputs = request.options, inputs or targets
     varying = [name for name in inputs if name not in found.constants]
+    constants = [name for name in inputs if name in found.constants]
     if fixed := [name for name in targets if name in found.constants]:
         raise UsageError(f"--target {fixed[0]}: it has no time, expected a variable that changes; give it to --inputs")
     if not varying:
         raise UsageError(f"--inputs {' '.join(inputs)}: none has time, expected a variable that changes, too")
     step = usual_step(found.timeline)
+    if request.schema is not None and (run := request.schema.forecast) is not None:
+        sources = _sources(request, found, "inputs with time", varying, run.varying)
+        sources |= _sources(request, found, "constant inputs", constants, run.constants)
+        of_targets = {} if request.purpose == "predict" else _sources(request, found, "targets", targets, run.targets)
+        stride = _stride_of_run(request, run, found.timeline, step)
+        return replace(run, rollout=options.rollout or run.rollout), stride, (sources, of_targets)
     time, unit = found.timeline.clock.duration(step or 1)
     forecast = Forecast(
         lead=options.lead or 1,
         history=options.history or 1,
         rollout=options.rollout or 1,
         varying=variables(varying),
-        constants=variables([name for name in inputs if name in found.constants]),
+        constants=variables(constants),
         targets=variables(targets or varying),
         step=time,
         step_unit=unit,
-        rises=found.rises,
+        rises={axis.name: axis.rises for axis in found.axes.with_role("space") if axis.rises is not None},
+        months=months_of(found.timeline, step or 1),
     )
-    if request.schema is not None:
-        forecast, step = _as_in_run(request, request.schema, found, forecast, step)
-    if forecast.rollout > 1 and (lacking := [one.name for one in forecast.varying if one not in forecast.targets]):
-        remedy = "add it to --target, or use --rollout 1" if request.schema is None else "use --rollout 1"
-        raise UsageError(
-            f"--rollout {forecast.rollout}: the input {lacking[0]} has a time axis and is not predicted, expected "
-            f"every such input among the targets, since they are the next inputs; {remedy}"
+    own = {
+        name: Source(name, [range(len(axis.entries)) for axis in found.axes.channel_axes(name)])
+        for name in found.variables
+    }
+    stride = Stride(forecast.lead, step or 1, forecast.months)
+    return forecast, stride, ({name: own[name] for name in inputs}, {name: own[name] for name in targets or varying})
+
+
+def _unit(found: Simulations, name: str) -> str:
+    return next(iter(found.variables[name].arrays.values())).unit
+
+
+def _sources(request: Request, found: Simulations, what: str, names: Sequence[str], run: Sequence[Variable]) -> Sources:
+    """Return where some variables of the `run` are among those with these `names`. Raise `UsageError` for others."""
+    assert request.schema is not None
+    axes, arrays, sources = request.schema.field_axes or FieldAxes(), _arrays_of_run(request, run), {}
+    if len(names) != len(arrays):
+        has, wanted = (listed(some) or "none" for some in (names, arrays))
+        raise UsageError(f"{request.path}: the {what} are {has}, expected {wanted} as in the run")
+    for array, name in zip(arrays, in_order_of(arrays, names), strict=True):
+        unit, expected = _unit(found, name), dict(run)[axes.entries(array)[0]]
+        if unit != expected and unit and expected:
+            raise UsageError(f"{request.path}: {name} in {unit!r}, expected {expected!r} as in the run; convert it")
+        theirs, ours = axes.channel_axes(array), found.axes.channel_axes(name)
+        if len(ours) != len(theirs) or (len(ours) > 1 and axis_roles.matched_axes(request, theirs, ours) != ours):
+            has, wanted = (listed(axis.name for axis in some) or "none" for some in (ours, theirs))
+            raise UsageError(
+                f"{request.path}: the channel axes of {name} are {has}, expected {wanted} as in the run; name them "
+                f"with --axes, or transpose them"
+            )
+        sources[array] = Source(
+            name, [axis_roles.chosen_entries(request, *pair) for pair in zip(theirs, ours, strict=True)]
         )
-    return forecast, step or 1
+    return sources
 
 
-def _as_in_run(
-    request: Request, schema: Schema, found: Simulations, own: Forecast, step: float | None
-) -> tuple[Forecast, float | None]:
-    """Return the run's forecast with the rollout that is asked for, and its step. Raise `UsageError` for other data."""
-    run, options, clock = schema.forecast, request.options, found.timeline.clock
-    assert run is not None
+def _stride_of_run(request: Request, run: Forecast, timeline: Timeline, step: float | None) -> Stride:
+    """Return the steps of one prediction in data with this `step`: the run's, or one that is as long as all those."""
+    options, clock = request.options, timeline.clock
     for option, given, known in (("--lead", options.lead, run.lead), ("--history", options.history, run.history)):
         if given not in (None, known):
             raise UsageError(f"{option} {given}: expected {known} as in the run; omit it")
-    if len(found.space) != len(schema.shape) - 1:
-        raise UsageError(
-            f"{request.path}: fields of {counted(len(found.space), 'dimension')}, expected {len(schema.shape) - 1} as "
-            f"in the run"
-        )
-    if flipped := [axis for axis, rises in own.rises.items() if run.rises.get(axis, rises) != rises]:
-        raise UsageError(
-            f"{request.path}: {flipped[0]} {'rises' if own.rises[flipped[0]] else 'falls'}, expected the other order "
-            f"as in the run; reverse that axis"
-        )
-    roles = {"inputs with time": (own.varying, run.varying), "constant inputs": (own.constants, run.constants)}
-    roles |= {} if request.purpose == "predict" else {"targets": (own.targets, run.targets)}
-    for role, (ours, theirs) in roles.items():
-        if len(ours) != len(theirs):
-            names = [listed(one.name for one in some) or "none" for some in (ours, theirs)]
-            raise UsageError(f"{request.path}: the {role} are {names[0]}, expected {names[1]} as in the run")
-        for one, other in zip(ours, theirs, strict=True):
-            if one.unit != other.unit and one.unit and other.unit:
-                raise UsageError(
-                    f"{request.path}: {one.name} in {one.unit!r}, expected {other.unit!r} as in the run; convert it"
-                )
-            found.variables[other.name] = found.variables[one.name]
     wanted = Clock(clock.unit, clock.calendar).converted(np.array(run.step), Clock(run.step_unit, clock.calendar))
-    ours_apart, theirs_apart = (duration_text(one.step, one.step_unit) for one in (own, run))
-    if step is not None and wanted is None:
-        request.note(f"steps of {ours_apart} are taken for those of the run, of {theirs_apart}")
-    elif step is not None and wanted is not None and abs(step - wanted) > tolerance_of(found.timeline, wanted):
-        raise UsageError(
-            f"{request.path}: steps of {ours_apart}, expected {theirs_apart} as in the run; resample the data"
+    theirs_apart = duration_text(run.step, run.step_unit)
+    if step is None:  # one state. A run of 0.5.0 has not stored its months, but they gave it an odd mean step
+        months = run.months or (
+            0 if wanted is None or run.changes or run.step % 1 == 0 else int(clock.months_in(wanted))
         )
-    return replace(run, rollout=options.rollout or run.rollout), step or (None if wanted is None else float(wanted))
+        return Stride(run.lead, 1 if wanted is None else float(wanted), months)
+    ours_apart = duration_text(*clock.duration(step))
+    if wanted is None:
+        request.note(f"steps of {ours_apart} are taken for those of the run, of {theirs_apart}")
+        return Stride(run.lead, step, months_of(timeline, step))
+    for steps in (run.lead, 1) if request.purpose != "train" else (run.lead,):
+        length, months = wanted * run.lead / steps, run.months * run.lead // steps
+        if abs(step - length) <= tolerance_of(timeline, length) or (months and months == months_of(timeline, step)):
+            return Stride(steps, step, months if run.changes else months_of(timeline, step))
+    raise UsageError(f"{request.path}: steps of {ours_apart}, expected {theirs_apart} as in the run; resample the data")
+
+
+class _Windows(NamedTuple):
+    """Makes samples of the steps of some variables.
+
+    Attributes:
+        found: The variables.
+        axes: Those of the run.
+        rows: The steps of each variable, fit to be shuffled.
+        inputs: Where each array of the run's inputs is.
+        targets: The same for its targets, if these are read.
+        stride: The steps of one prediction.
+    """
+
+    found: Simulations
+    axes: FieldAxes
+    rows: Mapping[str, Rows]
+    inputs: Sources
+    targets: Sources
+    stride: Stride
+
+    @property
+    def dimensions(self) -> int:
+        """The number of axes of the steps and of space."""
+        return 1 + len(self.found.axes.with_role("space"))
+
+    def channels(self, source: Source, rows: Mapping[str, Rows] | None = None) -> Rows:
+        """Return the steps of an array of the run as (steps, *space, channels)."""
+        steps = (rows or self.rows)[source.name]
+        sides = steps.shape[self.dimensions :]
+        places = np.arange(np.prod(sides, dtype=int)).reshape(sides)[np.ix_(*source.entries)].ravel()
+        flat = Stacked([steps], self.dimensions)
+        return (
+            flat
+            if np.array_equal(places, range(flat.shape[-1]))
+            else Converted(flat, lambda some: some[..., places], 0)
+        )
+
+    def steps_of(self, name: str, starts: np.ndarray, predictions: int) -> np.ndarray:
+        """Return the steps of a variable so many `predictions` after some `starts`; -1 where a forcing lacks one."""
+        timeline, own = self.found.timeline, self.found.timelines.get(name)
+        if own is None:
+            return starts
+        is_alike = own is timeline or (
+            np.array_equal(own.bounds, timeline.bounds) and np.array_equal(own.times, timeline.times)
+        )
+        later = starts + predictions * self.stride.steps
+        if is_alike and (self.targets or not predictions):  # the samples then lie within the data
+            return later
+        times = times_after(timeline, starts, np.array([predictions]), self.stride)[:, 0]
+        tolerance = min(2 * max(own.precision, timeline.precision) + self.stride.time / 1000, self.stride.time / 2)
+        return steps_at(own, times, np.searchsorted(timeline.bounds, starts, "right") - 1, tolerance)
+
+    def with_forcings(self, request: Request, forecast: Forecast, starts: np.ndarray) -> np.ndarray:
+        """Return the `starts` for which the files have all forcings. Only `predict` may lose some, with a note."""
+        timeline, predictions = self.found.timeline, range(forecast.history + forecast.rollout - 1)
+        for name in (self.inputs[array].name for array in self.axes.arrays_of(one.name for one in forecast.forcings)):
+            own = self.found.timelines[name]
+            is_there = np.zeros(len(starts), bool)
+            if len(own.bounds) in (2, len(timeline.bounds)):
+                is_there = np.all([self.steps_of(name, starts, ahead) >= 0 for ahead in predictions], axis=0)
+            if not is_there.all() and (request.purpose != "predict" or not is_there.any()):
+                raise UsageError(
+                    f"{request.path}: the forcing {name} has {counted(len(own.times), 'step')} in "
+                    f"{counted(len(own.bounds) - 1, 'simulation')}, and lacks some for the sample at the time "
+                    f"{timeline.times[starts[is_there.argmin()]]:.10g} {timeline.clock.units}".rstrip()
+                    + ", expected it at the inputs of each prediction; give it for more times, or a lower --rollout"
+                )
+            if not is_there.all():
+                request.note(
+                    f"{counted(int((~is_there).sum()), 'forecast')} left out, for whose later steps {name} is missing"
+                )
+            starts = starts[is_there]
+        return starts
+
+    def of(self, forecast: Forecast, starts: np.ndarray, labelled: bool) -> tuple[Rows, Rows]:
+        """Return the inputs and targets of the samples at `starts`. Unless they are `labelled`, targets are 0."""
+
+        def at(sources: Sources, variables: Sequence[Variable], predictions: range) -> list[Rows]:
+            chosen = [sources[array] for array in self.axes.arrays_of(one.name for one in variables)]
+            return [
+                Picked(self.channels(one), self.steps_of(one.name, starts, ahead))
+                for ahead in predictions
+                for one in chosen
+            ]
+
+        later = range(forecast.history, forecast.history + forecast.rollout)
+        one_step = at(self.inputs, forecast.varying, range(forecast.history)) + at(
+            self.inputs, forecast.constants, range(1)
+        )
+        inputs = Stacked(one_step + at(self.inputs, forecast.forcings, later[:-1]), self.dimensions)
+        if not labelled:
+            return inputs, np.broadcast_to(np.int8(0), (*inputs.shape[:-1], len(forecast.targets)))
+        targets = Stacked(at(self.targets, forecast.targets, later), self.dimensions)
+        last = (*[forecast.rollout] * (forecast.rollout > 1), len(forecast.targets))
+        return inputs, Converted(targets, lambda some: some.reshape(*some.shape[:-1], *last), shift=0)
 
 
 def _starts(request: Request, timeline: Timeline, step: float, span: int) -> np.ndarray:
@@ -253,51 +415,6 @@ def _steps_of(starts: np.ndarray, span: int, lead: int) -> np.ndarray:
     return np.unique(np.concatenate([starts + later for later in range(0, span + 1, lead)]))
 
 
-def _windows(forecast: Forecast, rows: dict[str, Rows], starts: np.ndarray, labelled: bool) -> tuple[Rows, Rows]:
-    """Return the inputs and the targets of the samples at `starts`. Unless they are `labelled`, targets are zeros."""
-    steps = [starts + number * forecast.lead for number in range(forecast.history + forecast.rollout * labelled)]
-    varying = [Picked(rows[one.name], places) for places in steps[: forecast.history] for one in forecast.varying]
-    inputs = Stacked(varying + [Picked(rows[one.name], starts) for one in forecast.constants])
-    if not labelled:
-        return inputs, np.broadcast_to(np.int8(0), (*inputs.shape[:-1], len(forecast.targets)))
-    later = steps[forecast.history :]
-    targets = Stacked([Picked(rows[one.name], places) for places in later for one in forecast.targets])
-    last = (*[forecast.rollout] * (forecast.rollout > 1), len(forecast.targets))
-    return inputs, Converted(targets, lambda some: some.reshape(*some.shape[:-1], *last), shift=0)
-
-
-def _grid(found: Simulations, forecast: Forecast, starts: np.ndarray, step: float) -> Grid:
-    """Return the coordinates of the predictions from `starts`: the `start` of each, and the `time` that it is for."""
-    timeline, variable = found.timeline, found.variables[forecast.varying[0].name]
-    newest = starts + (forecast.history - 1) * forecast.lead
-    ahead = forecast.lead * np.arange(1, forecast.rollout + 1)
-    bounds = stretches(timeline, step)
-    last = bounds[np.searchsorted(bounds, newest, "right"), np.newaxis] - 1
-    later = newest[:, np.newaxis] + ahead
-    times = timeline.times[np.minimum(later, last)] + np.maximum(later - last, 0) * step  # the data's, if they have it
-    files, members, _ = variable.places[newest].T
-    several = len(timeline.bounds) > 2
-    first = "sample" if several else "start" if forecast.rollout > 1 else "time"
-    axes = (first, "lead")[: 1 + (forecast.rollout > 1)]
-    coordinates = {
-        "start": timeline.coordinate([first], timeline.times[newest]),
-        "time": timeline.coordinate(axes, times.reshape(times.shape[: len(axes)])),
-    }
-    if forecast.rollout > 1:
-        units = {"units": forecast.step_unit} if forecast.step_unit else {}
-        coordinates["lead"] = Coordinate(["lead"], ahead * forecast.step, units)
-    if several:
-        folder = os.path.commonpath(variable.files.paths)
-        names = [os.path.relpath(path, folder).encode(errors="replace") for path in variable.files.paths]
-        coordinates["simulation"] = Coordinate([first], np.searchsorted(timeline.bounds, newest, "right") - 1)
-        if len(names) > 1:
-            coordinates["file"] = Coordinate([first], np.array([names[file] for file in files], object))
-        if members.any():
-            coordinates["member"] = Coordinate([first], members)
-    coordinates |= coordinates_of(open_store(variable.files.paths[files[0]]), variable.name, found.space)
-    return Grid((*axes, *found.space), coordinates)
-
-
 def _order(variables: Sequence[Rows], starts: np.ndarray) -> "partial[Order] | None":
     """Return the order that reads each chunk once in an epoch; None if any order will do."""
     large = [one for one in variables if isinstance(one, Steps) and one.steps_in_chunk > 1 and bytes_of(one) > one.kept]
@@ -308,49 +425,37 @@ def _order(variables: Sequence[Rows], starts: np.ndarray) -> "partial[Order] | N
     return partial(order_by_chunks, bounds, min(MOST_LANES, lanes_of(slowest, slowest.kept)))
 
 
-def _measured(
-    request: Request, found: Simulations, rows: dict[str, Rows], forecast: Forecast, steps: np.ndarray
-) -> Schema:
-    """Return the schema with the statistics of the `steps` to train on. Collective."""
+def _measured(file_set: FileSet, windows: _Windows, forecast: Forecast, train: np.ndarray, span: int) -> Schema:
+    """Return the schema with the statistics of the samples to `train` on, which `span` some steps. Collective."""
+    request, found = file_set.request, windows.found
     whole = next(iter(found.variables.values()))
-    most = max(1, min(MEASURED, LOOKED_AT * len(whole) // bytes_of(whole)))
-    some = np.sort(steps[epoch_order(len(steps), 0, 0)[:most]])  # even spacing might meet one hour of each day
-
-    def measure(name: str) -> tuple[float, float]:
-        own = rows[name]
-        own = replace(own, kept=0) if isinstance(own, Steps) else own
-        try:
-            mean, deviation = Statistics.of(Stacked([Picked(own, some)]))
-        except UsageError as error:
-            raise UsageError(f"{request.path}: {name}: {error}" if "infinite" in str(error) else str(error)) from None
-        return float(mean[0]), float(deviation[0])
-
-    what = ["statistics", list(rows), found.space, forecast.lead, forecast.history, forecast.rollout]
-    numbers = request.prepared(what, lambda draft: draft.team.map("measuring the variables", measure, list(rows))).about
-    mean, deviation = (dict(zip(rows, column, strict=True)) for column in zip(*numbers, strict=True))
-    return Schema(
-        kind="series" if len(found.space) == 1 else "images",
-        shape=(*whole.shape[1:], len(forecast.channels)),
-        mean=tuple(mean[one.name] for one in forecast.channels),
-        deviation=tuple(deviation[one.name] for one in forecast.channels),
+    some = scales.some_of(_steps_of(train, span, forecast.lead), bytes_of(whole) // len(whole))
+    uncached = {name: replace(one, kept=0) if isinstance(one, Steps) else one for name, one in windows.rows.items()}
+    arrays = {}
+    for name, source in (windows.targets | windows.inputs).items():
+        steps = windows.steps_of(name, some, 0)
+        steps = steps[steps >= 0] if (steps >= 0).any() else windows.steps_of(name, train[:1], 0)
+        arrays[name] = Picked(windows.channels(source, uncached), steps)
+    what = [list(arrays), list(windows.targets), found.axes.axes, forecast.lead, forecast.history, forecast.rollout]
+    numbers = scales.scales_of(request, ["statistics", what], arrays)
+    scale = {
+        entry: pair for name, own in numbers.items() for entry, pair in zip(found.axes.entries(name), own, strict=True)
+    }
+    space = found.axes.with_role("space")
+    schema = Schema(
+        kind="series" if len(space) == 1 else "images",
+        shape=(*whole.shape[1 : windows.dimensions], len(forecast.channels)),
+        mean=tuple(scale[one.name][0] for one in forecast.channels),
+        deviation=tuple(scale[one.name][1] for one in forecast.channels),
         inputs=tuple(one.name for one in forecast.varying + forecast.constants),
-        axes=found.space,
+        axes=tuple(axis.name for axis in space),
         targets=tuple(one.name for one in forecast.targets),
-        target_mean=tuple(mean[one.name] for one in forecast.targets),
-        target_deviation=tuple(deviation[one.name] for one in forecast.targets),
+        target_mean=tuple(scale[one.name][0] for one in forecast.targets),
+        target_deviation=tuple(scale[one.name][1] for one in forecast.targets),
         edition=request.rules.edition,
         per_position=True,
         forecast=forecast,
+        field_axes=found.axes if file_set.by_labels else None,
     )
-
-
-def _are_complete(request: Request, targets: Sequence[Steps]) -> bool:
-    """Return whether no value of the targets is missing; False if they are too many to look at. Collective."""
-    if len(targets[0]) > MEASURED or bytes_of(targets[0]) > LOOKED_AT:
-        return False
-
-    def has_gaps(steps: Steps) -> bool:
-        return any(np.isnan(part).any() for part in parts_of(Stacked([steps])))
-
-    what = ["missing targets", [steps.name for steps in targets]]
-    return not any(request.prepared(what, lambda draft: draft.team.map("reading the targets", has_gaps, targets)).about)
+    what = ["changes", what, schema.inputs]
+    return scales.with_changes(request, what, schema, partial(windows.of, starts=train, labelled=True))

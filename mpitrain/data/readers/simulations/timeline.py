@@ -5,19 +5,21 @@
     b/1.nc  0 1 2 3 4               b/1.nc has other values at the same times: another simulation.
 
 Files that do not fit into one simulation are divided by the first word in which their paths differ, again and again.
+But files that follow each other, and differ only where they touch, are cut just there.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
-from mpitrain.data.readers.simulations.file_sets import MEMBER, TIME, File, FileArray, OpenFiles, excerpt
+from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
+from mpitrain.data.readers.simulations.steps import excerpt
 from mpitrain.data.samples.report import Coordinate
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
@@ -44,6 +46,8 @@ class Timeline(NamedTuple):
         bounds: The first step of each simulation, and the number of steps.
         clock: What the times mean.
         precision: How far they may have been rounded.
+        by_labels: As `FileSet` has it. In 0.5.0 steps of several months were uneven.
+        is_converted: Some files have other units.
     """
 
     places: np.ndarray
@@ -51,12 +55,26 @@ class Timeline(NamedTuple):
     bounds: np.ndarray
     clock: Clock
     precision: float
+    by_labels: bool = False
+    is_converted: bool = False
 
     def coordinate(self, axes: Sequence[str], times: np.ndarray) -> Coordinate:
         """Return some times with the attributes that say what they mean."""
+        clock = self.clock
+        if self.is_converted and clock.has_dates and (times != np.rint(times)).any():  # such as thirds of days
+            clock = clock._replace(units=clock.units.replace(clock.unit, "seconds", 1))
+            times = np.round(times * (self.clock.seconds or 0), 4)
         is_whole = (times == np.rint(times)).all() and abs(times).max() < 2**63
-        attributes = {key: text for key, text in self.clock._asdict().items() if text}
+        attributes = {key: text for key, text in clock._asdict().items() if text}
         return Coordinate(axes, times.astype(np.int64) if is_whole else times, attributes)
+
+
+class Stride(NamedTuple):
+    """One prediction spans so many `steps` of the data. Each is a `time` long, or so many calendar `months`."""
+
+    steps: int
+    time: float
+    months: int = 0
 
 
 def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
@@ -74,14 +92,15 @@ def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
                 f"only files of one kind"
             )
         if times is not None:
-            file = file._replace(times=times[:-2].tolist(), clock=clock, precision=abs(times[-1] - times[-2]))
+            file = file._replace(times=times[:-2].tolist(), precision=abs(times[-1] - times[-2]))
+            file = file._replace(clock=clock, is_converted=file.clock != clock and bool(file.times))
         found.append(file)
     return found
 
 
-def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str, having: Sequence[int]) -> Timeline:
+def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: str, having: Sequence[int]) -> Timeline:
     """Return the steps of the variable `name` in the files with the numbers `having`. Collective."""
-    arrays = {number: files[number].arrays[name] for number in having}
+    request, arrays = file_set.request, {number: files[number].arrays[name] for number in having}
     timeless = [number for number in having if not len(files[number].times)]
     if timeless and len(timeless) < len(having):
         raise UsageError(f"{opened.paths[timeless[0]]}: no time coordinate, expected one as in the other files; add it")
@@ -90,7 +109,8 @@ def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str
         raise UsageError(f"{request.path}: all times of {name} are missing, expected a time for each step")
     precision = max(files[number].precision for number in having)
     shortest = min(np.diff(piece.times).min(initial=np.inf) for piece in pieces)
-    joiner = _Joiner(pieces, name, files, opened, min(precision, UNEVEN * shortest) if shortest < np.inf else precision)
+    tolerance = min(precision, UNEVEN * shortest) if shortest < np.inf else precision
+    joiner = _Joiner(pieces, name, files, opened, tolerance, request.note if file_set.by_labels else None)
     groups = [[number] for number in range(len(pieces))]
     if not timeless and len(pieces) > 1:
         what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays})]
@@ -100,20 +120,38 @@ def joined(request: Request, files: Sequence[File], opened: OpenFiles, name: str
         ends = [*(pieces[number].times[0] - joiner.tolerance for number in group[1:]), np.inf]
         used = [(pieces[number], pieces[number].times < end) for number, end in zip(group, ends, strict=True)]
         repeated += sum(int((~kept).sum()) for _, kept in used)
-        for member in range(arrays[used[0][0].file].sizes.get(MEMBER, 1)):
+        for member in range(arrays[used[0][0].file].member_count):
             places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
             times.append(np.concatenate([one.times[kept] for one, kept in used]))
     if repeated:
         request.note(f"{counted(repeated, 'step')} stored twice, as after a restart: the later one is used")
     clock = Clock("steps") if timeless else files[having[0]].clock
-    return Timeline(np.concatenate(places), np.concatenate(times), np.cumsum([0, *map(len, times)]), clock, precision)
+    bounds, is_converted = np.cumsum([0, *map(len, times)]), any(files[number].is_converted for number in having)
+    return Timeline(
+        np.concatenate(places), np.concatenate(times), bounds, clock, precision, file_set.by_labels, is_converted
+    )
+
+
+def check_times(request: Request, name: str, own: Timeline, other: str, theirs: Timeline) -> None:
+    """Raise `UsageError` unless the variables `name` and `other` have the same steps."""
+    if not np.array_equal(own.bounds, theirs.bounds):
+        found = f"{counted(len(own.times), 'step')} in {counted(len(own.bounds) - 1, 'simulation')}"
+        expected = f"{len(theirs.times):,} in {len(theirs.bounds) - 1:,}"
+    elif not np.allclose(own.times, theirs.times, rtol=0, atol=2 * max(own.precision, theirs.precision)):
+        place = abs(own.times - theirs.times).argmax()
+        found, expected = (f"the time {one.times[place]:.10g}" for one in (own, theirs))
+    else:
+        return
+    raise UsageError(
+        f"{request.path}: {name} has {found}, expected {expected} as {other} has; give both for the same times"
+    )
 
 
 def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Iterator[Piece]:
     """Yield the steps of a file that have a time: sorted, or cut wherever a time comes again."""
     path, count = opened.paths[number], array.sizes.get(TIME, 1)
     times = np.asarray(file.times, np.float64) if len(file.times) else np.arange(count, dtype=np.float64)
-    if len(times) == count + 1 and file.time_axis == "":  # see `_roles_of_axes`
+    if len(times) == count + 1 and file.time_axis == "":  # see `axis_roles._fitting_axes`
         times = times[:-1]
     if len(times) != count:
         raise UsageError(f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each")
@@ -125,13 +163,17 @@ def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Ite
 
 
 class _Joiner(NamedTuple):
-    """Decides which pieces are one simulation. Times that differ by at most `tolerance` are the same."""
+    """Decides which pieces are one simulation. Times that differ by at most `tolerance` are the same.
+
+    It says where it cuts a record by `note`. Without one it decides as 0.5.0 did, by the times and values alone.
+    """
 
     pieces: Sequence[Piece]
     name: str
     files: Sequence[File]
     opened: OpenFiles
     tolerance: float
+    note: Callable[[str], None] | None
 
     def simulations(self, numbers: Sequence[int] = ()) -> list[list[int]]:
         """Return the numbers of the pieces of each simulation, in the order of their times. Default: of all pieces."""
@@ -139,6 +181,17 @@ class _Joiner(NamedTuple):
         in_order = sorted(numbers, key=lambda number: self.pieces[number].times[[0, -1]].tolist())
         if all(self._continues(self.pieces[one], self.pieces[other]) for one, other in pairwise(in_order)):
             return [in_order]
+        if self.note is not None and all(
+            self._follows(*(self.pieces[at] for at in pair)) for pair in pairwise(in_order)
+        ):
+            chains = [in_order[:1]]
+            for one, other in pairwise(in_order):
+                if not self._continues(earlier := self.pieces[one], later := self.pieces[other]):
+                    first, second = (self.opened.paths[piece.file].name for piece in (earlier, later))
+                    self.note(f"{first} and {second} have different values at the same time: no sample spans both")
+                    chains.append([])
+                chains[-1].append(other)
+            return chains
         words = zip(*(self.pieces[number].words for number in numbers), strict=False)
         differing = next((column for column in words if len(set(column)) > 1), numbers)
         groups = defaultdict(list)
@@ -146,10 +199,24 @@ class _Joiner(NamedTuple):
             groups[word].append(number)
         return [simulation for group in groups.values() for simulation in self.simulations(group)]
 
+    def _follows(self, earlier: Piece, later: Piece) -> bool:
+        """Return whether a piece begins after an earlier one of its kind, and shares one step or few with it."""
+        shared = int((later.times <= earlier.times[-1] + self.tolerance).sum())
+        is_later = later.times[0] > earlier.times[0] + self.tolerance
+        is_short = shared <= 1 or 2 * shared < min(len(earlier.times), len(later.times))
+        return is_later and is_short and self._kind(earlier) == self._kind(later)
+
+    def _kind(self, piece: Piece) -> tuple[Any, ...]:
+        """Return what the pieces of one simulation have in common: their members, and their place on the earth."""
+        file = self.files[piece.file]
+        members = file.arrays[self.name].members
+        labels = [file.label(axis).entries for axis in members]
+        return bool(members), file.arrays[self.name].member_count, labels, np.round(file.region, 2).tolist()
+
     def _continues(self, earlier: Piece, later: Piece) -> bool:
         """Return whether a piece goes on where an earlier one ends, or repeats the end of that."""
         ours, theirs = (self.files[piece.file].arrays for piece in (earlier, later))
-        if ours[self.name].sizes.get(MEMBER) != theirs[self.name].sizes.get(MEMBER):
+        if self._kind(earlier) != self._kind(later):
             return False
         if later.times[0] > earlier.times[-1] + self.tolerance:
             return True
@@ -158,7 +225,8 @@ class _Joiner(NamedTuple):
         # Independent runs may share their initial state, their steady state, or a forcing. So look all over.
         shared = later.times[later.times <= earlier.times[-1] + self.tolerance]
         times = np.unique(shared[[0, min(1, len(shared) - 1), len(shared) // 2, -1]])
-        return all(self._agree(earlier, later, name, time) for time in times for name in sorted(ours.keys() & theirs))
+        names = [name for name in sorted(ours.keys() & theirs) if np.dtype(ours[name].dtype).kind in "biuf"]
+        return all(self._agree(earlier, later, name, time) for time in times for name in names)
 
     def _agree(self, earlier: Piece, later: Piece, name: str, time: float) -> bool:
         """Return whether both pieces have a step at this time, with the same field of a variable."""
@@ -187,10 +255,55 @@ def tolerance_of(timeline: Timeline, step: np.ndarray) -> np.ndarray:
     """Return by how much another step may differ from each of these, and still count as the same."""
     days = step * (timeline.clock.seconds or 0) / DAY
     months = (days >= 28) & (days <= 31) & (" since " in timeline.clock.units)  # which differ in length
-    return np.minimum(np.where(months, 0.11, UNEVEN) * step + 2 * timeline.precision, 0.4 * step)
+    share = np.where(months, 0.11, UNEVEN)
+    if timeline.by_labels:
+        share = np.maximum(share, 0.11 / np.maximum(count := timeline.clock.months_in(step), 1) * (count > 1))
+    return np.minimum(share * step + 2 * timeline.precision, 0.4 * step)
 
 
 def stretches(timeline: Timeline, step: float) -> np.ndarray:
     """Return the first step of each stretch of even steps within one simulation, and the number of all steps."""
     gaps = abs(np.diff(timeline.times) - step) > tolerance_of(timeline, np.array(step))
     return np.union1d(timeline.bounds, 1 + np.flatnonzero(gaps))
+
+
+def months_of(timeline: Timeline, step: float) -> int:
+    """Return how many calendar months the usual `step` is; 0 if it is a fixed time, such as 30 days."""
+    apart = np.delete(np.diff(timeline.times), timeline.bounds[1:-1] - 1)
+    usual = apart[abs(apart - step) <= tolerance_of(timeline, np.array(step))]
+    if not timeline.clock.has_dates or not len(usual):
+        return 0
+    months, day = int(timeline.clock.months_in(step)), DAY / (timeline.clock.seconds or 1)
+    is_even = len(usual) > 2 and np.ptp(usual) < day / 4
+    return months if not is_even or months % 12 == 0 or timeline.clock.calendar.strip() == "360_day" else 0
+
+
+def times_after(timeline: Timeline, steps: np.ndarray, predictions: np.ndarray, stride: Stride) -> np.ndarray:
+    """Return (steps, predictions): the times so many `predictions` after some `steps`. Those of the data come first."""
+    bounds = stretches(timeline, stride.time)
+    stretch = np.searchsorted(bounds, steps, "right")
+    last = bounds[stretch, np.newaxis] - 1
+    later = steps[:, np.newaxis] + stride.steps * predictions
+    beyond = np.maximum(later - last, 0)
+    times = timeline.times[np.minimum(later, last)] + beyond * stride.time
+    for number in np.unique(stretch[beyond.any(axis=1)]) if stride.months and timeline.clock.has_dates else ():
+        known, rows = timeline.times[bounds[number - 1] : bounds[number]][-12:], (stretch == number)[:, np.newaxis]
+        ahead = timeline.clock.months_later(known, stride.months, stride.months * np.arange(beyond.max() + 1))
+        times = np.where(rows & (beyond > 0), ahead[beyond], times)
+    return np.asarray(times)
+
+
+def steps_at(own: Timeline, times: np.ndarray, simulations: np.ndarray, tolerance: float) -> np.ndarray:
+    """Return the steps of a timeline at some `times` of some `simulations`; -1 for each that it lacks.
+
+    A timeline of one simulation serves all.
+    """
+    found = np.full(times.shape, -1)
+    simulations = simulations * (len(own.bounds) > 2)
+    order = np.argsort(simulations, kind="stable")
+    for rows in np.split(order, 1 + np.flatnonzero(np.diff(simulations[order]))):
+        start, stop = own.bounds[simulations[rows[0]] :][:2]
+        known = own.times[start:stop]
+        nearest = np.searchsorted((known[1:] + known[:-1]) / 2, times[rows])
+        found[rows] = np.where(abs(known[nearest] - times[rows]) <= tolerance, start + nearest, -1)
+    return found

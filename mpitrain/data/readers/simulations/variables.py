@@ -1,9 +1,9 @@
-"""The variables of simulations in a set of files: which axes are time, ensemble and space, and all steps as rows."""
+"""The variables of simulations in a set of files, on one grid, with all their steps as rows."""
 
 import re
 import zlib
-from collections.abc import Sequence
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache, partial
 from os.path import commonpath
 from pathlib import Path
@@ -11,226 +11,327 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.chunked import FEWEST_LANES, KEPT
-from mpitrain.data.loading.folders import stores_in
+from mpitrain.data.loading.fitting import FAR, NARROW
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.simulations.file_sets import (
-    MEMBER,
-    SPACE_NAMES,
-    TIME,
-    TIME_NAMES,
-    File,
-    FileArray,
-    OpenFiles,
-    Steps,
-    bytes_of,
-    excerpt,
-    note_doubts,
-    open_store,
-    survey,
-)
-from mpitrain.data.readers.simulations.timeline import Timeline, common_clock, joined
-from mpitrain.data.samples.protocols import Rows, sides_of
-from mpitrain.data.wording import counted, listed, resolved
+from mpitrain.data.readers.simulations import axis_roles
+from mpitrain.data.readers.simulations.axis_roles import FILE, FROM_XARRAY, MEMBER_NAMES, described_axis, plain_role
+from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
+from mpitrain.data.readers.simulations.steps import Steps, excerpt
+from mpitrain.data.readers.simulations.survey import survey
+from mpitrain.data.readers.simulations.tiles import joined_tiles
+from mpitrain.data.readers.simulations.timeline import Timeline, check_times, common_clock, joined
+from mpitrain.data.samples.axes import Axis, FieldAxes
+from mpitrain.data.samples.normalise import Statistics
+from mpitrain.data.samples.protocols import sides_of
+from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
-MEMBER_NAMES = (
-    "member", "members", "member_id", "ensemble", "ensemble_member", "ens", "realization", "realisation", "number",
-    "run", "simulation", "sim", "trajectory", "sample", "case",
-)  # fmt: skip
+
+def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
+    """Return what the files hold of some variables, with one clock, and with pieces of fields joined. Collective."""
+    request, paths, known = file_set.request, file_set.paths, axis_roles.known_roles(file_set.request)
+    request.variant = [file_set.by_labels, known, len(paths)]
+    files = survey(request, paths, file_set.open, wanted, file_set.by_labels)
+    files = _as_single_steps(paths, files) if known.get(FILE) == "time" else common_clock(files, paths)
+    files = joined_tiles(paths, files, known) if file_set.by_labels else files
+    axes = (axis for file in files for array in file.arrays.values() for axis in axis_roles.names_of_axes(array.axes))
+    axis_roles.check_stated(request, list(dict.fromkeys(axes)))
+    return files
 
 
-def paths_of(request: Request) -> list[Path]:
-    """Return the files of the request's path. Collective."""
-    return [Path(path) for path in request.once(lambda: list(map(str, stores_in(request.path))))]
+def _as_single_steps(paths: Sequence[Path], files: Sequence[File]) -> list[File]:
+    """Return the files as one step each, in the order of their names. Each folder begins anew."""
 
+    def with_numbers(number: int) -> list[Any]:
+        return [int(word) if at % 2 else word for at, word in enumerate(re.split(r"([0-9]+)", str(paths[number])))]
 
-def names_in(path: Path) -> list[str]:
-    """Return the names of the variables in a file, without its coordinates."""
-    store = open_store(path)
-    return [name for name in (*store.arrays, *store.scalars) if name not in store.coordinates]
+    found, counts = list(files), Counter[Any]()
+    for number in sorted(range(len(paths)), key=with_numbers):
+        kind = paths[number].parent, *sorted(files[number].arrays)
+        found[number] = files[number]._replace(time_axis=None, times=[counts[kind]], clock=Clock("steps"), precision=0)
+        counts[kind] += 1
+    return found
 
 
 class Simulations(NamedTuple):
-    """Variables on one grid and at the same times.
+    """Variables on one grid.
 
     Attributes:
-        variables: The steps of each; one without time is repeated.
+        variables: The steps of each, as (steps, *space, *channel axes); one without time is repeated.
         constants: The names of those without time.
-        timeline: The times and the simulations.
-        space: The names of the axes of space.
-        rises: For each of these that has a coordinate, whether that rises.
+        main: The name of the widest one that changes and is no forcing.
+        timelines: The times and simulations of each that changes. Only a forcing's may differ from the main one's.
+        axes: Their axes. Those of space are in the order of the rows.
+        turned: The axes of space that the rows have in the other direction than the first file.
     """
 
     variables: dict[str, Steps]
     constants: list[str]
-    timeline: Timeline
-    space: tuple[str, ...]
-    rises: dict[str, bool]
+    main: str
+    timelines: dict[str, Timeline]
+    axes: FieldAxes
+    turned: list[str]
+
+    @property
+    def timeline(self) -> Timeline:
+        """The times and the simulations."""
+        return self.timelines[self.main]
 
 
-def find_variables(
-    request: Request, paths: Sequence[Path], given: dict[str, Sequence[str]]
-) -> tuple[list[File], list[list[str]]]:
-    """Return what the files hold of the variables that each option names, and the names that each means. Collective."""
-    texts = [text for some in given.values() for text in some]
-    files = survey(request, paths, {*texts, *(name for text in texts for name in text.split(","))})
-    found, others = [name for file in files for name in file.arrays], request.once(partial(names_in, paths[0]))
-    names = list(dict.fromkeys([*others, *found]))
-    chosen = [resolved(option, some, names, f"the variables of {request.path}") for option, some in given.items()]
-    if unused := [name for name in others if name not in found and name.lower() not in TIME_NAMES]:
-        request.note(f"not used: {listed(unused)}")
-    return common_clock(files, paths), chosen
+def simulations_in(
+    file_set: FileSet, files: Sequence[File], names: Sequence[str], forcings: Collection[str], changing: Collection[str]
+) -> Simulations:
+    """Return the steps of these variables. Raise `UsageError` unless they share a grid and their times. Collective.
 
-
-def simulations_in(request: Request, paths: Sequence[Path], files: Sequence[File], names: Sequence[str]) -> Simulations:
-    """Return the steps of these variables. Raise `UsageError` unless they share a grid and their times. Collective."""
-    widest = max(names, key=lambda name: len(next(file for file in files if name in file.arrays).arrays[name].shape))
-    first = next(number for number, file in enumerate(files) if widest in file.arrays)
-    axes = _roles_of_axes(request, paths[first], files[first], widest)
-    sizes = dict(zip(axes, files[first].arrays[widest].shape, strict=True))
-    space = tuple(axis for axis in axes if axis not in (TIME, MEMBER) and sizes[axis] > 1)
-    if request.schema is not None and sorted(request.schema.axes) == sorted(space):
-        space = request.schema.axes
-    if not 1 <= len(space) <= 3:
-        raise UsageError(
-            f"{paths[first]}: {widest} has {len(space)} axes besides the time{f' ({listed(space)})' * bool(space)}, "
-            f"expected a field of 1 to 3 dimensions; the axis of an ensemble is called member"
-        )
-    box = {axis: range(sizes[axis]) for axis in space}
-    renamed = dict(zip(files[first].arrays[widest].axes, axes, strict=True))
+    `forcings` may have more times than the others. The `changing` ones are no constants, even with a single time.
+    """
+    request, paths, opened = file_set.request, file_set.paths, OpenFiles(file_set)
+    having = {name: [number for number, file in enumerate(files) if name in file.arrays] for name in names}
+    for name, (number, *_) in having.items():
+        if (dtype := np.dtype(files[number].arrays[name].dtype)).kind not in "biuf":
+            raise UsageError(f"{paths[number]}: {name}: elements of {dtype}, expected numbers; choose other variables")
+    widest = max(names, key=lambda name: _width(file_set, files[having[name][0]], name))
+    first = having[widest][0]
+    roles, space = _roles(file_set, opened, files[first], having[widest], widest)
+    turned = []
+    if request.schema is not None:
+        run = axis_roles.space_of_run(request)
+        space = axis_roles.matched_axes(request, run, space)
+        turned = [own.name for axis, own in zip(run, space, strict=True) if axis_roles.is_turned(axis, own)]
+    sizes = dict(zip(roles, files[first].arrays[widest].shape, strict=True))
+    box, reference = {axis.name: range(sizes[axis.name]) for axis in space}, files[first].turned(turned)
+    files = [like_reference(file, reference) for file in files]
     files = [
         file._replace(
-            arrays={name: _on_grid(path, file, name, renamed, axes, box) for name in names if name in file.arrays}
+            arrays={name: _on_grid(file_set, path, file, name, roles, box) for name in names if name in file.arrays}
         )
         for path, file in zip(paths, files, strict=True)
     ]
-    opened, constants = OpenFiles(paths), []
-    timelines: dict[str, Timeline] = {}
-    having = {name: [number for number, file in enumerate(files) if name in file.arrays] for name in names}
+    constants, channels = [], dict[str, list[Axis]]()
     for name, numbers in having.items():
-        check_alike(paths, files, name, numbers, first, space)
-        request.once(partial(note_doubts, request, paths[numbers[0]], name))
-        array = files[numbers[0]].arrays[name]
-        is_static = array.sizes.get(TIME) == len(numbers) == 1 and widest not in files[numbers[0]].arrays  # as in ERA5
-        is_step = TIME not in axes and array.shape and files[numbers[0]].time_axis is None
-        if is_static or (TIME not in array.axes and not is_step):
+        file, array = files[numbers[0]], files[numbers[0]].arrays[name]
+        own = [axis for axis in array.axes if _is_channel(file_set, file, axis, roles, array.sizes[axis])]
+        channels[name] = [described_axis(file, axis, "channel", array.sizes[axis]) for axis in own]
+        check_alike(paths, files, name, numbers, first, box)
+        file_set.note_doubts(numbers[0], name)
+        is_static = array.sizes.get(TIME) == len(numbers) == 1 and widest not in file.arrays  # as in ERA5
+        is_step = "time" not in roles.values() and array.shape and file.time_axis is None
+        is_known_constant = request.schema is not None and name in _constants_of_run(request)
+        is_single = array.sizes.get(TIME, 1) == 1 and (len(numbers) == 1 or TIME not in array.axes)
+        looks_constant = is_static or (TIME not in array.axes and not is_step)
+        if (is_known_constant and is_single) or (looks_constant and name not in changing):
             constants.append(name)
-        elif lacking := [axis for axis in space if axis not in array.axes]:
-            request.note(f"{name} is repeated along {listed(lacking)}; it may be better to make each level a variable")
-    if short := [axis for axis in space[1:] if sizes[axis] <= 3 and axis not in files[first].grid]:
-        request.note(f"the axis {short[0]} of {widest} is taken for space; store components as variables of their own")
-    if widest in constants:
+        elif lacking := [axis for axis in box if axis not in array.axes]:
+            levels = [axis.name for axis in space if axis.name in lacking and axis.direction == "Z"]
+            remedy = "".join(f"; --axes {axis}=channel would avoid that" for axis in levels[:1])
+            request.note(f"{name} is repeated along {listed(lacking)}{remedy}")
+    for axis in space[1:] if request.schema is None and not request.options.axes else ():
+        if sizes[axis.name] <= 3 and axis.rises is None and not axis.direction:
+            request.note(
+                f"the axis {axis.name} of {widest} is taken for space; for components, add --axes {axis.name}=channel"
+            )
+    varying = sorted(set(names) - set(constants), key=lambda name: (name != widest, name))
+    if not varying or (widest in constants and not changing):
         raise UsageError(f"{paths[first]}: {widest} has no time, expected a variable that changes")
-    for name in sorted(set(names) - set(constants), key=lambda name: (name != widest, name)):
+    timelines: dict[str, Timeline] = {}
+    for name in varying:
         same = timelines.get(widest) if having[name] == having[widest] else None
-        timelines[name] = same or joined(request, files, opened, name, having[name])
-        _check_times(request, name, timelines[name], widest, timelines[widest])
+        timelines[name] = same or joined(file_set, files, opened, name, having[name])
+    main = next((name for name in varying if name not in forcings), varying[0])
+    for name in varying:
+        if name not in forcings:
+            check_times(request, name, timelines[name], main, timelines[main])
     arrays = {name: {number: files[number].arrays[name] for number in having[name]} for name in names}
     dtype = np.result_type(np.float32, *{array.dtype for own in arrays.values() for array in own.values()})
     places = {name: timeline.places for name, timeline in timelines.items()}
-    places |= {name: _places_of_constant(request, opened, name, arrays[name], places[widest]) for name in constants}
-    variables = {name: Steps(name, opened, arrays[name], places[name], box, dtype) for name in names}
-    grid = {axis: values for axis, values in files[first].grid.items() if axis in space and values}
-    rises = {axis: values[0] < values[-1] for axis, values in grid.items()}
-    return Simulations(variables, constants, timelines[widest], space, rises)
+    ensemble = len(arrays[main][having[main][0]].members)
+    for name in constants:
+        places[name] = _places_of_constant(request, opened, name, arrays[name], places[main], ensemble)
+    variables = {}
+    for name in names:
+        entries = {axis.name: range(len(axis.entries)) for axis in channels[name]}
+        variables[name] = Steps(name, opened, arrays[name], places[name], box | entries, dtype)
+    others = [Axis(axis, role) for axis, role in roles.items() if role in ("time", "member")]
+    others += [Axis(FILE, "time")] * (axis_roles.known_roles(request).get(FILE) == "time")
+    axes = field_axes(request, [*others, *space], channels)
+    return Simulations(variables, constants, main, timelines, axes, turned)
 
 
-def _roles_of_axes(request: Request, path: Path, file: File, name: str) -> list[str]:
-    """Return the axes of a variable with our names for time and ensemble. It has no time if the file is of one step."""
+def field_axes(request: Request, others: Sequence[Axis], channels: Mapping[str, Sequence[Axis]]) -> FieldAxes:
+    """Return the axes of arrays with these `channels`. Raise `UsageError` if two arrays label one axis differently."""
+    every = dict.fromkeys(axis for own in channels.values() for axis in own)
+    if twice := [name for name, count in Counter(axis.name for axis in every).items() if count > 1]:
+        raise UsageError(
+            f"{request.path}: the variables have different entries along {twice[0]}, expected the same; rename the "
+            f"axis of one, as in {FROM_XARRAY}"
+        )
+    names = tuple((name, tuple(axis.name for axis in own)) for name, own in channels.items() if own)
+    return FieldAxes((*others, *every), names)
+
+
+def _constants_of_run(request: Request) -> list[str]:
+    schema = request.schema
+    assert schema is not None and schema.forecast is not None
+    return (schema.field_axes or FieldAxes()).arrays_of(one.name for one in schema.forecast.constants)
+
+
+def _width(file_set: FileSet, file: File, name: str) -> int:
+    """Return the number of a variable's axes, without those of channels."""
     array = file.arrays[name]
-    axes = [axis or f"dim_{place}" for place, axis in enumerate(array.axes)]
-    words = [axis.lower() for axis in axes]
-    member = next((place for place, word in enumerate(words) if word in MEMBER_NAMES), None)
-    time = next((place for place, word in enumerate(words) if word in TIME_NAMES), None)
-    if file.time_axis in axes:
-        time = axes.index(file.time_axis)
-    elif time is None and file.time_axis is not None:
-        fitting = [place for place, size in enumerate(array.shape[:2]) if size == len(file.times)]
-        # The times may include the end of the last step, as in PDEBench.
-        fitting += [place for place, size in enumerate(array.shape[:2]) if size == len(file.times) - 1]
-        time = fitting[0] if fitting else int(member == 0)
-        if time >= len(axes) or words[time] in SPACE_NAMES:
-            raise UsageError(
-                f"{path}: {name} has the axes ({listed(axes)}), expected one for the time with --lead; call it time"
-            )
-        if len(fitting) != 1:
-            request.note(f"the axis {axes[time]} of {name}, of shape {tuple(array.shape)}, is taken for the time")
-    if member is None and time == 1 and len(axes) > 2 and words[0] not in SPACE_NAMES:
-        member = 0
-        request.note(f"the axis {axes[0]} of {name} comes before the time, and is taken for independent simulations")
-    return [TIME if place == time else MEMBER if place == member else axis for place, axis in enumerate(axes)]
+    return sum(not _is_channel(file_set, file, axis, {}, size) for axis, size in zip(*array[:2], strict=True))
+
+
+def _is_channel(file_set: FileSet, file: File, axis: str, roles: Mapping[str, str], size: int) -> bool:
+    """Return whether an axis is one of channels, given the `roles` of the widest variable's axes."""
+    known = axis_roles.known_roles(file_set.request)
+    role = roles.get(axis) or known.get(axis) or plain_role(file, axis)
+    return file_set.by_labels and role in ("channel", "text") and (size > 1 or axis in known)
+
+
+def _roles(
+    file_set: FileSet, opened: OpenFiles, file: File, having: Sequence[int], name: str
+) -> tuple[dict[str, str], list[Axis]]:
+    """Return the role of each axis of the widest variable, and its axes of space. `file` is the first that has it."""
+    request, path, array = file_set.request, file_set.paths[having[0]], file.arrays[name]
+
+    def scales_differ(axis: str) -> bool:
+        """Look at the first step. The axis is the first, and the time is the second."""
+        as_members = array.renamed([axis, TIME, *array.axes[2:]])._replace(members={axis: 1})
+        entries = range(min(array.shape[0], 16))
+        fields = np.stack([excerpt(name, opened, having[0], as_members, member=at).ravel() for at in entries], axis=-1)
+        mean, deviation = Statistics.of(fields)
+        return bool(np.ptp(mean) > FAR * deviation.min() or deviation.max() > NARROW * deviation.min())
+
+    if file_set.by_labels:
+        roles = axis_roles.roles_of_axes(
+            request, path, file, name, len(having) == 1, lambda axis: request.once(partial(scales_differ, axis))
+        )
+    else:
+        roles = axis_roles.roles_as_released(request, path, file, name)
+    sizes = dict(zip(roles, array.shape, strict=True))
+    space = [axis for axis, role in roles.items() if role == "space" and sizes[axis] > 1]
+    if request.schema is not None and len(space) != len(request.schema.shape) - 1:
+        raise UsageError(
+            f"{request.path}: fields of {counted(len(space), 'dimension')}, expected {len(request.schema.shape) - 1} "
+            f"as in the run"
+        )
+    if not 1 <= len(space) <= 3:
+        remedy = f"{space[0]}=member or {space[0]}=channel" if space else "NAME=space"
+        raise UsageError(
+            f"{path}: {name} has {len(space)} axes of space{f' ({listed(space)})' * bool(space)}, expected a field of "
+            f"1 to 3 dimensions; give the role of an axis, as in --axes {remedy}"
+        )
+    return roles, [described_axis(file, axis, "space", sizes[axis]) for axis in space]
+
+
+def like_reference(file: File, reference: File) -> File:
+    """Return a file whose axes have the names and the directions of those in the `reference`, as far as labels tell."""
+    by_direction = {axis_roles.direction_of(reference, axis): axis for axis in reference.grid}
+    own = {axis for array in file.arrays.values() for axis in array.axes}
+    new = {axis: by_direction.get(axis_roles.direction_of(file, axis) or "none", axis) for axis in file.grid}
+    new = {axis: other for axis, other in new.items() if axis not in reference.grid and other not in own}
+    if new and len(set(new.values())) == len(new):
+        file = file._replace(
+            arrays={name: one.renamed([new.get(axis, axis) for axis in one.axes]) for name, one in file.arrays.items()},
+            grid={new.get(axis, axis): ends for axis, ends in file.grid.items()},
+            labels={new.get(axis, axis): label for axis, label in file.labels.items()},
+        )
+    rises = {axis: (file.label(axis).rises, reference.label(axis).rises) for axis in {*file.grid, *file.labels}}
+    return file.turned([axis for axis, both in rises.items() if set(both) == {False, True}])
 
 
 def _on_grid(
-    path: Path, file: File, name: str, renamed: dict[str, str], axes: Sequence[str], box: dict[str, range]
+    file_set: FileSet, path: Path, file: File, name: str, roles: Mapping[str, str], box: Mapping[str, range]
 ) -> FileArray:
-    """Return a variable with our names of its axes. Those without names are matched by their lengths."""
+    """Return a variable with its time and its members. Axes without names are matched by their lengths."""
     array = file.arrays[name]
+    axes = [TIME if role == "time" else axis for axis, role in roles.items()]
+    members = [axis for axis, role in roles.items() if role == "member"]
     if all(array.axes):
-        known = {axis: MEMBER for axis in array.axes if axis.lower() in MEMBER_NAMES} | renamed
-        options = [[TIME if axis == file.time_axis else known.get(axis, axis) for axis in array.axes]]
+        options = [[TIME if axis == file.time_axis or roles.get(axis) == "time" else axis for axis in array.axes]]
+        members += [axis for axis in array.axes if axis.lower() in MEMBER_NAMES and axis not in roles][:1]
     else:
-        options = [list(axes), list(box), [axis for axis in axes if axis != TIME], [TIME], [MEMBER] * (MEMBER in axes)]
+        plain = [axis for axis in axes if roles.get(axis) != "channel"]
+        timeless = [[axis for axis in some if axis != TIME] for some in (axes, plain)]
+        options = [axes, plain, [axis for axis in axes if axis in box], *timeless, [TIME], members]
     for own in options:
         if len(set(own)) == len(own) == len(array.shape) and all(
-            axis in (TIME, MEMBER) or size == len(box.get(axis, range(1)))
+            axis in (TIME, *members)
+            or _is_channel(file_set, file, axis, roles, size)
+            or size == len(box.get(axis, range(1)))
             for axis, size in zip(own, array.shape, strict=True)
         ):
-            return array._replace(axes=own)
+            return with_members(file, array.renamed(own), members)
     named = f" ({listed(array.axes)})" * all(array.axes)
     raise UsageError(
         f"{path}: {name} of shape {sides_of(tuple(array.shape))}{named}, expected the grid of the other fields, "
-        f"{sides_of(tuple(map(len, box.values())))} ({listed(box)}); interpolate it to that grid, or leave it out"
+        f"{sides_of(tuple(map(len, box.values())))} ({listed(box)}); leave it out, or interpolate it to that grid and "
+        f"use {FROM_XARRAY}"
     )
 
 
+def with_members(file: File, array: FileArray, members: Sequence[str]) -> FileArray:
+    """Return a variable of a file with these axes as those of an ensemble. The last of them counts fastest."""
+    sizes = {axis: size for other in file.arrays.values() for axis, size in zip(*other[:2], strict=True)} | array.sizes
+    apart, found = 1, dict[str, int]()
+    for axis in reversed(members):
+        found |= {axis: apart} if axis in array.axes else {}
+        apart *= sizes.get(axis, 1)
+    return array._replace(members=found)
+
+
 def check_alike(
-    paths: Sequence[Path], files: Sequence[File], name: str, numbers: Sequence[int], first: int, space: Sequence[str]
+    paths: Sequence[Path], files: Sequence[File], name: str, numbers: Sequence[int], first: int, space: Collection[str]
 ) -> None:
     """Raise `UsageError` unless a variable is the same in these files, and has the coordinates of the `first` file."""
-    expected, grid = files[numbers[0]].arrays[name], files[first].grid
+    own, grid = files[numbers[0]], files[first].grid
+    expected = own.arrays[name]
+    others = [axis for axis in expected.axes if axis not in (TIME, *expected.members)]
+    scalars = [axis for axis in own.labels if not any(axis in array.axes for array in own.arrays.values())]
+    labelled = [
+        axis
+        for axis in (*others, *scalars)
+        if axis not in space and (expected.sizes.get(axis, 1) > 1 or axis_roles.direction_of(own, axis) == "Z")
+    ]
     for number in numbers:
-        path, array = paths[number], files[number].arrays[name]
+        path, file, array = paths[number], files[number], files[number].arrays[name]
         if array.unit != expected.unit and array.unit and expected.unit:
             raise UsageError(
                 f"{path}: {name} in {array.unit!r}, expected {expected.unit!r} as in {paths[numbers[0]]}; convert it"
             )
-        if (TIME in array.axes) != (TIME in expected.axes):
+        if (TIME in array.axes) != (TIME in expected.axes) and not (file.labels and len(file.times) and len(own.times)):
             raise UsageError(f"{path}: {name} has time here or in {paths[numbers[0]]}, expected it in both or in none")
-        for axis, values in files[number].grid.items():
+        for axis in labelled:
+            entries = [described_axis(one, axis, "channel", expected.sizes.get(axis, 1)).entries for one in (file, own)]
+            is_other = axis in file.labels and entries[0] != entries[1]
+            if is_other or array.sizes.get(axis, 1) != expected.sizes.get(axis, 1):
+                raise UsageError(
+                    f"{path}: {name} has other entries along {axis} than in {paths[numbers[0]]}, expected the same, or "
+                    f"pieces of one field; give only files of one kind, or join them with {FROM_XARRAY}"
+                )
+        for axis, values in file.grid.items():
             known = grid.get(axis, values) if axis in space else values
             if values != known and not np.allclose(values, known, 1e-6, 1e-5 * np.ptp(known), equal_nan=True):
                 raise UsageError(
-                    f"{path}: {axis} runs from {values[0]:g} over {values[1]:g} to {values[2]:g}, expected "
-                    f"{known[0]:g} over {known[1]:g} to {known[2]:g} as in {paths[first]}; interpolate to one grid"
+                    f"{path}: {axis} runs from {values[0]:g} over {values[2]:g} to {values[3]:g}, expected "
+                    f"{known[0]:g} over {known[2]:g} to {known[3]:g} as in {paths[first]}; interpolate to one grid"
                 )
 
 
-def _check_times(request: Request, name: str, own: Timeline, other: str, theirs: Timeline) -> None:
-    if not np.array_equal(own.bounds, theirs.bounds):
-        found = f"{counted(len(own.times), 'step')} in {counted(len(own.bounds) - 1, 'simulation')}"
-        expected = f"{len(theirs.times):,} in {len(theirs.bounds) - 1:,}"
-    elif not np.allclose(own.times, theirs.times, rtol=0, atol=2 * max(own.precision, theirs.precision)):
-        place = abs(own.times - theirs.times).argmax()
-        found, expected = (f"the time {one.times[place]:.10g}" for one in (own, theirs))
-    else:
-        return
-    raise UsageError(
-        f"{request.path}: {name} has {found}, expected {expected} as {other} has; give both for the same times"
-    )
-
-
 def _places_of_constant(
-    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], places: np.ndarray
+    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], places: np.ndarray, axes: int
 ) -> np.ndarray:
-    """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own."""
+    """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own.
+
+    The steps' ensemble has so many `axes`.
+    """
     paths, sources = opened.paths, np.arange(len(opened.paths))
     if lacking := sorted(set(places[:, 0].tolist()) - arrays.keys()):
         sources[lacking] = request.once(partial(_nearest_files, opened, name, arrays, lacking))
     found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
     for number, member in np.unique(found[:, :2], axis=0).tolist():
-        if member >= arrays[number].sizes.get(MEMBER, member + 1):
+        if arrays[number].members and member >= arrays[number].member_count and len(arrays[number].members) == axes:
             raise UsageError(f"{paths[number]}: {name} has {member} members, expected as many as the other variables")
     return found
 
@@ -262,24 +363,3 @@ def _nearest_files(opened: OpenFiles, name: str, arrays: dict[int, FileArray], l
             )
         found.append(first)
     return found
-
-
-def lanes_of(steps: Steps, kept: int) -> int:
-    """Return from how many chunks at a time a rank can read, if it keeps so many bytes. A sample may span two."""
-    return kept // (2 * steps.steps_in_chunk * bytes_of(steps) // len(steps))
-
-
-def fit_to_shuffle(request: Request, steps: Steps, kept: int) -> Rows:
-    """Return the steps with `kept` bytes of memory; or their copy in the cache, if chunks hold too many. Collective."""
-    if steps.steps_in_chunk == 1 or bytes_of(steps) <= kept or lanes_of(steps, kept) >= FEWEST_LANES:
-        return replace(steps, kept=kept)
-    return copied(request, steps)
-
-
-def copied(request: Request, steps: Steps) -> Rows:
-    """Return the copy of these steps in the cache, from which single ones are read quickly. Collective."""
-    at_once = min(steps.steps_in_chunk, max(1, KEPT * len(steps) // bytes_of(steps)))
-    arrays = {number: array._replace(chunks=[at_once] * len(array.axes)) for number, array in steps.arrays.items()}
-    copy = ("steps", f"copying {steps.name}", replace(steps, arrays=arrays), at_once)
-    what = ["steps first", steps.name, list(steps.box), steps.shape, str(steps.dtype), sorted(arrays)]
-    return request.prepared(what, lambda draft: draft.copy(*copy)).arrays["steps"]

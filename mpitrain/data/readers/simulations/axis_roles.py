@@ -1,0 +1,285 @@
+"""Which axes of a variable are time, space, members and channels; and which axis of a run each of them is.
+
+A role comes from the first of these that gives one: `--axes`, the run, the attributes of the coordinates, the name of
+the axis. Only an axis of which none of them says anything gets its role from its place.
+"""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations.file_sets import File, FileArray
+from mpitrain.data.samples.axes import Axis, stated_roles
+from mpitrain.data.wording import listed
+from mpitrain.errors import UsageError
+
+TIME_NAMES = ("time", "t", "times", "valid_time", "t-coordinate", "time_counter", "step", "steps", "timestep")
+DIRECTION_OF_NAME = {
+    **dict.fromkeys(("x", "lon", "longitude"), "X"),
+    **dict.fromkeys(("y", "lat", "latitude"), "Y"),
+    **dict.fromkeys(("z", "level", "lev", "plev", "depth", "height"), "Z"),
+}
+SPACE_NAMES = tuple(DIRECTION_OF_NAME)
+MEMBER_NAMES = (
+    "member", "members", "member_id", "ensemble", "ensemble_member", "ens", "realization", "realisation", "number",
+    "run", "simulation", "sim", "trajectory", "sample", "case",
+)  # fmt: skip
+CHANNEL_NAME = re.compile(r"(.*_)?(variable|feature|channel|component)s?")
+UNNAMED = re.compile(r"(phony_)?dim_\d+")
+KINDS_OF_UNITS = {
+    "an angle": r"deg.*",
+    "a length": r"[kc]?m|(kilo|centi)?met(er|re)s?",
+    "a pressure": r"h?pa|m(illi)?b(ar)?s?",
+}
+FILE = "file"
+"""In `--axes file=time`: each file is one step."""
+
+FROM_XARRAY = "mpitrain.data.from_xarray(xarray.open_mfdataset(FILES), ...)"
+
+
+def names_of_axes(axes: Sequence[str]) -> list[str]:
+    """Return the names of some axes, with dim_0, dim_1, ... for those that have none."""
+    return [axis or f"dim_{place}" for place, axis in enumerate(axes)]
+
+
+def known_roles(request: Request) -> dict[str, str]:
+    """Return the roles that `--axes` states, and those of the run's axes."""
+    run = request.schema and request.schema.field_axes
+    stated = stated_roles(request.options.axes)
+    stored = {axis.name: axis.role for axis in (run.axes if run else ())}
+    return {axis: role for axis, role in stored.items() if role != "time" or "time" not in stated.values()} | stated
+
+
+def known_time_axis(request: Request) -> str:
+    """Return the axis that `known_roles` make the time; "" if there is none."""
+    return next((axis for axis, role in known_roles(request).items() if role == "time"), "")
+
+
+def check_stated(request: Request, axes: Sequence[str]) -> None:
+    """Raise `UsageError` if `--axes` names an axis that is not among these."""
+    for axis, role in stated_roles(request.options.axes).items():
+        if axis not in axes and (axis, role) != (FILE, "time"):
+            raise UsageError(f"--axes {axis}={role}: expected one of the axes of {request.path}: {listed(axes, 30)}")
+
+
+def plain_role(file: File, axis: str) -> str:
+    """Return the role that the labels or the name of an axis give it, as `Label.role` or channel; else ""."""
+    label, word = file.label(axis), axis.lower()
+    if axis == file.time_axis:
+        return "time"
+    if label.role not in ("", "text"):
+        return label.role
+    if word in MEMBER_NAMES or word in TIME_NAMES:
+        return "member" if word in MEMBER_NAMES else "time"
+    return "channel" if CHANNEL_NAME.fullmatch(word) else label.role or "space" * (word in SPACE_NAMES)
+
+
+def direction_of(file: File, axis: str) -> str:
+    """Return X, Y or Z for an axis, by its labels or else by its name; "" if neither says."""
+    return file.label(axis).direction or DIRECTION_OF_NAME.get(axis.lower(), "")
+
+
+def described_axis(file: File, axis: str, role: str, size: int) -> Axis:
+    """Return an axis as a schema stores it."""
+    label = file.label(axis)
+    if role == "space":
+        return Axis(axis, role, label.unit, direction_of(file, axis), label.rises)
+    if role != "channel":
+        return Axis(axis, role)
+    entries = [entry if isinstance(entry, str) else f"{entry:g}" for entry in label.entries]
+    return Axis(axis, role, label.unit, entries=tuple(entries if len(set(entries)) == size else map(str, range(size))))
+
+
+def roles_of_axes(
+    request: Request, path: Path, file: File, name: str, is_alone: bool, scales_differ: Callable[[str], bool]
+) -> dict[str, str]:
+    """Return the role of each axis of a variable of a forecast. None is the time if the file is of one step.
+
+    Args:
+        request: It may state roles, or have those of a run.
+        path: The file, for messages.
+        file: What it holds.
+        name: The variable.
+        is_alone: No other file has it.
+        scales_differ: Returns whether the entries along an axis have very different numbers.
+    """
+    array, known = file.arrays[name], known_roles(request)
+    axes = names_of_axes(array.axes)
+    sizes, run = dict(zip(axes, array.shape, strict=True)), request.schema and request.schema.field_axes
+    fields = [axis.name for axis in (*run.with_role("space"), *run.channel_axes(name))] if run else []
+    if run and not any(array.axes) and len(axes) == len(fields):  # one state
+        return dict(zip(axes, (known[axis] for axis in sorted(fields)), strict=True))
+    if run and not any(array.axes) and axes[-1:] != [max(axis.name for axis in run.axes)]:
+        known = stated_roles(request.options.axes)
+    roles = {axis: known.get(axis) or plain_role(file, axis) for axis in axes}
+    times = [axis for axis in axes if roles[axis] in ("time", "period")]
+    time = next((axis for axis in times if known.get(axis) == "time"), None)
+    time = time or next((axis for axis in times if axis == file.time_axis), next(iter(times), None))
+    if other := next((axis for axis in times if axis != time and sizes[axis] > 1), None):
+        raise UsageError(
+            f"{path}: {name} has two axes of time, {time} and {other}, expected one; to step along {other}, add "
+            f"--axes {other}=time,{time}=member; to step along {time}, --axes {other}=member or {other}=channel"
+        )
+    roles |= {axis: "space" for axis in times if axis != time}
+    is_one_state = bool(run) and sum(size > 1 for size in sizes.values()) <= len(fields)
+    if time is None and file.time_axis is not None and known.get(FILE) != "time" and not is_one_state:
+        time = _time_by_place(request, path, file, name, roles, is_alone)
+    if time is not None:
+        roles[time] = "time"
+    is_before_time = axes[1:2] == [time] and len(axes) > 2 and "member" not in roles.values()
+    has_spare_axis = not run or sum(sizes[axis] > 1 for axis in axes if axis != time) > len(fields)
+    first = axes[0] if is_before_time and has_spare_axis else ""
+    if first and (not roles[first] or (roles[first] == "text" and not scales_differ(first))):
+        roles[first] = "member"
+        request.note(
+            f"the axis {first} of {name} comes before the time, and is taken for independent simulations; "
+            f"--axes {first}=space or {first}=channel changes that"
+        )
+    has_space = any(roles[axis] in ("", "space") and sizes[axis] > 1 for axis in axes)
+    for axis in axes:
+        if roles[axis] in ("text", "channel") and axis not in known:
+            roles[axis] = "channel" if has_space else "space"
+    return {axis: role or "space" for axis, role in roles.items()}
+
+
+def _time_by_place(
+    request: Request, path: Path, file: File, name: str, roles: Mapping[str, str], is_alone: bool
+) -> str:
+    """Return the axis of the time, if neither labels nor names tell it. Raise `UsageError` if it could be another."""
+    axes, shape = list(roles), file.arrays[name].shape
+    fitting = _fitting_axes(file, shape)
+    place = fitting[0] if fitting else int(bool(axes) and roles[axes[0]] == "member")
+    open_axes = [axis for axis in axes if not roles[axis]]
+    axis = axes[place] if place < len(axes) else ""
+    is_clear = UNNAMED.fullmatch(axis) or file.label(axis).is_unlimited or (is_alone and open_axes == [axis])
+    if axis in open_axes and (fitting or is_clear):
+        if len(fitting) != 1:
+            request.note(f"the axis {axis} of {name}, of shape {tuple(shape)}, is taken for the time")
+        return axis
+    remedies = [f"if {axis} is the time, add --axes {axis}=time" for axis in open_axes[:1]]
+    remedies += [f"if each file is one step, --axes {FILE}=time"] * (not is_alone)
+    raise UsageError(
+        f"{path}: {name} has the axes ({listed(axes)}), and nothing says that one is the time, expected one with "
+        f"--lead; {'; '.join(remedies) or 'name it with --axes NAME=time'}"
+    )
+
+
+def _fitting_axes(file: File, shape: Sequence[int]) -> list[int]:
+    """Return those of the first two axes that are as long as the times. These may include the end, as in PDEBench."""
+    return [place for spare in (0, 1) for place, size in enumerate(shape[:2]) if size == len(file.times) - spare]
+
+
+def roles_as_released(request: Request, path: Path, file: File, name: str) -> dict[str, str]:
+    """Return what `roles_of_axes` does, by names and places alone. The runs of 0.5.0 were read so."""
+    array = file.arrays[name]
+    axes = names_of_axes(array.axes)
+    words = [axis.lower() for axis in axes]
+    member = next((place for place, word in enumerate(words) if word in MEMBER_NAMES), None)
+    time = next((place for place, word in enumerate(words) if word in TIME_NAMES), None)
+    is_one_state = request.schema is not None and len(axes) == len(request.schema.axes)
+    if file.time_axis in axes:
+        time = axes.index(file.time_axis)
+    elif time is None and file.time_axis is not None and not is_one_state:
+        fitting = _fitting_axes(file, array.shape)
+        time = fitting[0] if fitting else int(member == 0)
+        if time >= len(axes) or words[time] in SPACE_NAMES:
+            raise UsageError(
+                f"{path}: {name} has the axes ({listed(axes)}), expected one for the time with --lead; call it time"
+            )
+        if len(fitting) != 1:
+            request.note(f"the axis {axes[time]} of {name}, of shape {tuple(array.shape)}, is taken for the time")
+    if member is None and time == 1 and len(axes) > 2 and words[0] not in SPACE_NAMES:
+        member = 0
+        request.note(f"the axis {axes[0]} of {name} comes before the time, and is taken for independent simulations")
+    return {axis: {member: "member", time: "time"}.get(place, "space") for place, axis in enumerate(axes)}
+
+
+def sample_axes(request: Request, file: File, arrays: Sequence[FileArray]) -> list[str]:
+    """Return the axes that number the samples of some arrays without --lead: that of the steps, then any members.
+
+    Return none if that is simply the first axis of each array.
+    """
+    known, axes = known_roles(request), names_of_axes(arrays[0].axes)
+    shared = [axis for axis in axes if all(axis in names_of_axes(array.axes) for array in arrays)]
+    found = [FILE] * (known.get(FILE) == "time") + [axis for axis in shared if known.get(axis) in ("time", "member")]
+    roles = {axis: known.get(axis) or plain_role(file, axis) for axis in axes}
+    if roles[axes[0]] not in ("space", "channel"):
+        found += [axes[0]] * (axes[0] in shared and found[:1] != [FILE])
+    elif not found:
+        found = [axis for axis in shared if roles[axis] in ("time", "member")]
+        if not found and axes[0] in known:
+            raise UsageError(
+                f"--axes {axes[0]}={known[axes[0]]}: expected another axis for the samples, as NAME=member"
+            )
+    found = sorted(dict.fromkeys(found), key=lambda axis: axis != FILE and roles[axis] != "time")
+    is_first = all(names_of_axes(array.axes)[:1] == found for array in arrays)
+    return [] if is_first else found
+
+
+# New data meet a run.
+
+
+def space_of_run(request: Request) -> list[Axis]:
+    """Return the run's axes of space. Of a run of 0.5.0 there are only their names, and perhaps whether they rise."""
+    schema = request.schema
+    assert schema is not None
+    if schema.field_axes is not None:
+        return schema.field_axes.with_role("space")
+    rises = schema.forecast.rises if schema.forecast else {}
+    return [Axis(name, "space", "", DIRECTION_OF_NAME.get(name.lower(), ""), rises.get(name)) for name in schema.axes]
+
+
+def matched_axes(request: Request, run: Sequence[Axis], own: Sequence[Axis]) -> list[Axis]:
+    """Return, for each of the `run`'s axes, the one of as many `own` axes that it is. Raise `UsageError` if none fits.
+
+    Axes are known by their names, else by their directions. What is left stays in its order.
+    """
+    partners: dict[Axis, Axis] = {}
+    for key in ("name", "direction"):
+        for axis in run:
+            free = [one for one in own if one not in partners.values() and getattr(one, key) == getattr(axis, key)]
+            if axis not in partners and getattr(axis, key) and len(free) == 1 and not UNNAMED.fullmatch(axis.name):
+                partners[axis] = free[0]
+    left = [axis for axis in run if axis not in partners]
+    partners |= dict(zip(left, (one for one in own if one not in partners.values()), strict=True))
+    if len(left) > 1 and any(axis.name != partners[axis].name and not UNNAMED.fullmatch(axis.name) for axis in left):
+        theirs, ours = listed(axis.name for axis in left), listed(partners[axis].name for axis in left)
+        request.note(f"the axes {ours} are taken for {theirs} of the run, in this order: no label tells them apart")
+    for axis, partner in partners.items():
+        kinds = [_kind_of_unit(one.unit) for one in (axis, partner)]
+        turns_away = axis.name != partner.name and len({axis.direction, partner.direction} - {""}) > 1
+        if turns_away or (all(kinds) and kinds[0] != kinds[1]):
+            found, expected = (f"{one.name}{f' in {one.unit}' * bool(one.unit)}" for one in (partner, axis))
+            raise UsageError(
+                f"{request.path}: the axis {found}, expected one like {expected} of the run; interpolate the data to "
+                f"such an axis"
+            )
+    return [partners[axis] for axis in run]
+
+
+def _kind_of_unit(unit: str) -> str:
+    return next((kind for kind, pattern in KINDS_OF_UNITS.items() if re.fullmatch(pattern, unit.strip().lower())), "")
+
+
+def is_turned(run: Axis, own: Axis) -> bool:
+    """Return whether an axis runs the other way than the run's."""
+    return None not in (run.rises, own.rises) and run.rises != own.rises
+
+
+def chosen_entries(request: Request, run: Axis, own: Axis) -> list[int]:
+    """Return where the entries of a `run`'s channel axis are in the `own` one. Raise `UsageError` if one is missing."""
+    is_numbered = [one.entries == tuple(map(str, range(len(one.entries)))) for one in (run, own)]
+    if is_numbered[0] != is_numbered[1] and len(run.entries) == len(own.entries):
+        request.note(f"the entries of {own.name} are taken for {listed(run.entries)} of the run, in this order")
+        return list(range(len(run.entries)))
+    places = {entry: place for place, entry in enumerate(own.entries)}
+    lacking = [entry for entry in run.entries if entry not in places]
+    if (
+        lacking
+        or len({_kind_of_unit(run.unit), _kind_of_unit(own.unit)} - {""}) > 1
+        or (all(is_numbered) and run.entries != own.entries)
+    ):
+        found, expected = (f"{listed(one.entries)} {one.unit}".rstrip() for one in (own, run))
+        raise UsageError(f"{request.path}: {own.name} has {found}, expected {expected} as in the run; select these")
+    return [places[entry] for entry in run.entries]

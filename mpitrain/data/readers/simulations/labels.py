@@ -1,0 +1,177 @@
+"""The labels of a variable, which xarray finds: its coordinates, and what the CF conventions let them say of its axes.
+
+Only the survey and `predict` import this module. Ranks that just read numbers do not, and so do not load xarray.
+The attributes are those of the CF conventions, chapters 4 and 5.
+"""
+
+import re
+import warnings
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import xarray as xr
+from xarray.core import indexing
+
+from mpitrain.data.loading.cf_conventions import CODING_ATTRIBUTES, attribute_text
+from mpitrain.data.loading.stores import Store
+from mpitrain.data.readers.simulations.file_sets import Label, axes_of
+
+MOST_ENTRIES = 2048
+REFERRING = ("coordinates", "bounds", "grid_mapping")
+INTERNAL = re.compile(r"_|(CLASS|NAME|DIMENSION_LIST|DIMENSION_LABELS|REFERENCE_LIST)$")
+DIRECTIONS = {
+    "X": re.compile(r"degrees?_?e(ast)?|(grid_)?longitude|projection_x_\w+"),
+    "Y": re.compile(r"degrees?_?n(orth)?|(grid_)?latitude|projection_y_\w+"),
+    "Z": re.compile(r"h?pa|m(illi)?bars?|air_pressure|altitude|height|depth|model_level_number|(atmosphere|ocean)_\w+"),
+}
+"""The units and standard names of each direction."""
+
+
+class _Lazy(xr.backends.BackendArray):
+    """An array of a store, which is read and decoded when xarray needs its values."""
+
+    def __init__(self, store: Store, name: str):
+        self._array, self._coding = store.raw(name)
+        self.shape, self.dtype = self._array.shape, self._coding.decode(np.empty(0, self._array.dtype)).dtype
+
+    def __getitem__(self, key: Any) -> Any:
+        return indexing.explicit_indexing_adapter(key, self.shape, indexing.IndexingSupport.BASIC, self._read)
+
+    def _read(self, index: tuple[Any, ...]) -> np.ndarray:
+        values = self._coding.decode(np.asarray(self._array[index or ...], self._array.dtype))
+        if values.dtype.kind in "OT":
+            values = np.array([attribute_text(text) for text in values.flat], object).reshape(values.shape)
+        return values
+
+
+def public_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes that are text or numbers, without those of the file's format and of the packing."""
+    found = {}
+    for key in attributes:
+        if not INTERNAL.match(key) and key not in CODING_ATTRIBUTES:
+            value = np.asarray(attributes[key])
+            if value.dtype.kind in "iuf" and value.ndim < 2 and value.size:
+                found[key] = value.ravel()[0] if value.size == 1 else value
+            elif value.dtype.kind in "SUO" and value.size and isinstance(value.ravel()[0], str | bytes):
+                found[key] = attribute_text(attributes[key])
+    return found
+
+
+def dataset_of(store: Store, name: str) -> xr.Dataset:
+    """Return a variable whose axes have names, with all that it refers to. Times stay numbers."""
+    group = name.rpartition("/")[0]
+    nearest_last = sorted((*store.arrays, *store.scalars), key=lambda other: other.rpartition("/")[0] == group)
+    known = {other.rpartition("/")[2]: other for other in nearest_last}
+    variables: dict[str, xr.Variable] = {}
+    sizes: dict[str, int] = {}
+    waiting = [name.rpartition("/")[2]]
+    for short in waiting:
+        if short in variables or short not in known:
+            continue
+        axes, array = axes_of(store, known[short]), _Lazy(store, known[short])
+        fits = [sizes.setdefault(axis, size) == size for axis, size in zip(axes, array.shape, strict=True)]
+        if all(axes) and all(fits) and len(set(axes)) == len(axes) and array.dtype.kind in "biufSUOT":
+            attributes = public_attributes(getattr(store.raw(known[short])[0], "attrs", {}))
+            variables[short] = xr.Variable(axes, indexing.LazilyIndexedArray(array), attributes)
+            waiting += axes + [word for key in REFERRING for word in re.split(r"[\s:]+", str(attributes.get(key, "")))]
+    with warnings.catch_warnings(action="ignore"):  # of attributes that name what is not there
+        return xr.decode_cf(
+            xr.Dataset(variables), mask_and_scale=False, decode_times=False, decode_timedelta=False, decode_coords="all"
+        )
+
+
+def joined_labels(tiles: Sequence[tuple[Mapping[str, int], xr.Dataset]]) -> xr.Dataset:
+    """Return the labels of a field from those of its tiles, each with its start along each axis that is cut."""
+    for axis in tiles[0][0]:
+        rows: dict[Any, list[xr.Dataset]] = {}
+        for starts, tile in sorted(tiles, key=lambda pair: pair[0][axis]):
+            rows.setdefault(tuple(pair for pair in starts.items() if pair[0] != axis), []).append(tile)
+        tiles = [
+            (
+                dict(starts),
+                xr.concat(row, axis, data_vars="minimal", coords="minimal", compat="override", join="override"),
+            )
+            for starts, row in rows.items()
+        ]
+    return tiles[0][1]
+
+
+def labels_of(store: Store, name: str, time_axis: str | None) -> tuple[dict[str, Label], list[float]]:
+    """Return the label of each axis and vertical scalar coordinate of a variable, and `File.region`."""
+    array = dataset_of(store, name)[name.rpartition("/")[2]]
+    labels = {str(axis): Label() for axis in array.dims}
+    region: list[float] = []
+    for key, coordinate in sorted(array.coords.items(), key=lambda pair: (_direction(pair[1]), str(pair[0]))):
+        direction = _direction(coordinate)
+        if coordinate.dims == (key,) or (not coordinate.dims and direction == "Z"):
+            labels[str(key)] = _own_label(coordinate, with_entries=key != time_axis)
+        elif direction in ("X", "Y") and coordinate.dtype.kind in "iuf" and set(coordinate.dims) - {time_axis}:
+            field = coordinate.isel({time_axis: 0}, missing_dims="ignore").load()
+            labels |= _along(field, direction, labels, array.coords)
+            if time_axis not in coordinate.dims:
+                region += [
+                    float(np.nan_to_num(extreme.reduce(field.values, axis=None))) for extreme in (np.fmin, np.fmax)
+                ]
+    for coordinate in (one for one in array.coords.values() if one.ndim == 1):  # an axis may have only auxiliary ones
+        axis = str(coordinate.dims[0])
+        tells = _role(coordinate) in ("text", "member", "period") or _direction(coordinate) == "Z"
+        if tells and axis not in array.coords and not labels[axis].role and not _has_places(array, axis):
+            labels[axis] = _own_label(coordinate, with_entries=axis != time_axis)
+    limits = getattr(store.raw(name)[0], "maxshape", array.shape)
+    unlimited = [str(axis) for axis, most in zip(array.dims, limits, strict=True) if most is None]
+    return labels | {axis: labels[axis]._replace(is_unlimited=True) for axis in unlimited}, region
+
+
+def _has_places(array: xr.DataArray, axis: str) -> bool:
+    """Return whether latitudes or longitudes lie along just this axis, as along stations or the cells of a mesh."""
+    return any(one.dims == (axis,) and _direction(one) in ("X", "Y") for one in array.coords.values())
+
+
+def _direction(coordinate: xr.DataArray) -> str:
+    """Return X, Y or Z if the attributes of a coordinate say so."""
+    said = {key: str(value).strip().lower() for key, value in coordinate.attrs.items()}
+    if said.get("axis") in ("x", "y", "z"):
+        return said["axis"].upper()
+    words = said.get("standard_name", ""), said.get("units", "")
+    found = next((one for word in words for one, pattern in DIRECTIONS.items() if pattern.fullmatch(word)), "")
+    return found or "Z" * (said.get("positive") in ("up", "down"))
+
+
+def _role(coordinate: xr.DataArray) -> str:
+    """Return the role that a coordinate of one axis gives it, as `Label.role`."""
+    said = {key: str(value).strip().lower() for key, value in coordinate.attrs.items()}
+    if said.get("standard_name") == "realization" or said.get("axis") == "e":
+        return "member"
+    if said.get("standard_name") == "forecast_period":
+        return "period"
+    if " since " in said.get("units", "") or said.get("axis") == "t" or said.get("standard_name") == "time":
+        return "time"
+    if coordinate.dtype.kind in "SUO":
+        return "" if "cf_role" in said else "text"
+    return "space" if _direction(coordinate) else ""
+
+
+def _own_label(coordinate: xr.DataArray, with_entries: bool) -> Label:
+    values, is_text = np.ravel(coordinate.values), coordinate.dtype.kind in "SUO"
+    entries = [attribute_text(text).strip() for text in values] if is_text else values.tolist()
+    rises = None if is_text or len(values) < 2 or not with_entries else bool(values[0] < values[-1])
+    entries = entries if with_entries and len(entries) <= MOST_ENTRIES else []
+    return Label(_role(coordinate), _direction(coordinate), str(coordinate.attrs.get("units", "")), rises, entries)
+
+
+def _along(field: xr.DataArray, direction: str, labels: Mapping[str, Label], own: Collection[Any]) -> dict[str, Label]:
+    """Return the labels of the axes of a `field` of latitudes or longitudes, unless they have their `own` coordinates.
+
+    They are space. If the field changes mostly along one of two axes, that has its direction.
+    """
+    with warnings.catch_warnings(action="ignore"):  # of an axis without two numbers
+        slopes = {str(axis): float(np.nanmedian(np.diff(field.values, axis=at))) for at, axis in enumerate(field.dims)}
+    found = {}
+    for axis, slope in slopes.items() if len(slopes) > 1 else ():
+        found[axis] = labels[axis]._replace(role=labels[axis].role or "space")
+        if axis not in own and all(abs(slope) > 4 * abs(other) for name, other in slopes.items() if name != axis):
+            found[axis] = found[axis]._replace(direction=direction, rises=slope > 0)
+    if len(slopes) == 1 and labels[axis := str(field.dims[0])].role == "text":  # names of places, not of variables
+        found[axis] = labels[axis]._replace(role="")
+    return found

@@ -1,0 +1,152 @@
+"""Join files that are pieces of the same fields, along any coordinate but the time.
+
+    t500.nc  t(time, level=[500], lat, lon)
+    t850.nc  t(time, level=[850], lat, lon)      -->      t(time, level=[500, 850], lat, lon)
+
+The joined variable takes the place of its first piece, and the other files are then empty.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise, product
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, direction_of, plain_role
+from mpitrain.data.readers.simulations.file_sets import File, FileArray, Label, outline
+from mpitrain.data.wording import listed
+from mpitrain.errors import UsageError
+
+
+class _Extent(NamedTuple):
+    """The part of an axis that a file has: its lowest and highest coordinate, or its labels; and its length."""
+
+    ends: tuple[Any, ...]
+    size: int
+
+
+def joined_tiles(paths: Sequence[Path], files: Sequence[File], stated: Mapping[str, str]) -> list[File]:
+    """Return the files with their pieces joined. `stated` are the roles that are known already."""
+    found, alike = list(files), defaultdict(list)
+    for number, file in enumerate(files):
+        alike[tuple(sorted(file.arrays))].append(number)
+    for names, numbers in alike.items():
+        cuts = _cuts([files[number] for number in numbers], stated) if names else {}
+        together: dict[Any, dict[Any, list[int]]] = defaultdict(lambda: defaultdict(list))
+        for number in numbers if cuts else ():
+            file = files[number]
+            members = [(one.entries) for axis, one in sorted(file.labels.items()) if plain_role(file, axis) == "member"]
+            together[str((file.times, members))][tuple(_extent(file, axis) for axis in cuts)].append(number)
+        for pieces in together.values():
+            if len(pieces) != math.prod(map(len, cuts.values())) or len(set(map(len, pieces.values()))) > 1:
+                raise UsageError(
+                    f"{paths[min(pieces.values())[0]]}: {names[0]} is split along {listed(cuts)}, and some pieces are "
+                    f"missing for its times, expected all; add them, or join the files with {FROM_XARRAY}"
+                )
+            for tiles in zip(*(pieces[extents] for extents in product(*cuts.values())), strict=True):
+                for number in tiles:
+                    found[number] = files[number]._replace(arrays={})
+                found[min(tiles)] = _mosaic(paths, files, tiles, cuts)
+    return found
+
+
+def _size(file: File, axis: str) -> int:
+    return max(array.sizes.get(axis, 1) for array in file.arrays.values())
+
+
+def _extent(file: File, axis: str) -> _Extent | None:
+    label = file.label(axis)
+    if label.role == "text":
+        return _Extent(tuple(label.entries), _size(file, axis))
+    values = file.grid.get(axis) or label.entries
+    if not values or isinstance(values[0], str):
+        return None
+    return _Extent(tuple(sorted(float(np.float32(end)) for end in (values[0], values[-1]))), _size(file, axis))
+
+
+def _cuts(files: Sequence[File], stated: Mapping[str, str]) -> dict[str, list[_Extent]]:
+    """Return the axes along which the files have different parts, with these parts in order."""
+    cuts: dict[str, list[_Extent]] = {}
+    for axis, label in files[0].labels.items():
+        role = stated.get(axis) or plain_role(files[0], axis)
+        found = list(dict.fromkeys(_extent(file, axis) for file in files))
+        extents = [extent for extent in found if extent is not None]
+        if role in ("time", "period", "member") or len(extents) < max(2, len(found)):
+            continue
+        is_horizontal, is_single = direction_of(files[0], axis) in ("X", "Y"), max(one.size for one in extents) == 1
+        if is_single and axis not in stated and (is_horizontal or not role):  # stations, or a parameter of each run
+            continue
+        if label.role == "text":
+            entries = [entry for extent in extents for entry in extent.ends]
+            cuts |= {axis: extents} if len(set(entries)) == len(entries) > 0 else {}
+            continue
+        extents.sort()
+        spacing = max((one.ends[1] - one.ends[0]) / max(1, one.size - 1) for one in extents)
+        widest_gap = 1.5 * spacing if is_horizontal and not is_single else math.inf  # else they are two regions
+        if all(0 < later.ends[0] - earlier.ends[1] <= widest_gap for earlier, later in pairwise(extents)):
+            falls = next((not file.label(axis).rises for file in files if _size(file, axis) > 1), False)
+            cuts[axis] = extents[::-1] if falls else extents
+    return cuts
+
+
+def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int], cuts: Mapping[str, Any]) -> File:
+    """Return the files with these `numbers`, which are in the order of the `cuts`, as one."""
+    first = files[numbers[0]]
+    rises = {axis: label.rises for axis, label in first.labels.items()}
+    rises |= {axis: parts[0] < parts[1] for axis, parts in cuts.items() if first.label(axis).role != "text"}
+    tiles = {
+        number: files[number].turned(
+            [axis for axis, own in rises.items() if own is not None and files[number].label(axis).rises is (not own)]
+        )
+        for number in numbers
+    }
+    starts = {
+        axis: dict(zip(parts, np.cumsum([0, *(one.size for one in parts)]).tolist(), strict=False))
+        for axis, parts in cuts.items()
+    }
+    places = {number: {axis: starts[axis][_extent(tile, axis)] for axis in cuts} for number, tile in tiles.items()}
+    for number, tile in tiles.items():
+        for axis in first.grid.keys() - cuts.keys():
+            if not np.allclose(tile.grid.get(axis, np.nan), first.grid[axis], 1e-6, 1e-5 * np.ptp(first.grid[axis])):
+                raise UsageError(
+                    f"{paths[number]}: another {axis} than in {paths[numbers[0]]}; interpolate to one grid"
+                )
+    sizes = {axis: sum(one.size for one in parts) for axis, parts in cuts.items()}
+    scalars = [axis for axis in cuts if not any(axis in array.axes for array in first.arrays.values())]
+    arrays = {}
+    for name, array in first.arrays.items():
+        after_time = array.axes.index(first.time_axis) + 1 if first.time_axis in array.axes else 0
+        axes = [*array.axes[:after_time], *scalars, *array.axes[after_time:]]
+        own: dict[str, tuple[int, dict[str, int], FileArray]] = {}
+        for number, tile in tiles.items():
+            piece = tile.arrays[name]
+            if _uncut(piece, cuts) != _uncut(array, cuts):
+                raise UsageError(
+                    f"{paths[number]}: {name} has other axes or another unit than in {paths[numbers[0]]}, expected "
+                    f"pieces of one field; join the files with {FROM_XARRAY}"
+                )
+            place = {axis: start for axis, start in places[number].items() if axis in axes}
+            own.setdefault(str(place), (number, place, piece))
+        chunks = dict(zip(array.axes, array.chunks, strict=True))
+        dtype = np.result_type(*(piece.dtype for _, _, piece in own.values())).str
+        shape = [(array.sizes | sizes)[axis] for axis in axes]
+        arrays[name] = FileArray(
+            axes, shape, [chunks.get(axis, 1) for axis in axes], dtype, array.unit, tiles=[*own.values()]
+        )
+    labels, grid = dict(first.labels), dict(first.grid)
+    for axis in cuts:
+        along = [tile for _, tile in sorted({places[number][axis]: tile for number, tile in tiles.items()}.items())]
+        entries = [entry for tile in along for entry in tile.label(axis).entries]
+        labels[axis] = Label(*first.label(axis)[:3], rises[axis], entries if len(entries) == sizes[axis] else ())
+        if rises[axis] is not None:
+            ends = [end for tile in along for end in tile.grid.get(axis, ())]
+            grid[axis] = outline(np.array(labels[axis].entries or ends))
+    return first._replace(arrays=arrays, labels=labels, grid=grid)
+
+
+def _uncut(array: FileArray, cuts: Mapping[str, Any]) -> tuple[dict[str, int], str]:
+    """Return what all pieces of a variable have in common."""
+    return {axis: 0 if axis in cuts else size for axis, size in array.sizes.items()}, array.unit
