@@ -29,6 +29,9 @@ from mpitrain.world import World
 
 __all__ = ["assert_equals_serial", "check_count", "check_gradients"]
 
+ROUNDING = {"fp32": 1e-5}
+"""Relative differences that a few steps may have from rounding alone. Shorter types have 0.02."""
+
 
 def assert_equals_serial(
     model: Layer,
@@ -75,11 +78,17 @@ def assert_equals_serial(
     (alone,) = on_ranks(partial(_results, steps), {})
     for rank, found in enumerate(on_ranks(partial(_results, steps), sides)):
         for what, expected in alone.items():
-            difference = float(np.abs(found[what] - expected).max(initial=0))
-            if not difference <= tolerance * max(1.0, float(np.abs(expected).max(initial=0))):
+            with np.errstate(invalid="ignore"):  # a mask may be infinite
+                difference = float(np.abs(found[what] - expected).max(initial=0, where=found[what] != expected))
+            size = max(1.0, float(np.abs(expected).max(initial=0, where=np.isfinite(expected))))
+            if not difference <= tolerance * size:
                 error = AssertionError(
                     f"{what} differs from one rank's by {difference:.3g}, on rank {rank} of mesh {mesh}"
                 )
+                if given["precision"] != "fp64" and difference <= ROUNDING.get(given["precision"], 0.02) * size:
+                    raise AssertionError(
+                        f"{error}. Likely cause: rounding in {given['precision']}; raise the tolerance"
+                    )
                 try:
                     (first,), (again,), ranks = (on_ranks(StepRecord, one) for one in ({}, {}, sides))
                 except Exception as failure:

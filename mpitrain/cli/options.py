@@ -78,7 +78,7 @@ def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
     """
     if (written := folder or resume) is not None:
         RunFolder(written).check_is_run()
-    has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).metrics.exists()
+    has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).saved
     return folder if resume is None or has_begun else resume
 
 

@@ -96,7 +96,8 @@ def _differences(paths: Sequence[Path]) -> dict[Path, str]:
     for path in paths:
         if (first := next(losses_in(path), None)) is None:
             continue
-        if (earlier := begun.get(first)) is not None:
+        origin = RunFolder(Path(start)).path if (start := options.get(path, {}).get("start")) else None
+        if (earlier := origin if origin and origin.exists() else begun.get(first)) is not None:
             step, gap = first_difference(losses_in(path), losses_in(earlier))
             how = f"as {earlier.name}'s" if gap is None else f"unlike {earlier.name}'s from step {step:,}"
             found[path] = "; ".join(filter(None, (found.get(path), f"losses {how}")))

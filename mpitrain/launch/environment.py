@@ -155,6 +155,12 @@ def launcher_input_has_ended() -> bool:
     return (launcher := _ancestor(_LAUNCHERS)) is not None and input_has_ended(launcher)
 
 
+def launcher_reads_terminal() -> bool:
+    """Return whether the input of this rank's launcher is a terminal."""
+    launcher = _ancestor(_LAUNCHERS)
+    return launcher is not None and os.path.realpath(launcher / "fd" / "0").startswith(("/dev/pts/", "/dev/tty"))
+
+
 def input_has_ended(process: Path) -> bool:
     """Return whether the input of the process at /proc/<pid> is /dev/null, or a file or a pipe at its end."""
     source = process / "fd" / "0"

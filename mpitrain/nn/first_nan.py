@@ -1,7 +1,8 @@
 """Find the call in which the first NaN or inf of a rank's passes arises, among those that do harm.
 
 Many do none: a mask of -inf ends in a softmax, and np.where drops the logarithm of 0. So each array that is not finite
-carries its `Source` from call to call. A source counts once it reaches the loss, a gradient, or another stage.
+carries its `Source` from call to call. A source counts once it reaches the loss, a gradient, or another stage. Where
+two meet, a -inf that no arithmetic has made is taken for a mask, and yields to the other.
 """
 
 import math
@@ -25,7 +26,7 @@ from mpitrain.tape.refusals import is_users
 from mpitrain.tape.traced import Traced, flattened
 
 HUGE = 1e9
-"""A number of the data from this size on may be the cause of an overflow, as a fill value such as 9.97e36 is."""
+"""A number of the data above this size may be the cause of an overflow, as a fill value such as 9.97e36 is."""
 
 
 class DataPlace(NamedTuple):
@@ -51,6 +52,9 @@ class Source:
         data: The number in the batch that it comes from; or, after an overflow, a huge one.
         overflows: Whether the numbers were too large, rather than outside of a function's domain.
         stored: The name of a weight or a buffer of the layer that is not finite.
+        is_mask: Whether it is an inf that no arithmetic has made.
+        cells: Of a source in the data: the array, and which of its cells have stayed not finite so far.
+        rival: What arithmetic has made in a call whose inputs had this source. It counts if that is filled in later.
     """
 
     order: tuple[int, ...]
@@ -61,6 +65,9 @@ class Source:
     data: DataPlace | None = None
     overflows: bool = False
     stored: str = ""
+    is_mask: bool = False
+    cells: tuple[np.ndarray, np.ndarray] | None = None
+    rival: "Source | None" = None
 
 
 @dataclass
@@ -115,7 +122,8 @@ class NanSearch(PassObserver):
         """Return the first source on this rank that has done harm, or else the last that was seen."""
         own = [one for one in self._harmful if one.where or one.data]
         if self._harmful or (latest := self._latest) is None:
-            return min(own, key=lambda one: one.order, default=None)
+            first = min(own, key=lambda one: (one.is_mask, one.order), default=None)
+            return replace(first, order=(3, *first.order[1:])) if first and first.is_mask else first
         return replace(latest, order=(2, *latest.order[1:]))
 
     @property
@@ -137,7 +145,7 @@ class NanSearch(PassObserver):
             self._begin_pass(observed)
         inputs = observed.inputs[0] if observed.method == "loss" else observed.inputs
         wrong = [one for one in float_arrays(inputs) if not _is_finite(one)]
-        source = next(filter(None, map(self._source_of, wrong)), None)
+        source = self._likeliest(wrong)
         if is_outermost and observed.method == "forward" and self._microbatch.place == 0:
             source = self._source_in_data("inputs", inputs)
         elif observed.method == "loss":
@@ -163,7 +171,7 @@ class NanSearch(PassObserver):
     def _guessed_source(self, observed: Observed, wrong: list[Array]) -> Source | None:
         """Return the source of inputs that no observed call has returned."""
         if observed.outer is None and observed.method != "loss":
-            return Source(self._order(), _kind(wrong))  # on another rank
+            return Source(self._order(), _kind(wrong), is_mask=all(map(_has_only_minus_inf, wrong)))  # on another rank
         if observed.method == "add_loss":  # which returns nothing, so a constant is blamed now
             name = next((one for one in observed.inputs if isinstance(one, str)), "")
             return self._latest or Source(self._order(), _kind(wrong), f"the term {name} of {observed.where}")
@@ -188,7 +196,9 @@ class NanSearch(PassObserver):
         inner = self._latest if self._latest is not None and self._spreading[self._latest] > note.began else None
         earlier = observed.forward and observed.forward.note.inherited
         source = inner or note.inherited or earlier or self._new_source(observed, wrong)
-        source = next(filter(None, map(self._source_of, wrong)), source) if inner else source
+        source = (self._likeliest(wrong) or source) if inner else source
+        if note.inherited is not None and source is note.inherited:
+            source = self._after_call(source, observed, wrong)
         if source.site is None and source is not note.inherited and source is not earlier:
             source.site = observed.site
         is_weights = observed.method == "backward_weights"
@@ -196,6 +206,29 @@ class NanSearch(PassObserver):
         leaves_stage = observed.outer is None and (observed.back or self._microbatch.place < self._last_place)
         if is_weights or leaves_stage or observed.method == "loss":
             self._harmful.append(source)
+
+    def _likeliest(self, wrong: list[Array]) -> Source | None:
+        """Return the first source of some arrays that is no mask; else the first."""
+        return min(filter(None, map(self._source_of, wrong)), key=lambda one: one.is_mask, default=None)
+
+    def _after_call(self, source: Source, observed: Observed, wrong: list[Array]) -> Source:
+        """Return the source of a call's `wrong` results, given that its inputs had this one, which may be harmless."""
+        if source.cells is None or source.data is None:
+            return source
+        (array, cells), rival, result = source.cells, source.rival, wrong[0]
+        if len(wrong) > 1 or result.shape[:1] != cells.shape[:1]:
+            return source
+        is_wrong = to_host(~namespace(result).isfinite(result))
+        if is_wrong.shape != cells.shape:
+            is_wrong = is_wrong.reshape(len(cells), -1).any(axis=1).reshape(-1, *[1] * (cells.ndim - 1))
+        if observed.note.error:
+            made = np.where(cells, 0, to_host(result)) if result.shape == cells.shape else result
+            rival = self._new_source(observed, [made])
+        if not (left := cells & is_wrong).any():
+            return rival or source
+        if rival is source.rival and np.array_equal(left, cells):
+            return source
+        return replace(self._source_at(source.data.role, array, left), order=source.order, rival=rival)
 
     def _new_source(self, observed: Observed, wrong: list[Array]) -> Source:
         message, site = observed.note.error or ("", None)
@@ -208,8 +241,11 @@ class NanSearch(PassObserver):
             source.overflows = kind == "inf" or (is_ours and source.site is None)
         if observed.method and layer is not None:
             source.stored = _wrong_array_of(layer)
-        if source.overflows:
-            source.data = next(iter(self._microbatch.huge), None)
+        source.is_mask = not message and isinstance(wrong[0], np.ndarray) and all(map(_has_only_minus_inf, wrong))
+        self._learn_sample(source, wrong)
+        huge, samples = self._microbatch.huge, max(self._microbatch.samples.values(), key=len, default=())
+        if source.overflows and not are_usual(len({one.sample for one in huge}), len(np.unique(samples))):
+            source.data = next((one for one in huge if source.sample in (None, one.sample)), None)
         return source
 
     def _order(self) -> tuple[int, ...]:
@@ -221,12 +257,17 @@ class NanSearch(PassObserver):
         return source if reference is not None and reference() is array else None
 
     def _pass_on(self, source: Source, arrays: list[Array]) -> None:
-        """Take note that some arrays are not finite because of a `source`, and learn its sample from their rows."""
+        """Take note that some arrays are not finite because of a `source`."""
         self._spreading.pop(source, None)
         self._spreading[source] = self._calls
         for array in arrays:
             with suppress(TypeError):  # a single number of NumPy
                 self._sources[id(array)] = ref(array), source
+        self._learn_sample(source, arrays)
+
+    def _learn_sample(self, source: Source, arrays: list[Array]) -> None:
+        """Give a source the first sample whose rows of some arrays are not finite, unless that holds for all."""
+        for array in arrays:
             samples = self._microbatch.samples.get(len(array) if array.ndim else -1)
             if source.sample is None and samples is not None:
                 rows = to_host(~namespace(array).isfinite(array).reshape(len(array), -1).all(axis=1))
@@ -235,11 +276,17 @@ class NanSearch(PassObserver):
 
     def _source_in_data(self, role: str, nested: Any) -> Source | None:
         """Return a number of a batch's inputs or targets that is not finite. Take note of huge ones."""
-        for place in extreme_numbers(role, nested, self._microbatch.samples):
-            if not math.isfinite(place.number):
-                return Source(self._order(), _kind([np.array(place.number)]), sample=place.sample, data=place)
-            self._microbatch.huge.append(place)
-        return None
+        self._microbatch.huge += huge_numbers(role, nested, self._microbatch.samples)
+        wrong = (to_host(array) for array in float_arrays(nested) if not _is_finite(array))
+        return next((self._source_at(role, array.copy(), ~np.isfinite(array)) for array in wrong), None)
+
+    def _source_at(self, role: str, array: np.ndarray, cells: np.ndarray) -> Source:
+        """Return the source for the first of some `cells` of an array of the batch."""
+        place = _place_of(role, array, np.unravel_index(cells.argmax(), cells.shape), self._microbatch.samples)
+        kind = _kind([np.array(place.number)])
+        return Source(
+            self._order(), kind, sample=place.sample, data=place, cells=(array, cells) if cells.ndim else None
+        )
 
 
 def samples_by_rows(inputs: Any, samples: np.ndarray) -> dict[int, np.ndarray]:
@@ -249,16 +296,29 @@ def samples_by_rows(inputs: Any, samples: np.ndarray) -> dict[int, np.ndarray]:
     return {len(one): one for one in (*reversed(rows), samples)}
 
 
-def extreme_numbers(role: str, nested: Any, by_rows: Mapping[int, np.ndarray]) -> Iterator[DataPlace]:
-    """Yield a number of each array of a batch that is not finite, or else its largest if that is `HUGE`."""
-    for array in (to_host(one) for one in float_arrays(nested) if one.size):
-        sizes = np.abs(array.astype(np.float32) if is_half(array.dtype) else array)
-        index = np.unravel_index(np.argmax(sizes), array.shape)  # of the first NaN, if there is one
-        if not sizes[index] < HUGE:
-            samples = by_rows.get(len(array) if index else -1)
-            sample = None if samples is None else int(samples[index[0]])
-            column = int(index[-1]) if len(index) > 1 else None
-            yield DataPlace(role, sample, column, array.shape[-1] if index else 0, float(np.real(array[index])))
+def huge_numbers(role: str, nested: Any, by_rows: Mapping[int, np.ndarray]) -> Iterator[DataPlace]:
+    """Yield the largest finite number in each row of a batch's arrays, if it is `HUGE`."""
+    for array in (to_host(one) for one in float_arrays(nested) if one.size and one.ndim):
+        sizes = np.nan_to_num(np.abs(array.astype(np.float32) if is_half(array.dtype) else array), posinf=0)
+        for row in np.flatnonzero(sizes.reshape(len(sizes), -1).max(axis=1) > HUGE):
+            yield _place_of(role, array, (row, *np.unravel_index(sizes[row].argmax(), sizes.shape[1:])), by_rows)
+
+
+def are_usual(concerned: int, samples: int) -> bool:
+    """Return whether so many samples have huge numbers that these are meant, as time stamps are."""
+    return concerned > 1 and 2 * concerned > samples
+
+
+def _place_of(role: str, array: np.ndarray, index: tuple[Any, ...], by_rows: Mapping[int, np.ndarray]) -> DataPlace:
+    samples = by_rows.get(len(array) if index else -1)
+    sample = None if samples is None else int(samples[index[0]])
+    column = int(index[-1]) if len(index) > 1 else None
+    return DataPlace(role, sample, column, array.shape[-1] if index else 0, float(np.real(array[index])))
+
+
+def _has_only_minus_inf(array: Array) -> bool:
+    """Return whether all numbers of an array that are not finite are -inf."""
+    return not bool((namespace(array).isnan(array) | (array == math.inf)).any())
 
 
 def _is_finite(array: Array) -> bool:

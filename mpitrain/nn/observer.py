@@ -131,7 +131,7 @@ class PassObserver:
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Observe this rank's passes in a `with` block. Raise `RuntimeError` if a profiler has the hook."""
-        if sys.getprofile() not in (None, _report):
+        if is_profiled():
             raise RuntimeError("it cannot run under a profiler")
         token = _OBSERVER.set(self)
         _ACTIVE.add(self)
@@ -236,6 +236,11 @@ _OBSERVER: ContextVar[PassObserver | None] = ContextVar("observer", default=None
 
 _ACTIVE: set[PassObserver] = set()
 """Virtual ranks share one thread, and so one hook."""
+
+
+def is_profiled() -> bool:
+    """Return whether a profiler has the hook that an observer needs."""
+    return sys.getprofile() not in (None, _report)
 
 
 def _report(frame: FrameType, event: str, result: Any) -> None:

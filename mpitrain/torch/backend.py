@@ -20,7 +20,7 @@ from torch.distributed import distributed_c10d
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.watch.debugger import stop_at
+from mpitrain.engines.watch.debugger import VIRTUAL_RANK, stop_at
 from mpitrain.engines.watch.sites import place
 from mpitrain.errors import UsageError
 from mpitrain.torch.engine import ENGINE, WORLD
@@ -72,9 +72,11 @@ def _breakpoint(passed: Counter[str], /, rank: int = 0, skip: int = 0, timeout_s
     """Do as `torch.distributed.breakpoint`, whose pdb reads an input that only rank 0 has. No time limit runs."""
     passed[where := place(sys._getframe(1))] += 1
     if passed[where] > skip:
-        if dist.get_rank() == rank:
+        own = WORLD.rank if (virtual := VIRTUAL_RANK.get()) is None else virtual  # a `State` needs no process group
+        if (dist.get_rank() if dist.is_initialized() else own) == rank:
             stop_at(sys._getframe(1))
-        dist.barrier()
+        if dist.is_initialized():
+            dist.barrier()
 
 
 def _meet_at(host: str) -> None:

@@ -34,13 +34,14 @@ from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
 from mpitrain.generators import BORROWED, global_states, put_back, seeded
-from mpitrain.graph import Graph
+from mpitrain.graph import Graph, arrays_of
 from mpitrain.log import logger
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
+from mpitrain.tape.traced import flattened
 from mpitrain.world import World
 
 HELD_OUT = -1
@@ -346,6 +347,18 @@ class Batches:
         if (step, number) not in self._taken:
             self._taken[step, number] = self._awaited(step, number)
         return self._taken[step, number]
+
+    def checksum(self) -> int:
+        """Return a checksum of this step's inputs, by which a model is known that writes into them."""
+        batches = self._taken.values() if self.fixed else self._of_step
+        inputs = (arrays_of(one.inputs) if isinstance(one.inputs, Graph) else one.inputs for one in batches)
+        arrays = [array for array in flattened(list(inputs))[0] if isinstance(array, np.ndarray)]
+        return sum(zlib.crc32(array.tobytes()) for array in arrays)
+
+    def read_again(self, step: int) -> None:
+        """Replace this rank's microbatches of the step that has begun by new ones from the samples."""
+        self._of_step = [batch for _, _, batch in self.before(step + 1, 1)]
+        self._taken = {(step, number): batch for number, batch in enumerate(self._of_step)}
 
     def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
         """Read this rank's microbatches of so many steps before one again. Yield each with its step and its samples."""

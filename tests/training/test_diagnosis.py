@@ -195,6 +195,84 @@ def test_inputs_that_the_model_fills_in_are_not_blamed(tmp_path):
     assert "(np.sqrt), from sample 7" in error_of(tmp_path, fields, "data=1", Filling)
 
 
+class Computing(nn.Module):
+    def __init__(self, function):
+        self.function, self.mix, self.head = function, nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 2)
+
+    def __call__(self, x):
+        return self.head(self.function(x, self.mix))
+
+
+class InPlace(nn.Layer):
+    def forward(self, x, call):
+        return np.log(x, out=x), None
+
+    def backward_input(self, context, dy):
+        return dy
+
+
+MASK = np.float32([0, 0, 0, -np.inf])
+BESIDE_HARMLESS = {
+    "mask": (1, -1, lambda x, mix: nn.softmax((mix(x) + MASK) + np.log(x)), r"\(np.log\), from sample 7"),
+    "filled after": (np.nan, -1, lambda x, mix: np.where(np.isnan(x), 0, np.log(x)), r"\(np.log\), from sample 7"),
+    "filled, not inf": (np.nan, np.inf, lambda x, mix: np.where(np.isnan(x), 0, x), "data: sample 7, column 2 "),
+    "time stamps": (1.7e9, 200, lambda x, mix: np.exp(x * np.float32([1e-9, 1, 1, 1])), r"\(np.exp\), from sample 7"),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("name", BESIDE_HARMLESS)
+def test_a_fault_is_found_beside_numbers_that_only_look_like_one(tmp_path, name, ranks):
+    usual, value, function, expected = BESIDE_HARMLESS[name]
+    fields = Fields()
+    fields.x[:, 1, 0], fields.x[7, 3, 2] = usual, value
+    text = error_of(tmp_path, fields, f"data={ranks}", partial(Computing, function))
+    assert re.search(expected, text) and ADVICE not in text
+
+
+@pytest.mark.thorough
+def test_a_layer_that_writes_into_its_inputs_and_a_mask_on_another_stage_are_not_mistaken(tmp_path):
+    fields = Fields()
+    fields.x[7, 3, 2] = -1
+    text = error_of(tmp_path / "a", fields, "data=2", lambda: nn.Sequential(log=InPlace(), head=nn.Linear(WIDTH, 2)))
+    assert re.search(r"NaN first in the forward of log, .*, from sample 7", text)
+
+    class Apply(nn.Module):
+        def __init__(self, function):
+            self.function = function
+
+        def __call__(self, x):
+            return self.function(x)
+
+    def stages():
+        last = Computing(lambda x, mix: np.log(nn.softmax(x) - 2))
+        return nn.Sequential(first=nn.Sequential(nn.Linear(WIDTH, WIDTH), Apply(lambda x: x + MASK)), last=last)
+
+    assert "NaN first in the forward of last" in error_of(tmp_path / "b", Fields(), "pipeline=2", stages)
+
+
+@pytest.mark.thorough
+def test_a_divergence_is_known_by_the_course_of_the_training(tmp_path):
+    def squared(outputs, targets):
+        return np.square(outputs - targets).sum(axis=(1, 2))
+
+    def error(name, fields, function, *given, **options):
+        task, network = models.Task.from_function(squared), Computing(function)
+        trainer = Trainer(SoloWorld(), network, task, fields, *given, global_batch=11, epochs=30, **options)
+        with pytest.raises(Diverged) as caught, np.errstate(all="ignore"):
+            mpitrain.fit(trainer, tmp_path / name, eval_every=80, progress="none")
+        return str(caught.value)
+
+    stamped, far = Fields(), Fields()
+    stamped.x[..., 0] *= 1.7e9
+    assert ADVICE in error("stamps", stamped, lambda x, mix: mix(x * np.float32([1e-9, 1, 1, 1])), lr=10)
+    assert ADVICE in error("jump", Fields(), lambda x, mix: np.exp(4 * abs(mix(x))), optim.Adam, lr=9)
+    far.y, far.x[COUNT + 2, 0, 0] = far.y + 500, 200
+    text = error("far", far, lambda x, mix: np.exp(x), optim.Adam, lr=1)
+    assert "(np.exp), from held-out sample 2" in text and ADVICE not in text
+
+
 def test_a_loss_an_optimiser_and_initial_weights_are_named(tmp_path):
     def loss(outputs, targets):
         return np.log(outputs - 99).sum(axis=-1)
@@ -239,6 +317,22 @@ def test_a_profiler_keeps_its_hook(tmp_path):
         assert re.match(r"step \d: (the loss is nan|NaN first in the data)", error_of(tmp_path, fields))
         line_of(Gate, "sqrt")
     assert any(getattr(one.code, "co_name", "") == "line_of" for one in profile.getstats())
+
+
+def test_a_profiler_on_one_rank_leaves_all_with_the_same_error(monkeypatch):
+    from mpitrain.engines.watch.debugger import VIRTUAL_RANK
+
+    def program(world):
+        trainer = Trainer(world, nn.Linear(WIDTH, 2), models.NUMBERS, fields, lr=0.1, global_batch=COUNT)
+        with pytest.raises(Diverged) as caught, np.errstate(all="ignore"):
+            trainer.step()
+        return str(caught.value), caught.value.agreed
+
+    fields = Fields()
+    fields.x[3] = np.nan
+    monkeypatch.setattr("mpitrain.training.trainer.diagnosis.is_profiled", lambda: VIRTUAL_RANK.get() == 1)
+    expected = "step 1: the loss is nan; its source cannot be searched under a profiler", True
+    assert list(virtual.run(program, 2).results) == [expected] * 2
 
 
 def test_graphs_and_a_step_of_the_program_are_searched(tmp_path):

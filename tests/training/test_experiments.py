@@ -126,7 +126,7 @@ def test_commands_take_a_kept_checkpoint_and_branch_from_it(command, tmp_path):
         assert not more or re.search(r"stopped, saved at step 8", listing)
     hashes = [json.loads(Path(f"runs/{one}/summary.json").read_text()) for one in ("a", "same", "slow")]
     assert hashes[0]["parameters_sha256"] == hashes[1]["parameters_sha256"] and hashes[2]["resumed_at"] == 8
-    assert re.search(r"runs/slow .* lr=0.001 .*losses unlike same's from step 8", listing)
+    assert re.search(r"runs/slow .* lr=0.001 .*losses unlike a's from step 8", listing)
     assert contents("runs/a") == before
     script = command("submit --dry-run --resume runs/a/checkpoints/6 --folder runs/job")
     assert "--resume runs/a/checkpoints/6" in script and "runs/job" in script
@@ -155,17 +155,63 @@ def test_runs_and_the_report_show_what_differs(command, caplog):
 
 
 def test_a_folder_that_nobody_names_is_new_unless_the_job_is_requeued(command, monkeypatch):
-    def program(*seeds):
-        monkeypatch.setattr("mpitrain.training.loop.unnamed._MADE", iter(range(9)))
-        return [fitted(None, options={"epochs": 1, "seed": seed})["folder"] for seed in seeds]
+    def program(*noises):
+        return [fitted(None, options={"epochs": 1}, settings={"noise": noise})["folder"] for noise in noises]
 
-    assert len({*program(0, 0), *program(0)}) == 3
+    assert len({*program(0), *program(0)}) == 2
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    first, other = program(0, 0), program(1)
+    first = program(0, 1)
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert (program(0, 0), program(1)) == (first, other) and len({*first, *other}) == 3
+    assert program(1, 0) == first[::-1] and len(set(first)) == 2
     monkeypatch.setenv("SLURM_JOB_ID", "8")
     assert program(0)[0] not in first
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("before", "after"), [((1, 2), (2, 3)), ((1,), (1, 2))], ids=["skipping", "repeating"])
+def test_trainings_that_look_alike_never_continue_each_other(command, monkeypatch, before, after):
+    def hashes(factors):
+        found = []
+        for factor in factors:
+            task = models.Task.from_function(lambda y, _, factor=factor: (factor * y * y).sum(axis=1))
+            trainer = Trainer(SoloWorld(), small(), task, SAMPLES, lr=0.02, global_batch=16, steps=2)
+            found.append(mpitrain.fit(trainer, progress="none")["parameters_sha256"])
+        return found
+
+    expected = hashes(after)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    hashes(before)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert hashes(after) == expected and len(set(expected)) == 2
+
+
+@pytest.mark.thorough
+def test_a_branch_knows_its_origin_by_its_content_and_takes_its_best_weights(command, caplog):
+    best = [mpitrain.callbacks.KeepBest("loss")]
+    origins = [fitted(f"{seed}/run", options={"epochs": 2, "lr": 0.02 + seed / 99}, callbacks=best) for seed in (0, 1)]
+    worse = {"options": {"lr": 30.0}, "callbacks": best}
+    assert fitted("late", start="0/run/checkpoints/6", **worse)["best"] == origins[0]["best"]
+    with pytest.raises(mpitrain.UsageError, match="late holds a run that has branched from another checkpoint, 0/run"):
+        fitted("late", start="1/run/checkpoints/6", **worse)
+    assert fitted("early", start="0/run/checkpoints/3", **worse)["best"]["step"] > 3
+    assert "is of step 6, after the branch: its best weights are the best from step 3 on" in caplog.text
+    with pytest.raises(mpitrain.UsageError, match="the run ends at step 3, expected steps that are left for a branch"):
+        fitted("short", options={"epochs": 1}, start="0/run/checkpoints/6")
+
+
+@pytest.mark.thorough
+def test_a_branch_that_has_not_saved_itself_forgets_its_options(command):
+    command("--model mlp --hidden 4 --steps 4 --save-every 2 --folder a --progress none")
+    with np.errstate(all="ignore"):
+        command("--resume a/checkpoints/2 --folder b --steps 4 --lr 1e38", 1)
+    command("--resume a/checkpoints/2 --folder b --steps 4")
+    assert len({json.loads(Path(one, "summary.json").read_text())["parameters_sha256"] for one in "ab"}) == 1
+
+
+def test_a_file_of_the_user_with_the_name_of_ours_is_kept(tmp_path):
+    (tmp_path / "mpitrain.json").write_text("{}")
+    fitted(tmp_path, options={"steps": 1})
+    assert (tmp_path / "mpitrain-given-1.json").read_text() == "{}"
 
 
 @pytest.mark.thorough
@@ -186,6 +232,14 @@ def test_a_program_may_still_log_the_names_of_newer_fields(tmp_path):
 
     fitted(tmp_path, options={"steps": 3}, callbacks=[Log()])
     assert [one.get("gradient_norm") for one in steps_in(tmp_path)] == [-1, None, -1]
+
+    class LogLate(mpitrain.callbacks.Callback):
+        def after_evaluation(self, run, held_out):
+            run.log(gradient_norm=-3)
+
+    fitted(tmp_path / "late", options={"epochs": 2}, callbacks=[LogLate()])
+    lines = map(json.loads, (tmp_path / "late" / "metrics.jsonl").read_text().splitlines())
+    assert [one["gradient_norm"] for one in lines if "gradient_norm" in one] == [-3, -3]
 
 
 def test_the_wait_for_data_is_a_part_of_computing_with_its_own_key(command):

@@ -59,3 +59,16 @@ def test_the_first_difference_is_named(layer, mesh, expected):
     model = speaking(False, nn.Residual(nn.Attention(12, 2)), layer, nn.Linear(12, 12))
     with pytest.raises(AssertionError, match=expected):
         assert_equals_serial(model, Drawn("text", False), TASKS["text"], mesh=mesh, steps=2)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [({"precision": "fp32"}, "rounding in fp32"), ({"strategy": "local(every=2)"}, "the strategy")],
+    ids=["rounding", "strategy"],
+)
+def test_healthy_layers_are_not_blamed(options, cause):
+    with pytest.raises(AssertionError, match=f"Likely cause: {cause}"):
+        assert_equals_serial(
+            speaking(False, nn.Linear(12, 12)), Drawn("text", False), TASKS["text"], mesh="data=3", **options
+        )

@@ -13,7 +13,9 @@ from types import FrameType
 from typing import Any
 
 from mpitrain.engines.watch.desk import DONE, LINE, STEPS, TURN, Request, TypedLines
+from mpitrain.engines.watch.endings import say
 from mpitrain.engines.watch.sites import place
+from mpitrain.launch.environment import launcher_reads_terminal
 
 VIRTUAL_RANK: ContextVar[int | None] = ContextVar("virtual rank", default=None)
 
@@ -75,9 +77,13 @@ class RelayedKeyboard(Keyboard):
 
 _keyboards = [Keyboard()]
 
+_processes: set[int] = set()
+"""Those that have taken the breakpoints. A forked worker has neither the input nor the watch."""
+
 
 def take_breakpoints(keyboard: Keyboard | None = None) -> None:
     """Let `breakpoint()` start our debugger, unless the user, a notebook, an editor or pytest has chosen another."""
+    _processes.add(os.getpid())
     _keyboards.extend(filter(None, [keyboard]))
     is_replaced = "pdb" in sys.modules and sys.modules["pdb"].set_trace.__module__ != "pdb"
     if sys.breakpointhook is sys.__breakpointhook__ and not (is_replaced or os.environ.get("PYTHONBREAKPOINT")):
@@ -101,14 +107,22 @@ def stop_at(frame: FrameType | None = None, *, header: str | None = None, comman
     if os.environ.get("PYTHONBREAKPOINT") == "0" and frame is None:
         return
     rank = keyboard.rank if (virtual := VIRTUAL_RANK.get()) is None else virtual
+    if _processes and os.getpid() not in _processes:
+        return say(f"mpitrain: rank {rank}: the breakpoint at {place(frame or caller)} is skipped in a worker process")
     if not keyboard.take_turn(rank, place(frame or caller)):
         return
     with _terminal(keyboard):
         debugger = _debugger_class()(keyboard, rank)
-        if header is not None:
-            debugger.message(header)
+        for line in filter(None, [_advice() if isinstance(keyboard, RelayedKeyboard) else "", header]):
+            debugger.message(line)
     debugger.cmdqueue += ["up"] * (frame is not None) + list(commands or ())
     debugger.set_trace(caller)
+
+
+def _advice() -> str:
+    """Return what the user of a launcher must know at the prompt."""
+    is_cut_by_eof = "OMPI_COMM_WORLD_RANK" in os.environ and launcher_reads_terminal()
+    return "Leave by c or q. After Ctrl-D, mpirun passes on no input, and only Ctrl-C ends the job." * is_cut_by_eof
 
 
 @contextmanager

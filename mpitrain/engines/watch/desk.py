@@ -13,6 +13,7 @@ all ranks: a `Pause` goes down a binary tree.
 import math
 import os
 import select
+import sys
 import threading
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -67,13 +68,15 @@ class TypedLines:
             while not (self._has_ended or self._line.endswith(b"\n")):
                 if select.select([self._descriptor], [], [], seconds)[0]:
                     byte = os.read(self._descriptor, 1)
+                    if not byte and self._descriptor == 0 and sys.__stdin__ is not None and not os.isatty(0):
+                        byte = sys.__stdin__.readline().encode()  # what the program's own `input` has read ahead
                     self._line += byte
                     self._has_ended = not byte
                 elif NO_INPUT in os.environ or launcher_input_has_ended():
                     self._has_ended = not select.select([self._descriptor], [], [], UNDER_WAY)[0]
                 else:
                     return
-        except OSError:  # it is closed, or open only for writing, as under nohup
+        except (OSError, ValueError):  # it is closed, or open only for writing, as under nohup
             self._has_ended = True
 
     def take(self, seconds: float) -> str | None:

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,7 @@ from mpitrain.training.loop.signals import Interrupted, Signals, listening_to
 from mpitrain.training.loop.start import UNNAMED_NETWORK, OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
 from mpitrain.training.loop.unnamed import new_folder
-from mpitrain.training.store.experiment import options_of_program
+from mpitrain.training.store.experiment import options_of_program, plain_settings
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
@@ -92,7 +91,7 @@ def fit(
         if given is None:
             at_the_end.enter_context(listening_to(world, signals))
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
-        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start)
+        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
@@ -111,11 +110,21 @@ def fit(
     return summary
 
 
-def _open(trainer: BaseTrainer, model: str, path: str | Path | None, start: str | Path | None) -> OpenFolder:
+def _open(
+    trainer: BaseTrainer, model: str, path: str | Path | None, start: str | Path | None, settings: Any
+) -> OpenFolder:
     """Open the folder `path`, or a new one. Collective."""
-    identity = trainer.options.seed, trainer.options.lr, trainer._shapes, start
-    lock = partial(new_folder, model, identity) if path is None else partial(RunFolder.at, Path(path))
-    return open_folder(trainer.world, lock, None if start is None else Path(start))
+
+    def lock() -> RunFolder:
+        if path is not None:
+            return RunFolder.at(Path(path))
+        named = None if settings is None else sorted(plain_settings(settings).items())
+        return new_folder(model, (trainer.options.seed, trainer.options.lr, trainer._shapes, start, named))
+
+    folder = open_folder(trainer.world, lock, None if start is None else Path(start))
+    if path is None:
+        folder.again = f"to continue in another job, give fit the path {folder.files.path}"
+    return folder
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:
@@ -126,6 +135,13 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
     done, last = run.step, run.trainer.batches.last
     if folder.saved is None or (done < last and run.stopped is None):
         return None
+    if folder.is_branching and (changes or done > last):
+        state = f"the run ends at step {last}" if run.stopped is None else f"the run was stopped there: {run.stopped}"
+        raise UsageError(
+            f"{folder.saved.path}: {state}, expected steps that are left for a branch; train for longer, or start from "
+            f"an earlier checkpoint",
+            agreed=True,
+        )
     if changes:
         raise UsageError(
             f"{run.folder} has ended at step {done}, and {' and '.join(changes)}: expected the same run; choose "

@@ -35,6 +35,7 @@ class Hooks:
         self.world, self.callbacks, self.taken = world, callbacks, set(taken)
         self.settings = [described(callback) for callback in callbacks]  # before a state changes them
         self.latest: dict[str, float] = {}
+        self.taken_over: list[str] = []  # fields of ours that callbacks have just begun to log
         self.wish: tuple[str, str] | None = None  # this rank's, to stop
         self.stopped: tuple[str, str] | None = None
         self._pending: dict[str, float] = {}
@@ -88,14 +89,14 @@ class Hooks:
                 raise UsageError(f"run.log: the name {name} is one of the run's own, expected another one")
             if np.ndim(value) or isinstance(value, str | bytes) or not hasattr(value, "__float__"):
                 raise UsageError(f"run.log: {name} is {value!r:.40}, expected one number")
+            if name in YIELDING and name not in self.latest:
+                self.taken_over.append(name)
             self.latest[name] = self._pending[name] = float(value)
 
     def line(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Return a line of the metrics, with what was logged since the last one, and without NaN or infinity."""
-        line, self._pending = {**own, **self._pending}, {}
-        for name in YIELDING:
-            if name in self.latest and line.get(name) is not self.latest[name]:
-                line.pop(name, None)
+        line = {name: value for name, value in own.items() if name not in YIELDING or name not in self.latest}
+        line, self._pending = line | self._pending, {}
         return without_nan(line, self._warned) if self.world.rank == 0 else line
 
     @property

@@ -10,7 +10,9 @@ change, with a warning, but only if steps are left: else the stored result would
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +29,7 @@ from mpitrain.training.store.checkpoint import Checkpoint, newest_in, run_notes
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
-from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import data_differ
@@ -84,7 +86,7 @@ class OpenFolder:
             check_attempt()
             files.summary.unlink(missing_ok=True)  # by which an ended run is known
         if self.is_branching:
-            files.take_history(RunFolder(Path(self.experiment.start)))
+            files.take_history(RunFolder(Path(self.experiment.start)), step)
         files.forget_after(step, evaluation_due)  # also of a run that died before it had saved itself
         self.experiment.steps = last
         self.experiment.write(files)
@@ -113,6 +115,7 @@ def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None 
                 experiment = _stored_experiment(RunFolder(start)) if locked else experiment
                 is_format1 = saved.path == RunFolder(start).format1
                 experiment.start, experiment.profile = str(start if is_format1 else saved.path), []
+                experiment.start_sha256 = _checksum(saved.path) if locked else ""
     except BaseException:
         files.close()
         raise
@@ -128,13 +131,31 @@ def _stored_experiment(run: RunFolder, start: Path | None = None) -> Experiment:
         return Experiment(start=str(start or ""))
     if start is None:
         return stored
-    asked, origin = (Path(os.path.abspath(one)).parts[-3:] for one in (start, stored.start))
-    if not stored.start or (
-        asked != origin and asked[-1] != origin[0]
-    ):  # by names: the runs may have moved, or be gone
-        began = f"has branched from {stored.start}" if stored.start else "began by itself"
-        raise UsageError(f"{run.path} holds a run that {began}, expected a new folder for a branch from {start}")
+    if not stored.start or not _is_origin(RunFolder(start), stored):
+        began = f"has branched from another checkpoint, {stored.start}" if stored.start else "began by itself"
+        raise UsageError(
+            f"{run.path} holds a run that {began}, expected a new folder for a branch from {start}; choose one, or "
+            f"continue that run without naming a start"
+        )
     return stored
+
+
+def _is_origin(start: RunFolder, branch: Experiment) -> bool:
+    """Return whether a run or checkpoint is the origin of a branch: by its content, or if that is gone, by its name."""
+    origin = Path(os.path.abspath(branch.start))
+    is_checkpoint = origin.parent.name == start.checkpoints.name
+    if is_checkpoint and start.step is not None and str(start.step) != origin.name:
+        return False
+    if is_checkpoint and (checksum := _checksum(start.checkpoints / origin.name)):
+        return checksum == branch.start_sha256
+    return Path(os.path.abspath(start.path)) in (origin, origin.parent.parent if is_checkpoint else origin)
+
+
+def _checksum(checkpoint: Path) -> str:
+    """Return the hash of a checkpoint's manifest, which has those of its files; "" if it cannot be read."""
+    with suppress(OSError):
+        return sha256((checkpoint / MANIFEST).read_bytes()).hexdigest()
+    return ""
 
 
 def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:

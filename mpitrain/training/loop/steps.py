@@ -115,7 +115,7 @@ class EpochTotals:
     def of(cls, state: np.ndarray, predictions: int) -> "EpochTotals":
         """Return the totals in a checkpoint, whose samples have so many `predictions` each."""
         state = migrate_epoch(state, predictions)
-        if state.shape != (5,) or not np.isfinite(state).all():
+        if state.shape != (5,) or not np.isfinite(state[2:]).all():  # the squares of a huge error may overflow
             raise UsageError(f"the saved state has no sums of the epoch; {OLDER}")
         return cls(float(state[0]), float(state[1]), int(state[2]), float(state[3]), float(state[4]))
 
@@ -392,6 +392,8 @@ class TrainingLoop(Run):
         """Add a line to the metrics, with what callbacks have logged since the last one."""
         line = self._hooks.line({"kind": kind, "step": step, "epoch": epoch, **values})
         if self.world.rank == 0:
+            while self._hooks.taken_over:
+                self.files.forget_field(self._hooks.taken_over.pop())
             self.files.log(line)
 
     def _report(self, epoch_ended: bool, evaluate: bool) -> None:

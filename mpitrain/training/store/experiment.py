@@ -5,6 +5,7 @@
 
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -15,6 +16,8 @@ from mpitrain.files import read_json
 from mpitrain.training.description.changes import Change, StoredRun, learners_of
 from mpitrain.training.store.damage import checking
 from mpitrain.training.store.run_folder import RunFolder, is_there
+
+DEEPEST = 32
 
 
 @dataclass
@@ -27,6 +30,7 @@ class Experiment:
         options: Those of a program's trainer, with its optimiser and strategy. The command line has config.toml.
         settings: The hyperparameters that a program has named.
         start: The checkpoint of another run from which this one has branched, if any.
+        start_sha256: The hash of that checkpoint's manifest.
         profile: The times of the layers, for each stage of the pipeline, if they were measured; see nn/profile.py.
     """
 
@@ -35,6 +39,7 @@ class Experiment:
     options: dict[str, Any] = field(default_factory=dict)
     settings: dict[str, Any] = field(default_factory=dict)
     start: str = ""
+    start_sha256: str = ""
     profile: list[Any] = field(default_factory=list)
 
     @classmethod
@@ -51,7 +56,10 @@ class Experiment:
             return cls(**known)
 
     def write(self, run: RunFolder) -> None:
-        """Store it in a run's folder, on rank 0."""
+        """Store it in a run's folder, on rank 0. A file of this name that no run has written is kept as a copy."""
+        with suppress(OSError):
+            if not run.experiment.read_bytes().startswith(b'{\n "model": '):
+                run.keep_copy(run.experiment, "is written by the run")
         run.write_or_keep(run.experiment, [json.dumps(asdict(self), indent=1).encode(), b"\n"])
 
     def changes(self, settings: Mapping[str, Any]) -> Iterator[Change]:
@@ -70,7 +78,7 @@ def options_of_program(run: StoredRun) -> dict[str, Any]:
     return found
 
 
-def plain_settings(settings: Any) -> dict[str, Any]:
+def plain_settings(settings: Any, depth: int = 0) -> dict[str, Any]:
     """Return a program's settings in the types of JSON, with dots in the names of nested ones.
 
     Raise `UsageError` unless they are a mapping.
@@ -80,9 +88,11 @@ def plain_settings(settings: Any) -> dict[str, Any]:
             f"settings={settings!r:.40}: expected a dict of values by name; for an object such as that of argparse, "
             f"give vars(it)"
         )
+    if depth > DEEPEST:
+        raise UsageError(f"settings: dicts that are nested more than {DEEPEST} deep, expected none that holds itself")
     found: dict[str, Any] = {}
     for name, value in settings.items():
-        nested = plain_settings(value) if isinstance(value, Mapping) else None
+        nested = plain_settings(value, depth + 1) if isinstance(value, Mapping) else None
         found |= {f"{name}.{key}": one for key, one in nested.items()} if nested else {str(name): _plain(value)}
     return found
 

@@ -31,6 +31,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import Any, TextIO
@@ -213,16 +214,25 @@ class RunFolder:
                 f"in a new folder, add --folder NEW to --resume, or use fit(trainer, NEW, start=it)"
             )
 
-    def take_history(self, other: "RunFolder") -> None:
-        """Copy what a branch of an `other` run needs of it: its metrics without events, and its pretrained files."""
+    def take_history(self, other: "RunFolder", step: int) -> None:
+        """Copy what a branch from a `step` of an `other` run needs: metrics, best weights so far, pretrained files."""
+        best = about_best(other.best)
+        if best and best["step"] > step:
+            logger.warning(
+                "%s is of step %d, after the branch: its best weights are the best from step %d on",
+                other.best, best["step"], step,
+            )  # fmt: skip
         with reading(other.metrics):
             lines = other.metrics.read_text(errors="replace").splitlines(True) if other.metrics.exists() else []
         write_whole(self.metrics, [line.encode() for line in lines if not line.startswith(EVENTS_BEGIN)])
         try:
+            if best and best["step"] <= step:
+                with other.best.open("rb") as file:
+                    write_whole(self.best, iter(partial(file.read, 1 << 22), b""))
             if other.pretrained.exists():
                 shutil.copytree(other.pretrained, self.pretrained, copy_function=shutil.copyfile, dirs_exist_ok=True)
         except OSError as error:
-            raise cannot_write(self.pretrained, error) from None
+            raise cannot_write(self.path, error) from None
 
     def check_unused(self) -> None:
         """Raise `UsageError` if a run that starts here at step 0 would overwrite or delete anything of value.
@@ -256,10 +266,14 @@ class RunFolder:
     def keep_given_config(self) -> None:
         """Copy a config.toml that no run has written, before the first run in this folder writes its own there."""
         if self.config.exists() and not self.metrics.exists():
-            names = (self.path / f"config-given-{number}.toml" for number in count(1))
-            copy = next(path for path in names if not path.exists())
-            write_whole(copy, [read(self.config, "options")])
-            logger.warning("%s gets all options of the run; your file is kept as %s", self.config, copy.name)
+            self.keep_copy(self.config, "gets all options of the run")
+
+    def keep_copy(self, path: Path, why: str) -> None:
+        """Copy a user's file that the run is about to replace, and say so."""
+        names = (path.with_stem(f"{path.stem}-given-{number}") for number in count(1))
+        copy = next(name for name in names if not name.exists())
+        write_whole(copy, [read(path, "a file of yours")])
+        logger.warning("%s %s; your file is kept as %s", path, why, copy.name)
 
     def keep_format1(self) -> None:
         """Copy the files that a resumed run will replace into the folder of the checkpoint of format 1, once."""
@@ -392,6 +406,20 @@ class RunFolder:
                     break
                 del kept[place]
         write_whole(self.metrics, [(line + "\n").encode() for line in kept])
+
+    def forget_field(self, name: str) -> None:
+        """Drop a field from all metrics so far: a program logs its own values under that name from now on."""
+        self.write_backlog(self.backlog)
+        check_attempt()
+        with reading(self.metrics):
+            text = self.metrics.read_text(errors="replace") if self.metrics.exists() else ""
+        if (rest := re.sub(rf', "{name}": [-+.\de]+', "", text)) != text:
+            file, self._metrics = self._metrics, None
+            if file is not None:
+                file.close()
+            write_whole(self.metrics, [rest.encode()])
+            if self.backlog is not None:
+                self.begin_backlog()
 
     def lock(self) -> None:
         """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""

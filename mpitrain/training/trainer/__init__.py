@@ -156,7 +156,7 @@ class Trainer(BaseTrainer):
         if self._main.has_diverged(loss, updated):
             diagnosis = Diagnosis(self._main, self.done + 1, symptom_of(loss, terms), self.last_loss)
             raise diagnosis.error(
-                lambda search: self.passes.repeat(self.batches, self.done, counted, search.note_gradient)
+                lambda search: self.passes.repeat(self.batches, self.done, counted, search.note_gradient), self.batches
             )
         self.passes.count(UPDATE_FLOPS * self.layout.count)
         self._count_steps(self.done + 1, together=self.pace is None)

@@ -23,7 +23,7 @@ from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_in, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
-from mpitrain.training.trainer.diagnosis import largest_magnitude
+from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.trainer.initial import Start
 from mpitrain.training.trainer.model_checks import compare_ranks
 from mpitrain.world import World
@@ -57,6 +57,8 @@ class BoundLearner:
         positions: The number of predictions that a sample has.
         forward: The sketches of the model's custom code and constants.
         largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
+        squares_at_start: The sum of their squares, for the same purpose.
+        first_loss: The loss of the first step in this process, likewise.
     """
 
     def __init__(self, world: World, run: Description, given: Ingredients):
@@ -78,6 +80,8 @@ class BoundLearner:
             name: getattr(self.strategy._between_replicas, name) for name in ("values", "gradients", "masters")
         }
         self.largest_at_start = largest_magnitude(self.strategy.masters)
+        self.squares_at_start = squared_norm(self.strategy.masters)
+        self.first_loss = math.nan
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
@@ -157,6 +161,8 @@ class BoundLearner:
 
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
+        if math.isnan(self.first_loss) and math.isfinite(loss):
+            self.first_loss = loss
         return not (math.isfinite(loss) and (updated or self.update.loss_scale is not None))
 
     def without_gradient(self) -> list[str]:

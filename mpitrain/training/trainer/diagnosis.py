@@ -2,9 +2,10 @@
 
     bad data        a sample has NaN, inf, or a number so large that it overflows
     an operation    finite numbers go into a layer or a line of the user's code, and others come out
-    a divergence    the same, but the weights have grown large; only then a smaller learning rate is advised
+    a divergence    the same, but the loss has risen, or the weights have grown while it has not fallen
 
-The repeated passes tell the strategy nothing, and leave buffers and gradients as they were.
+Only for a divergence a smaller learning rate is advised. The repeated passes tell the strategy nothing, and leave
+buffers and gradients as they were.
 """
 
 import json
@@ -18,12 +19,14 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch, counted_targets, unpacked_targets
 from mpitrain.data.samples.schema import Schema, schema_in
-from mpitrain.engines.agreement import first_text
+from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.errors import Diverged
-from mpitrain.nn.first_nan import DataPlace, NanSearch, Source, extreme_numbers, samples_by_rows
-from mpitrain.nn.observer import Observed, PassObserver
+from mpitrain.nn.first_nan import DataPlace, NanSearch, Source, are_usual, huge_numbers, samples_by_rows
+from mpitrain.nn.observer import Observed, PassObserver, is_profiled
 from mpitrain.nn.profile import replaced
+from mpitrain.ops.cast import is_half
 from mpitrain.parallel.mesh import INSIDE
+from mpitrain.training.batches import Batches
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 
@@ -31,8 +34,10 @@ if TYPE_CHECKING:
     from mpitrain.training.trainer.bound_learner import BoundLearner
 
 GROWN, EXPLODED = 10, 1000
-"""Factors by which the largest weight has grown. From the first on, an overflow is a divergence; then any fault is."""
+"""Factors of growth, of the loss or of the weights. At the first an overflow is a divergence; then any fault is."""
 
+JUMPED, FIRST_STEPS = 2, 10
+"""Within so few steps, the weights have grown too fast even if only their norm has, by this factor."""
 
 EARLIER_STEPS = 4
 """The steps before a divergence whose data are searched: after a fill value, a few more may be finite."""
@@ -44,6 +49,12 @@ def largest_magnitude(vector: Array) -> float:
     """Return the largest absolute value in a vector; NaN if it has one, and 0 if it is empty."""
     with np.errstate(invalid="ignore"):
         return float(np.max([to_host(vector.max()), -to_host(vector.min())])) if vector.size else 0.0
+
+
+def squared_norm(vector: Array) -> float:
+    """Return the sum of the squares of a vector, without a copy of it; NaN for half precision."""
+    with np.errstate(all="ignore"):
+        return math.nan if is_half(vector.dtype) else float(to_host(namespace(vector).vdot(vector, vector)))
 
 
 def symptom_of(loss: float, terms: Mapping[str, float]) -> str:
@@ -86,24 +97,44 @@ class Diagnosis:
         self._ranks: World = learner.world if self._is_agreed else learner.mesh[INSIDE]
         self._run = learner.description
 
-    def error(self, repeat: Callable[[NanSearch], Any]) -> Diverged:
-        """Return the error. `repeat` runs the passes again. Collective for the ranks that have seen the fault."""
-        learner = self._learner
+    def error(self, repeat: Callable[[NanSearch], Any], batches: Batches | None = None) -> Diverged:
+        """Return the error. Collective for the ranks that have seen the fault.
+
+        `repeat` runs the passes again; on the step's arrays in `batches`, if those are given.
+        """
         if not self._is_agreed and self._run.learners[0].network.ranks > 1:  # other replicas do not come
             return Diverged(self._line(f"{self._symptom}; to find its source, train with one model for all"), False)
         try:
             text = self._judge_weights()
-            text = (self._growth >= GROWN and self._judge_earlier_data()) or text
+            text = (self._has_diverged(overflows=True) and self._judge_earlier_data()) or text
+            if not text and first_rank(self._ranks, is_profiled()) is not None:
+                text = self._without_source("; its source cannot be searched under a profiler")
             if not text:
-                stage = learner.partition.stage
-                search = NanSearch(stage.parts, [*map(stage.place, range(len(stage.parts)))], stage.last)
-                with self._state_kept(), observing(search, learner.replica):
-                    repeat(search)
-                text = self._first_of_ranks(search.result())
+                before = batches and batches.checksum()
+                source = self._search(repeat)
+                if batches and first_rank(self._ranks, batches.checksum() != before) is not None:
+                    batches.read_again(self._step - 1)  # the model writes into its inputs, and so did the step
+                    source = self._search(repeat)
+                text = self._first_of_ranks(source)
         except Exception as error:  # other ranks may wait for this one, so it must end the job
             failure = f"{self._symptom}; the search for its source has failed: {type(error).__name__}: {error}"
             return Diverged(self._line(failure), agreed=self._is_agreed and self._ranks.size == 1)
         return Diverged(text, self._is_agreed)
+
+    def _search(self, repeat: Callable[[NanSearch], Any]) -> Source | None:
+        """Repeat the passes, and return this rank's first source."""
+        stage = self._learner.partition.stage
+        search = NanSearch(stage.parts, [*map(stage.place, range(len(stage.parts)))], stage.last)
+        with self._state_kept(), observing(search, self._learner.replica):
+            repeat(search)
+        return search.result()
+
+    def _has_diverged(self, overflows: bool) -> bool:
+        """Return whether the course of the training explains a fault, after `_judge_weights`."""
+        first, last = self._learner.first_loss, self._last_loss
+        has_risen = last - first > (GROWN - 1) * abs(first)
+        has_grown = self._growth >= GROWN or (self._step <= FIRST_STEPS and self._has_jumped)
+        return self._growth >= EXPLODED or (overflows and (has_risen or (has_grown and last >= first)))
 
     @contextmanager
     def _state_kept(self) -> Iterator[None]:
@@ -132,6 +163,8 @@ class Diagnosis:
         own = [max([0.0, *(size for name, size in sizes.items() if name not in wrong)]), np.nan_to_num(start)]
         self._largest, start = self._ranks.allreduce(np.array([*own], float), "max").tolist()
         self._growth = self._largest / max(1.0, start)
+        now, before = self._ranks.allreduce(np.array([squared_norm(masters), learner.squares_at_start]))
+        self._has_jumped = bool(now >= JUMPED**2 * before > 0)
         has_inf = any(sizes[name] == math.inf for name in wrong)
         found = [wrong[-1], has_inf, math.isnan(learner.largest_at_start)] if wrong else None
         if not (text := first_text(self._ranks, json.dumps(found) if found else "")):
@@ -144,7 +177,7 @@ class Diagnosis:
         what = (
             f"{kind} first in {name}, after {'its last update' if may_have_learnt else f'the update of step {updates}'}"
         )
-        if has_inf or self._growth >= GROWN:
+        if has_inf or self._has_diverged(overflows=True):
             return self._line(self._divergence(what), False)
         optimiser = type(learner.update.plain).__name__
         remedy = f"check {optimiser}, the schedule of its rate, and code that writes into the weights"
@@ -152,15 +185,17 @@ class Diagnosis:
 
     def _judge_earlier_data(self) -> str:
         """Return the error's text if a huge number in the last steps' data has made the weights grow. Collective."""
-        learner, text = self._learner, ""
+        learner, text, counts = self._learner, "", np.zeros(2, np.int64)  # the samples with such a number, and all
         for step, samples, batch in learner.batches.before(self._step - (not self._is_held_out), EARLIER_STEPS):
-            by_rows = samples_by_rows(batch.inputs, samples)
+            by_rows, concerned = samples_by_rows(batch.inputs, samples), set()
             for role, arrays in ("inputs", batch.inputs), ("targets", _targets_that_count(batch)):
-                for place in (one for one in extreme_numbers(role, arrays, by_rows) if math.isfinite(one.number)):
+                for place in huge_numbers(role, arrays, by_rows):
                     where = _describe_data(place, "sample", schema_in(learner.samples))
                     what = f"{self._symptom}, from {place.number:.3g} in the data of step {step + 1}"
                     text = text or self._line(f"{what}: {where}; {CORRECT_IT}")
-        return first_text(self._ranks, text)
+                    concerned.add(place.sample)
+            counts += len(concerned), len(samples)
+        return first_text(self._ranks, "" if are_usual(*self._ranks.allreduce(counts)) else text)
 
     def _first_of_ranks(self, source: Source | None) -> str:
         """Return the text about the earliest source that any rank has found. Collective."""
@@ -170,10 +205,12 @@ class Diagnosis:
             is_first &= bool(self._ranks.allreduce(own.copy(), "min")[0] == own[0])
         if text := first_text(self._ranks, self._line(self._describe(source)) if source and is_first else ""):
             return text
-        if self._growth >= GROWN:
-            return self._line(self._divergence(self._symptom), False)
         causes = "the exchange between ranks, random numbers or state in custom code, and the hardware"
-        return self._line(f"{self._symptom}, but the repeated passes showed no source; check {causes}", False)
+        return self._without_source(f", but the repeated passes showed no source; check {causes}")
+
+    def _without_source(self, why: str) -> str:
+        has_diverged = self._has_diverged(overflows=True)
+        return self._line(self._divergence(self._symptom) if has_diverged else self._symptom + why, False)
 
     def _describe(self, source: Source) -> str:
         sample = "held-out sample" if self._is_held_out else "sample"
@@ -186,11 +223,11 @@ class Diagnosis:
         what = f"{source.kind} first in {source.where}" + (f", at {source.site}" if source.site else "")
         if source.stored:
             return f"{what}, since {source.stored} is not finite"
-        if self._growth >= (GROWN if source.overflows else EXPLODED):
-            return self._divergence(what)
-        if source.data is not None:
+        if source.data is not None and not self._has_diverged(source.overflows):
             return f"{what}, from {source.data.number:.3g} in the data: {data}; {CORRECT_IT}"
         what += "" if source.sample is None else f", from {sample} {source.sample}"
+        if self._has_diverged(source.overflows):
+            return self._divergence(what)
         if source.overflows and self._learner.precision == "fp16":
             return f"{what}; float16 ends at 65504: scale the data, or use {self._run.spelled('precision', 'bf16')}"
         return what

@@ -37,6 +37,7 @@ class StepRecord(PassObserver):
         with observing(self, trainer.replica):
             trainer.step()
         self.gradients = trainer.gradients()
+        self.has_one_model = trainer.strategy.alike
 
     def enter(self, observed: Observed) -> None:
         if observed.outer is None:
@@ -100,6 +101,8 @@ def explain_difference(
             f"Even on one rank, two runs first differ in {where}. Likely cause: random numbers of a global generator, "
             f"or state that is kept between calls; draw from self.random or call.seed"
         )
+    if not ranks[0].has_one_model:
+        return "Likely cause: the strategy, with which each replica has a model of its own"
     causes = []
     if any(sides.get(side, 1) > 1 for side in OWN_SAMPLES):
         causes += ["a mean, a sum or a size over the batch, of which each rank has only a part"]
@@ -112,7 +115,10 @@ def explain_difference(
     for name, expected in reversed(alone.gradients.items()):
         if _differ(ranks[0].gradients[name], expected, tolerance):
             return (
-                f"All outputs agree, and the first gradient that differs is that of {name}. Likely cause: its layer "
-                f"takes a mean over the samples in the place of their sum, or does not pass on `accumulate`"
+                f"All outputs agree, and the first gradient that differs is that of {name}. Check whether its layer "
+                f"divides by the size of the batch or drops `accumulate`, and what else in it depends on the batch"
             )
-    return "The passes of the first step agree. Likely cause: running statistics, the optimiser or the strategy"
+    return (
+        "The passes of the first step agree, so the difference begins later: check running statistics, code that runs "
+        "only in an evaluation, the optimiser and the strategy"
+    )
