@@ -115,7 +115,7 @@ class JoinedFiles:
             own, numbers = self.sources[name]
             self.sources[name] = own, [number for number in numbers if own in files[number].arrays]
         reference = files[self.sources[names[0]][1][0]]
-        files[:] = [like_reference(file, reference) for file in files]
+        files[:] = like_reference(files, reference)
         chosen = [files[numbers[0]].arrays[own] for own, numbers in map(self.sources.__getitem__, names)]
         axes = sample_axes(self.request, reference, chosen) if self.file_set.by_labels else []
         for name, array in zip(names, chosen, strict=True):

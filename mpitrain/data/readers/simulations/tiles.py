@@ -8,7 +8,7 @@ The joined variable takes the place of its first piece, and the other files are 
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,12 +35,10 @@ def joined_tiles(paths: Sequence[Path], files: Sequence[File], stated: Mapping[s
         alike[tuple(sorted(file.arrays))].append(number)
     for names, numbers in alike.items():
         cuts = _cuts([files[number] for number in numbers], stated) if names else {}
-        together: dict[Any, dict[Any, list[int]]] = defaultdict(lambda: defaultdict(list))
-        for number in numbers if cuts else ():
-            file = files[number]
-            members = [(one.entries) for axis, one in sorted(file.labels.items()) if plain_role(file, axis) == "member"]
-            together[str((file.times, members))][tuple(_extent(file, axis) for axis in cuts)].append(number)
-        for pieces in together.values():
+        for together in _at_the_same_times(files, numbers) if cuts else ():
+            pieces = defaultdict(list)
+            for number in together:
+                pieces[tuple(_extent(files[number], axis) for axis in cuts)].append(number)
             if len(pieces) != math.prod(map(len, cuts.values())) or len(set(map(len, pieces.values()))) > 1:
                 raise UsageError(
                     f"{paths[min(pieces.values())[0]]}: {names[0]} is split along {listed(cuts)}, and some pieces are "
@@ -51,6 +49,28 @@ def joined_tiles(paths: Sequence[Path], files: Sequence[File], stated: Mapping[s
                     found[number] = files[number]._replace(arrays={})
                 found[min(tiles)] = _mosaic(paths, files, tiles, cuts)
     return found
+
+
+def _at_the_same_times(files: Sequence[File], numbers: Sequence[int]) -> Iterator[list[int]]:
+    """Yield the groups of some files that have the same members and times, in rising or in falling order."""
+
+    def members(file: File) -> str:
+        return str([one.entries for axis, one in sorted(file.labels.items()) if plain_role(file, axis) == "member"])
+
+    group: list[int] = []
+    for number in sorted(numbers, key=lambda at: (members(files[at]), len(files[at].times), sorted(files[at].times))):
+        file, first = files[number], files[(group or [number])[0]]
+        if members(file) != members(first) or not (_has_times(file, first, 1) or _has_times(file, first, -1)):
+            yield sorted(group)
+            group = []
+        group.append(number)
+    yield sorted(group)
+
+
+def _has_times(file: File, other: File, direction: int) -> bool:
+    """Return whether a file has the times of an `other`, if they are read in a `direction`, 1 or -1."""
+    tolerance = 4 * max(file.precision, other.precision, np.spacing(np.abs(other.times).max(initial=0)))
+    return len(file.times) == len(other.times) and np.allclose(file.times[::direction], other.times, 0, tolerance, True)
 
 
 def _size(file: File, axis: str) -> int:
@@ -97,12 +117,10 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
     first = files[numbers[0]]
     rises = {axis: label.rises for axis, label in first.labels.items()}
     rises |= {axis: parts[0] < parts[1] for axis, parts in cuts.items() if first.label(axis).role != "text"}
-    tiles = {
-        number: files[number].turned(
-            [axis for axis, own in rises.items() if own is not None and files[number].label(axis).rises is (not own)]
-        )
-        for number in numbers
-    }
+    tiles = {}
+    for number, file in ((number, files[number]) for number in numbers):
+        turned = [axis for axis, own in rises.items() if own is not None and file.label(axis).rises is (not own)]
+        tiles[number] = file.turned(turned + ([] if _has_times(file, first, 1) else [file.time_axis or ""]))
     starts = {
         axis: dict(zip(parts, np.cumsum([0, *(one.size for one in parts)]).tolist(), strict=False))
         for axis, parts in cuts.items()
@@ -144,7 +162,8 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
         if rises[axis] is not None:
             ends = [end for tile in along for end in tile.grid.get(axis, ())]
             grid[axis] = outline(np.array(labels[axis].entries or ends))
-    return first._replace(arrays=arrays, labels=labels, grid=grid)
+    is_converted = any(tile.is_converted for tile in tiles.values())
+    return first._replace(arrays=arrays, labels=labels, grid=grid, is_converted=is_converted)
 
 
 def _uncut(array: FileArray, cuts: Mapping[str, Any]) -> tuple[dict[str, int], str]:

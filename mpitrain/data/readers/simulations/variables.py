@@ -101,7 +101,7 @@ def simulations_in(
         turned = [own.name for axis, own in zip(run, space, strict=True) if axis_roles.is_turned(axis, own)]
     sizes = dict(zip(roles, files[first].arrays[widest].shape, strict=True))
     box, reference = {axis.name: range(sizes[axis.name]) for axis in space}, files[first].turned(turned)
-    files = [like_reference(file, reference) for file in files]
+    files = like_reference(files, reference)
     files = [
         file._replace(
             arrays={name: _on_grid(file_set, path, file, name, roles, box) for name in names if name in file.arrays}
@@ -225,20 +225,31 @@ def _roles(
     return roles, [described_axis(file, axis, "space", sizes[axis]) for axis in space]
 
 
-def like_reference(file: File, reference: File) -> File:
-    """Return a file whose axes have the names and the directions of those in the `reference`, as far as labels tell."""
-    by_direction = {axis_roles.direction_of(reference, axis): axis for axis in reference.grid}
-    own = {axis for array in file.arrays.values() for axis in array.axes}
-    new = {axis: by_direction.get(axis_roles.direction_of(file, axis) or "none", axis) for axis in file.grid}
-    new = {axis: other for axis, other in new.items() if axis not in reference.grid and other not in own}
-    if new and len(set(new.values())) == len(new):
-        file = file._replace(
-            arrays={name: one.renamed([new.get(axis, axis) for axis in one.axes]) for name, one in file.arrays.items()},
-            grid={new.get(axis, axis): ends for axis, ends in file.grid.items()},
-            labels={new.get(axis, axis): label for axis, label in file.labels.items()},
+def like_reference(files: Sequence[File], reference: File) -> list[File]:
+    """Return files whose axes have the names and the directions of those in the `reference`, as far as labels tell.
+
+    An axis that it lacks runs as in the first file that has it.
+    """
+    horizontal = {axis_roles.direction_of(reference, axis): axis for axis in reference.grid}
+    horizontal = {direction: axis for direction, axis in horizontal.items() if direction in ("X", "Y")}
+    found, rises = [], dict[str, bool]()
+    for file in (reference, *files):
+        own = {axis for array in file.arrays.values() for axis in array.axes}
+        new = {axis: horizontal.get(axis_roles.direction_of(file, axis), axis) for axis in file.grid}
+        new = {axis: other for axis, other in new.items() if axis not in reference.grid and other not in own}
+        if new and len(set(new.values())) == len(new):
+            file = file._replace(
+                arrays={name: one.renamed([new.get(at, at) for at in one.axes]) for name, one in file.arrays.items()},
+                grid={new.get(axis, axis): ends for axis, ends in file.grid.items()},
+                labels={new.get(axis, axis): label for axis, label in file.labels.items()},
+            )
+        orders = {
+            axis: file.label(axis).rises for axis in {*file.grid, *file.labels} if axis in own or axis in new.values()
+        }
+        found.append(
+            file.turned([axis for axis, up in orders.items() if up is not None and rises.setdefault(axis, up) != up])
         )
-    rises = {axis: (file.label(axis).rises, reference.label(axis).rises) for axis in {*file.grid, *file.labels}}
-    return file.turned([axis for axis, both in rises.items() if set(both) == {False, True}])
+    return found[1:]
 
 
 def _on_grid(
