@@ -302,7 +302,8 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
         (
             {"units": "days since 2000-01-01"},
             "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; "
-            "give only files of one kind",
+            "give only files of one kind, or convert them and use mpitrain.data.from_xarray("
+            "xarray.open_mfdataset(FILES), ...)",
         ),
     ],
 )

@@ -3,6 +3,7 @@
 import json
 import math
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -67,6 +68,41 @@ def test_an_output_becomes_the_newest_step():
     forecast = Drifting(history=3).forecast
     found = next_inputs(forecast, np.array([[1, 2, 3, 4, 5, 6, 7]]), np.array([[20, 30, 10]]))
     assert found.tolist() == [[3, 4, 5, 6, 10, 20, 7]]
+
+
+@pytest.mark.thorough(except_for=["data=1"])
+@pytest.mark.parametrize("mesh", ["data=1", "data=2,space=3"])
+def test_a_rollout_takes_its_forcings_and_keeps_land_missing(mesh):
+    import xarray as xr
+
+    generator = np.random.default_rng(0)
+    u, sun = generator.normal(size=(2, 14, 6, 5))
+    u[:, 2, 1:3] = np.nan
+    fields = xr.Dataset({"u": (("time", "y", "x"), u), "sun": (("time", "y", "x"), 9 + sun)})
+    samples = mpitrain.data.from_xarray(fields, inputs="sun,u", target="u", lead=1, rollout=3)
+    raw, (mean, deviation) = samples.train_inputs[:], samples.statistics
+
+    def main(world):
+        with trainer_of(world, convolution(2, 1), samples, mesh=mesh, global_batch=4) as trainer:
+            trainer.step()
+            return trainer.predict(raw), dict(trainer.weights())
+
+    found, weights = virtual.run(main, 1 if mesh == "data=1" else 6).results[0]
+    step, state = convolution(2, 1), u[: len(raw)]
+    nn.init_weights(step)
+    for name, array in weights.items():
+        step.values[name][...] = array
+    for ahead in range(3):
+        inputs = np.nan_to_num((np.stack([9 + sun[ahead:][: len(raw)], state], axis=-1) - mean) / deviation)
+        predicted = step.predict(inputs.astype(np.float32))[..., 0] * deviation[1] + mean[1]
+        np.testing.assert_allclose(found[..., ahead, 0], predicted, atol=1e-5)
+        state = np.where(np.isnan(state), np.nan, predicted)
+
+
+def test_only_a_missing_input_is_zero_in_a_rollout():
+    forecast = replace(Drifting().forecast, keeps_missing=True)
+    marked = forecast.marked(np.array([np.nan, 5, 6]), np.float32([0, 0, 1]))
+    assert (marked.astype(np.float16) == 0).tolist() == [True, False, False] and abs(marked - [0, 0, 1]).max() < 1e-7
 
 
 @pytest.mark.parametrize(("targets", "expected"), [((H, U), [3.1, 4.1]), ((U, RAIN, H), [4.1, 1, 3.1])])

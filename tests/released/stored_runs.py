@@ -37,6 +37,7 @@ TINY = f"--hidden 4 --global-batch 250 --lr 0.02 {SHORT}"
 WAV = f"--model wav --channels 8 8 --global-batch 30 {SHORT}"
 CNN = f"--model cnn --channels 4 4 --hidden 8 --global-batch 500 {SHORT}"
 UNET = f"--model unet --channels 4 4 --data inputs/waves.npz --inputs u --global-batch 4 {SHORT}"
+LEVELS = f"--model unet --channels 4 4 --data inputs/levels.nc --lead 1 --global-batch 4 {SHORT}"
 
 RECIPES = {
     "finished": Recipe(2, None, MLP),
@@ -74,6 +75,8 @@ RECIPES = {
     },
     "fit_own_attention": Recipe(2, 4, "inputs/own_attention.py"),
     "space": Recipe(3, 13, f"{UNET} --target v --mesh space=3"),
+    "levels": Recipe(2, 13, f"{LEVELS} --inputs t sun --target t --rollout 2 --axes level=channel"),
+    "variables_as_space": Recipe(2, 13, f"{LEVELS} --target state"),
     "space_forecast": Recipe(4, 13, f"{UNET} --target u --lead 1 --history 2 --mesh data=2,space=2"),
     "int16": Recipe(2, 13, f"--hidden 4 128 128 --global-batch 500 --lr 0.01 --precision int16 {SHORT}"),
     "fit_summary": Recipe(2, None, "inputs/own_summary.py"),

@@ -30,12 +30,13 @@ SWEEPS = {
     for path in sorted(HERE.glob("*/sweeps.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in run or "forecast" in run}
+WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in run or "--lead" in entry["made_by"]}
 """The programs and options that print notes on their models or data before they train."""
 
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
 QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
+QUICK |= {"b27cdc7-fields": (), "format13": ()}
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [

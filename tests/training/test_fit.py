@@ -1,5 +1,6 @@
 """A network and data of one's own: what `fit` continues, what it refuses, and what is wrong with data."""
 
+import gc
 import json
 import re
 from dataclasses import replace
@@ -209,7 +210,10 @@ def test_a_run_of_a_release_keeps_its_split(tmp_path, capsys):
 
 
 @pytest.mark.thorough
-def test_a_sweep_frees_what_earlier_trainers_held(tmp_path):
+def test_a_sweep_frees_what_earlier_trainers_held(tmp_path, request):
+    gc.disable()  # no cycle may hold them
+    request.addfinalizer(gc.enable)
+
     def program(world):
         kept, held, used, mesh = trainer(world, epochs=1), [], [], Mesh(world, tensor=2)
         fit(kept, tmp_path / "kept", progress="none")

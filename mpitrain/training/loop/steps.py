@@ -6,6 +6,7 @@ may be one before it, too, which notes that the evaluation is due. A run that co
 
 import json
 import math
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -228,8 +229,9 @@ class TrainingLoop(Run):
         self._questions = Questions(world)
         self._held_out: tuple[int, Evaluation | None] = -1, None  # the last evaluation, and its step
         own_pace, schema = trainer.pace is not None, schema_in(trainer.samples)
+        itself = weakref.proxy(self)  # a cycle would keep the trainer's memory until Python collects it
         self._life = RunLife(
-            self, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
+            itself, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
         )
         self._checks = HardwareChecks(trainer, self._life.attempt, before_end=self._life.writer.finish)
 

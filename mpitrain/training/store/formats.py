@@ -13,7 +13,8 @@
     11   the same, with constant frozen weights once, in frozen/ and in their type; and the edition of a published model
     12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node;
          in the metrics a line for each failure; in the schema the role of each column
-    13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss
+    13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss; in the schema the
+         role of each axis, and the scale of a forecast's changes
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
 were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
 from mpitrain.data.readers.simulations.steps import excerpt
@@ -89,7 +90,7 @@ def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
             )
             raise UsageError(
                 f"{path}: times in {theirs}, expected units that can be converted to {own} of {paths[first]}; give "
-                f"only files of one kind"
+                f"only files of one kind, or convert them and use {FROM_XARRAY}"
             )
         if times is not None:
             file = file._replace(times=times[:-2].tolist(), precision=abs(times[-1] - times[-2]))
