@@ -107,7 +107,7 @@ def test_a_run_is_listed_reported_verified_and_exported_without_a_change(here, e
     before = files_in(tmp_path / "runs")
     state = f"stopped, saved at step {expected['killed_after']}" if expected["killed_after"] else "finished"
     code, out, err = here("runs")
-    assert (code, err) == (0, "") and out.endswith(f"  {state}\n")
+    assert (code, err) == (0, "") and re.search(rf"  {re.escape(state)}(  \d+ steps?, .*)?\n$", out)
     assert here("report", "runs/stored")[::2] == (0, "")
     page = (tmp_path / "report.html").read_text()
     assert state in page and "Not shown" not in page
