@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-STEPS, SIDE, BATCH, BATCHES = 8, 128, 8, 400
+STEPS, SIDE, BATCH, BATCHES = 12, 256, 8, 150
 
 
 def write(folder: Path, files: int) -> None:
@@ -56,4 +56,4 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["--measure"]:
         measure(sys.argv[2])
     else:
-        main([*map(int, sys.argv[1:])] or [600, 6000])
+        main([*map(int, sys.argv[1:])] or [100, 1000])

@@ -18,7 +18,7 @@ def forecast(here):
     def train(dataset, options="--target u --lead 1"):
         dataset.to_netcdf("a.nc")
         code, _, error = here(
-            "--data", "a.nc", *options.split(), *"--channels 2 --steps 2 --global-batch 2 --folder run".split()
+            "--data", "a.nc", *f"{options} --channels 2 --steps 2 --global-batch 2 --folder run".split()
         )
         assert code == 0, error
         return predict

@@ -9,7 +9,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -94,6 +94,7 @@ def open_hdf5(request: Request) -> Store:
                 rows = Chunked(f"{path}: {name}", array)
             return decoded(request, name, rows, _hdf5_described(array)) if array.dtype.kind in "iuf" else rows
 
+    @cache
     def stored(name: str) -> tuple[Any, Coding]:
         array = _closing(file[name])
         return array, _hdf5_described(array).coding() if array.dtype.kind in "iuf" else Coding(array.dtype)
@@ -117,6 +118,7 @@ def open_hdf5(request: Request) -> Store:
 
     scales: dict[Any, str] = {}  # to ask HDF5 for the name of a scale searches the whole file
 
+    @cache
     def axes(name: str) -> list[str]:
         with library_faults(f"{path}: {name}"):
             attached = [axis[0] if len(axis) else None for axis in file[name].dims]
