@@ -1,11 +1,13 @@
 """`breakpoint()` on any rank, and uncaught errors, as a user sees them."""
 
+import fcntl
 import os
 import pty
 import re
 import select
 import subprocess
 import sys
+import termios
 import time
 
 import pytest
@@ -35,9 +37,11 @@ WAYS = {
 class Terminal:
     """A pseudo-terminal with a command in it."""
 
-    def __init__(self, command, folder):
+    def __init__(self, command, folder, first=None):
         self.fd, own = pty.openpty()
-        self.process = subprocess.Popen(command, cwd=folder, stdin=own, stdout=own, stderr=own, start_new_session=True)
+        self.process = subprocess.Popen(
+            command, cwd=folder, stdin=own, stdout=own, stderr=own, start_new_session=True, preexec_fn=first
+        )
         os.close(own)
         self.seen, self._read = "", 0
 
@@ -120,6 +124,37 @@ def test_commands_may_come_from_a_pipe_and_without_input_one_line_is_printed(lau
     out, err = job.communicate(timeout=60)
     assert (job.returncode, out) == (0, "ended\n" * 3)
     assert re.fullmatch(r"mpitrain: rank \d: the breakpoint at job.py:7 is skipped, since the job has no input\n", err)
+
+
+def test_commands_that_the_program_has_read_ahead_reach_the_debugger(launch, tmp_path):
+    (tmp_path / "job.py").write_text("import mpitrain\nmpitrain.init()\nname = input()\nbreakpoint()\nprint('ended')")
+    out, _ = launch(0, "job.py", stdin=subprocess.PIPE).communicate("bob\np name * 2\nc\n", timeout=60)
+    assert "'bobbob'" in out and "ended" in out
+
+
+def test_a_forked_worker_says_that_it_skips_its_breakpoint(launch, tmp_path):
+    worker = "multiprocessing.get_context('fork').Process(target=lambda: breakpoint())"
+    program = f"import mpitrain, multiprocessing\nmpitrain.init()\n(worker := {worker}).start()\nworker.join()"
+    (tmp_path / "job.py").write_text(program)
+    assert "job.py:3 is skipped in a worker process" in launch(0, "job.py").communicate(timeout=60)[1]
+
+
+def test_a_bare_mpirun_in_a_terminal_warns_of_the_end_of_input(tmp_path):
+    (tmp_path / "job.py").write_text(STOPS)
+    mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
+    if not os.path.exists(os.path.join(os.path.dirname(mpirun), "prterun")):
+        pytest.skip("needs Open MPI 5 in this environment")
+    screen = Terminal(
+        [mpirun, "--allow-run-as-root", "-n", "2", sys.executable, "job.py", "1", "1"],
+        tmp_path,
+        lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+    )
+    try:
+        screen.expect(r"(?s)After Ctrl-D, mpirun passes on no input.*\(Pdb rank 1\)")
+        screen.type("c")
+        assert screen.process.wait(60) == 0
+    finally:
+        screen.close()
 
 
 FAILS = """

@@ -2,6 +2,7 @@
 
 import json
 
+import h5py
 import numpy as np
 import pytest
 from fields import WARNINGS, opened, waves
@@ -45,6 +46,28 @@ def test_dates_go_on_in_the_calendar(forecast, calendar, stamp):
         assert predict(whole.isel(time=given), options="--rollout 6").time.values[-1].tolist() == [
             *whole.time.values[24:]
         ]
+
+
+@pytest.mark.parametrize("units", ["days since 0000-01-01", "days since 2000"])
+def test_a_fixed_day_of_the_month_stays_in_any_spelling_of_the_units(here, units):
+    days = (np.arange("2000-01", "2002-06", dtype="M8[M]").astype("M8[D]") + 14 - np.datetime64("2000-01-01")).astype(
+        int
+    )
+    whole = waves(len(days)).assign_coords(time=("time", days, {"units": units, "calendar": "proleptic_gregorian"}))
+    whole.isel(time=slice(24)).to_netcdf("a.nc")
+    whole.isel(time=[25]).to_netcdf("february.nc")
+    assert (
+        here("--data", "a.nc", "--target", "u", "--lead", 1, "--channels", 2, "--steps", 1, "--folder", "run")[0] == 0
+    )
+    assert here("predict", "run", "february.nc", "--rollout", 3, "-o", "out.nc")[0] == 0
+    with h5py.File("out.nc") as file:
+        assert file["time"][0].tolist() == days[26:].tolist()
+
+
+def test_weights_of_a_forecast_need_its_inputs_in_their_order(forecast, here):
+    forecast(waves(), "--inputs u v --lead 1")
+    code, _, error = here("--data", "a.nc", "--inputs", "v", "u", "--lead", 1, "--channels", 2, "--init-weights", "run")
+    assert code == 2 and "the starting weights have the inputs u, v, expected them in that order" in error
 
 
 def test_the_forecast_is_a_file_like_its_input(forecast, here, tmp_path):

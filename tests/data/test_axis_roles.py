@@ -129,6 +129,65 @@ def test_files_of_levels_and_of_variables_are_joined(tmp_path, options, is_scala
 
 
 @thorough
+@pytest.mark.parametrize("options", [LEAD, {"inputs": "u", "target": "v"}], ids=str)
+def test_samples_and_parts_are_no_tiles(tmp_path, options):
+    for part, labels in (("train", [4, 3, 2, 1, 0]), ("valid", [5, 6])):
+        dataset = along("trajectory_id", labels).assign(v=lambda one: -one.u)
+        for name, some in (("a", slice(None)),) if part == "valid" else (("a", slice(2)), ("b", slice(None, 1, -1))):
+            saved(
+                tmp_path / part / f"{name}.nc",
+                dataset.isel(trajectory_id=some, lon=slice(None) if "lead" in options else 0),
+            )
+    samples = load(tmp_path, **options)
+    steps = 23 if "lead" in options else 1
+    assert (samples.count, samples.test_count) == (5 * steps, 2 * steps)
+    np.testing.assert_allclose(samples.train_inputs[::steps].reshape(5, -1)[:, 0], np.sin([0, 1, 4, 3, 2]))
+
+
+@thorough
+def test_files_with_another_scalar_depth_need_a_choice(tmp_path):
+    for depth in (1.0, 2.0):
+        saved(tmp_path / f"{depth}.nc", waves(phase=depth).assign_coords(depth=((), depth, {"positive": "down"})))
+    assert "add --axes depth=space or depth=channel, for independent simulations" in refused(load, tmp_path, **LEAD)
+    found = [everything(tmp_path, **LEAD, axes=f"depth={role}") for role in ("member", "channel")]
+    assert [one.test_inputs.shape for one in found] == [(46, 4, 6, 1), (23, 4, 6, 2)]
+
+
+@thorough
+@pytest.mark.parametrize("options", [{"target": "u,v", "lead": 1}, {"inputs": "u", "target": "v"}], ids=str)
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (lambda v: v.isel(member=[1, 0, 2]), "expected the same"),
+        (lambda v: v.assign_coords(member=[7, 8, 9]), "expected the same"),
+        (lambda v: v.assign_coords(lon=v.lon - 180), "interpolate to one grid"),
+        (lambda v: v.isel(lon=[1, 0, 2, 3, 4, 5]), "the labels of lon are in another order"),
+    ],
+    ids=["order", "members", "grid", "unsorted"],
+)
+def test_variables_in_their_own_files_must_have_the_same_labels(tmp_path, options, change, text):
+    whole = along("member", [1, 2, 3]).u
+    saved(tmp_path / "u.nc", whole.to_dataset())
+    saved(tmp_path / "v.nc", change(whole).to_dataset(name="v"))
+    assert text in refused(load, tmp_path, **options, axes=None if "lead" in options else "time=channel")
+
+
+@thorough
+def test_tiles_whose_entries_differ_are_refused(tmp_path):
+    whole = along("feature", ["p", "q"]).transpose("time", ...)
+    saved(tmp_path / "west.nc", whole.isel(lon=slice(3)))
+    saved(tmp_path / "east.nc", whole.isel(lon=slice(3, 6), feature=[1, 0]))
+    assert "other labels of feature than in" in refused(load, tmp_path, **LEAD)
+
+
+@thorough
+def test_a_forcing_of_one_simulation_does_not_serve_another(tmp_path):
+    saved(tmp_path / "a.nc", waves())
+    saved(tmp_path / "b.nc", waves(phase=1)[["u"]])
+    assert "b.nc: it has only one of v and u" in refused(load, tmp_path, inputs="u,v", **LEAD)
+
+
+@thorough
 def test_one_differing_step_cuts_a_record_only_there(tmp_path):
     for part in range(6):
         own = waves(60).isel(time=slice(10 * part - (part == 3), 10 * part + 10))
@@ -208,7 +267,58 @@ def test_members_are_samples_if_the_axes_say_so(tmp_path):
     np.testing.assert_array_equal(samples.test_targets[:][..., 0], np.concatenate(dataset.v.values))
 
 
+@thorough
+def test_files_of_one_step_are_samples_without_a_lead(tmp_path):
+    for step in range(12):
+        saved(tmp_path / "set" / f"{11 - step}.nc", waves().isel(time=step))
+    samples = everything(tmp_path / "set", inputs="u", target="v")
+    np.testing.assert_array_equal(samples.test_targets[:][..., 0], waves().v[:12])
+    assert load(tmp_path / "set" / "0.nc", schema=samples.schema).test_inputs.shape == (1, 4, 6, 1)
+
+
 # New data.
+
+
+@thorough
+@pytest.mark.parametrize("options", [LEAD, {"inputs": "u", "target": "v"}], ids=str)
+def test_an_axis_is_turned_by_its_direction_and_not_by_its_ends(tmp_path, options):
+    def with_axes(lon, depth, positive):
+        places = {"lon": ("lon", lon, {"units": "degrees_east"}), "lat": ("lat", depth, {"positive": positive})}
+        return waves().assign_coords(places).rename(lat="depth")
+
+    options = options | {"axes": "depth=space"}
+    expected = everything(saved(tmp_path / "a.nc", with_axes([-6, -4, -2, 0, 2, 4], [0, 1, 2, 3], "down")), **options)
+    across = with_axes([354, 356, 358, 0, 2, 4], [0, -1, -2, -3], "up")
+    for name, other in (
+        ("b.nc", across),
+        ("c.nc", across.isel(lon=slice(None, None, -1), depth=slice(None, None, -1))),
+    ):
+        np.testing.assert_array_equal(
+            load(saved(tmp_path / name, other), schema=expected.schema).test_inputs[:], expected.test_inputs[:]
+        )
+    unsorted = saved(tmp_path / "d.nc", across.isel(depth=[1, 0, 2, 3]))
+    assert "depth is in another order than in the run" in refused(load, unsorted, schema=expected.schema)
+
+
+@thorough
+def test_columns_in_another_order_are_refused_and_another_unit_is_noted(tmp_path):
+    rows = waves().isel(lon=0, drop=True)
+    schema = load(saved(tmp_path / "a.nc", rows), inputs="u", target="v").schema
+    falling = saved(tmp_path / "b.nc", rows.isel(lat=slice(None, None, -1)))
+    assert "lat is in another order than in the run" in refused(load, falling, schema=schema)
+    rows.u.attrs["units"] = "km/h"
+    assert (
+        "u is in 'km/h', and in the run in 'm/s'" in load(saved(tmp_path / "c.nc", rows), schema=schema).report.notes[0]
+    )
+
+
+@thorough
+def test_runs_on_other_entries_do_not_share_what_is_missing(tmp_path):
+    whole = along("feature", ["p", "q", "r"]).transpose("time", ...)
+    runs = [load(saved(tmp_path / f"{other}.nc", whole.sel(feature=["p", other])), **LEAD).schema for other in "qr"]
+    whole.u[5, 2] = np.nan
+    path = saved(tmp_path / "new.nc", whole)
+    assert [load(path, schema=schema).complete for schema in runs] == [True, False]
 
 
 @thorough
@@ -323,6 +433,19 @@ def test_a_dataset_is_read_lazily(options, monkeypatch):
     samples = from_xarray(xr.Dataset(dict.fromkeys("uvw", lazy)), **options)
     samples.batch(np.arange(3))
     assert 0 < Endless.read < 5_000
+
+
+@thorough
+def test_datasets_with_the_types_of_pandas_are_read_or_refused():
+    import pandas as pd
+
+    times = pd.date_range("2020-01-01", periods=24, freq="D")
+    for index in (times.tz_localize("Asia/Tokyo"), times.to_period()):
+        assert from_xarray(waves().assign_coords(time=index), **LEAD).schema.forecast.lead_time() == "1 day"
+    assert from_xarray(waves().groupby_bins("lon", 3).mean(), **LEAD, axes="lon_bins=space").shape == (3, 4, 1)
+    assert "is empty, expected values" in refused(from_xarray, waves().sel(lat=slice(43, 40)), **LEAD)
+    stacked = along("member", [1, 2]).stack(both=("time", "member")).transpose("both", ...)
+    assert "unstack it" in refused(from_xarray, stacked, **LEAD)
 
 
 @thorough

@@ -31,6 +31,7 @@ from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import releasable
 
@@ -46,7 +47,7 @@ SMALL = 1 << 22
 AT_ONCE = 1 << 22  # bytes that one task writes
 ABANDONED = 7 * 24 * 3600  # seconds after which an unfinished entry is taken for that of a job that was killed
 INDEX = "entry.json"
-LONGEST_WAIT = 60  # seconds for which a process waits for another one that makes the same entry
+LONGEST_WAIT = 900  # seconds for which a process waits for another one that makes the same entry
 
 
 class Stamp(NamedTuple):
@@ -280,7 +281,7 @@ def _turn(entry: Path) -> Iterator[None]:
     lock, end = entry.with_name(f".{entry.name}.lock"), time.monotonic() + LONGEST_WAIT
     with ExitStack() as held:
         with suppress(OSError):
-            file = None
+            file, naps = None, 0
             while not (entry / INDEX).exists() and time.monotonic() < end:
                 if file is None:
                     entry.parent.mkdir(parents=True, exist_ok=True)
@@ -291,6 +292,8 @@ def _turn(entry: Path) -> Iterator[None]:
                     break
                 except BlockingIOError:
                     time.sleep(0.1)
+                    if (naps := naps + 1) == 600:
+                        logger.warning("%s: still waiting for another process that reads these data", entry.parent)
         yield
 
 

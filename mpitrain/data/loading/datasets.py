@@ -83,14 +83,28 @@ def open_dataset(request: Request) -> Store:
     arrays = {}
     for name, variable in dataset.variables.items():
         referred = {key: variable.encoding[key] for key in ("grid_mapping", "bounds") if key in variable.encoding}
+        if not isinstance(variable.dtype, np.dtype):
+            variable = _without_pandas_type(variable.to_base_variable())
         if name in dataset.coords:
             variable = variable.to_base_variable()
             variable.encoding = {key: variable.encoding[key] for key in ("calendar",) if key in variable.encoding}
+            if variable.dtype.kind in "mMO":  # their coder states these
+                variable.attrs = {key: one for key, one in variable.attrs.items() if key not in ("units", "calendar")}
             variable = coders.CFTimedeltaCoder().encode(coders.CFDatetimeCoder().encode(variable))
         else:
             referred["coordinates"] = " ".join(map(str, dataset[name].coords))
         arrays[str(name)] = _Array(variable, {**variable.attrs, **referred})
     return _store_of(request, dataset, arrays, "none")
+
+
+def _without_pandas_type(variable: Any) -> Any:
+    """Return a variable of periods or of times with a zone as NumPy's dates, and one of another such type as text."""
+    values = variable.data
+    if hasattr(values, "to_timestamp") or hasattr(values, "tz_convert"):
+        values = values.to_timestamp() if hasattr(values, "to_timestamp") else values.tz_convert(None)
+    else:
+        values = values.astype(str)
+    return type(variable)(variable.dims, np.asarray(values), variable.attrs)
 
 
 def _store_of(request: Request, dataset: Any, arrays: Mapping[str, _Array], convention: Convention) -> Store:
@@ -108,6 +122,10 @@ def _store_of(request: Request, dataset: Any, arrays: Mapping[str, _Array], conv
     def check(names: Any) -> None:
         if request.dataset is None:
             check_arrays(request.path, {name: arrays[name] for name in names})
+        for name in (name for name in names if 0 in arrays[name].shape):
+            raise UsageError(
+                f"{request.path}: {name} of shape {arrays[name].shape} is empty, expected values; check your selection"
+            )
 
     axes = {str(name): [*map(str, one.dims)] for name, one in dataset.variables.items()}
     return Store(

@@ -221,7 +221,8 @@ def _named_axes(
         )
         if len(sides[base]) != len(axes) - 1 or (base in inputs and not is_known):
             return None
-    return NamedAxes(request, *labels, sides, inputs)
+    units = {base: unit for base, name in part.items() if (unit := files.unit(name))}
+    return NamedAxes(request, *labels, sides, inputs, units)
 
 
 # Which arrays are used.

@@ -4,6 +4,7 @@ Where labels, `--axes` or a run say so, that decides. Else `arrays.py` tells the
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import prod
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ class NamedAxes(NamedTuple):
         samples: The axes that number the samples.
         sides: For each input, and then the target, the names and lengths of the axes of one sample.
         inputs: The names of the inputs.
+        units: That of each of them that has one, and of the target.
     """
 
     request: Request
@@ -39,6 +41,7 @@ class NamedAxes(NamedTuple):
     samples: Sequence[str]
     sides: Mapping[str, Mapping[str, int]]
     inputs: Sequence[str]
+    units: Mapping[str, str]
 
     def space(self, kind_by_name: str | None) -> list[Axis] | None:
         """Return the axes of space, in the run's order if there is one; None if nothing but their places tells them."""
@@ -47,6 +50,7 @@ class NamedAxes(NamedTuple):
             return None
         every = [described_axis(self.file, axis, "space", size) for axis, size in sides.items()]
         if request.schema is not None:
+            self._compare_with_run(every)
             return self._like_the_run(every)
         known = axis_roles.known_roles(request)
         roles = {axis: known.get(axis) or plain_role(self.file, axis) for axis in sides}
@@ -85,6 +89,19 @@ class NamedAxes(NamedTuple):
                     f"{self.request.path}: each sample of {self.inputs[0]} has the axis {axis}, expected space and "
                     f"channels; add --axes {axis}={role} for a sample at each entry, or {axis}=channel, or {axis}=space"
                 )
+
+    def _compare_with_run(self, every: Sequence[Axis]) -> None:
+        """Note other units than the run's. Raise `UsageError` if channels without stored labels have another order."""
+        request, schema = self.request, self.request.schema
+        if schema is None or schema.field_axes is None:
+            return
+        units = dict(schema.field_axes.units)
+        for name, in_run in zip(self.sides, (*schema.inputs, *schema.targets), strict=False):
+            if (unit := self.units.get(name)) and units.get(in_run, unit) != unit:
+                request.note(f"{name} is in {unit!r}, and in the run in {units[in_run]!r}: convert it, if these differ")
+        for axis in (axis for axis in schema.field_axes.with_role("channel") if not axis.entries):
+            for own in (one for one in every if one.name == axis.name or one.direction == (axis.direction or None)):
+                axis_roles.check_order(request, axis, own, may_turn=False)
 
     def _like_the_run(self, every: Sequence[Axis]) -> list[Axis] | None:
         """Return the axes that are the run's space; None unless names or directions tell them all."""
@@ -157,6 +174,7 @@ class NamedAxes(NamedTuple):
         file, known = self.file, axis_roles.known_roles(self.request)
         is_time = {axis: (known.get(axis) or plain_role(file, axis)) in ("time", "period") for axis in self.samples}
         axes = [Axis(axis, "time" if is_time[axis] and axis == self.samples[0] else "member") for axis in self.samples]
+        axes += [Axis(axis, role) for axis, role in known.items() if role == "member" and axis not in self.samples]
         axes += [described_axis(file, axis, "space", 0) for axis in space]
         channels = {}
         for name, sides in self.sides.items():
@@ -164,6 +182,7 @@ class NamedAxes(NamedTuple):
             if all(axis in known or file.label(axis).role == "text" or direction_of(file, axis) == "Z" for axis in own):
                 channels[name] = [described_axis(file, axis, "channel", sides[axis]) for axis in own]
             elif name in self.inputs:
-                axes += [Axis(axis, "channel") for axis in own]
+                axes += [described_axis(file, axis, "channel", 0)._replace(entries=()) for axis in own]
         labelled = {axis.name for own in channels.values() for axis in own}
-        return field_axes(self.request, [axis for axis in dict.fromkeys(axes) if axis.name not in labelled], channels)
+        found = field_axes(self.request, [axis for axis in dict.fromkeys(axes) if axis.name not in labelled], channels)
+        return replace(found, units=tuple(self.units.items()))

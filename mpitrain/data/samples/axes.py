@@ -23,9 +23,11 @@ class Axis(NamedTuple):
         name: Its name in the files; dim_0, dim_1, ... if it has none.
         role: One of `ROLES`.
         unit: That of its coordinate, if any.
-        direction: X, Y or Z for an axis of space, if that is known.
-        rises: Whether its coordinate rises; None if it has none.
+        direction: X, Y or Z, if that is known.
+        rises: Whether its coordinate rises; None if it has none, or an unsorted one.
         entries: The labels of a channel axis.
+        positive: Of levels: "up" or "down", if the file says which way their numbers grow.
+        checksums: Of its labels as they stand, and sorted; empty if it has none. So another order of them is known.
     """
 
     name: str
@@ -34,14 +36,23 @@ class Axis(NamedTuple):
     direction: str = ""
     rises: bool | None = None
     entries: tuple[str, ...] = ()
+    positive: str = ""
+    checksums: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
 class FieldAxes:
-    """The `axes` of some data; `channels` has, for each array with channel axes, its name and theirs."""
+    """The axes of some data.
+
+    Attributes:
+        axes: Each, with its role.
+        channels: For each array with channel axes, its name and theirs.
+        units: Of data without a lead: the name and the unit of each array that has one.
+    """
 
     axes: tuple[Axis, ...] = ()
     channels: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    units: tuple[tuple[str, str], ...] = ()
 
     def with_role(self, role: str) -> list[Axis]:
         """Return the axes that have this role."""
@@ -72,8 +83,9 @@ class FieldAxes:
         """Return the axes of `content`, which is `dataclasses.asdict` of them after a way through JSON."""
         axes = (Axis(*axis) for axis in content["axes"])
         return cls(
-            tuple(axis._replace(entries=tuple(axis.entries)) for axis in axes),
+            tuple(axis._replace(entries=tuple(axis.entries), checksums=tuple(axis.checksums)) for axis in axes),
             tuple((array, tuple(names)) for array, names in content["channels"]),
+            tuple((array, unit) for array, unit in content.get("units", ())),
         )
 
 

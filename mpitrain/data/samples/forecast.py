@@ -47,6 +47,7 @@ class Forecast:
         step_unit: Its unit, such as "hours". It is "steps" if the data have no times, and empty if these have no unit.
         rises: For each axis of space that has a coordinate, whether that rises.
         months: The calendar months of a step; 0 if it has one length, or if that was not stored.
+        may_be_mid_month: False if such steps are whole days, so that their dates are not the middles of months.
         changes: For each target, the root mean square of its normalised change in one prediction. Empty up to 0.5.0.
         keeps_missing: A cell that is missing in the newest input is missing in all later inputs of a rollout.
     """
@@ -61,6 +62,7 @@ class Forecast:
     step_unit: str = "steps"
     rises: dict[str, bool] = field(default_factory=dict, hash=False)
     months: int = 0
+    may_be_mid_month: bool = True
     changes: tuple[float, ...] = ()
     keeps_missing: bool = False
 

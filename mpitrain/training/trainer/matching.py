@@ -15,11 +15,13 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.wording import folded, listed
+from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.container import Sequential, joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
@@ -73,7 +75,19 @@ class Matching:
         before = self._before
         if now.inputs != before.inputs and sorted(now.inputs) == sorted(before.inputs):
             order = listed(before.inputs)
+            if now.forecast is not None:  # a variable would get one scale as an input, and another as a target
+                raise UsageError(f"the starting weights have the inputs {order}, expected them in that order; give it")
             self.warnings.append(f"the starting weights were trained on these inputs in another order: {order}")
+        ours, theirs = (
+            [(one.name, one.rises) for one in (schema.field_axes or FieldAxes()).with_role("space")]
+            for schema in (now, before)
+        )
+        if (
+            ours != theirs
+            and dict(ours).keys() == dict(theirs).keys()
+            and None not in (*dict(ours).values(), *dict(theirs).values())
+        ):
+            self.warnings.append("the starting weights were trained on these axes in another order or direction")
         if not (now.kind == before.kind == "features" and now.columns and before.columns):
             return None
         inputs, known = _inputs_of(now), _inputs_of(before)

@@ -5,6 +5,7 @@ the axis. Only an axis of which none of them says anything gets its role from it
 """
 
 import re
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -82,13 +83,13 @@ def direction_of(file: File, axis: str) -> str:
 
 def described_axis(file: File, axis: str, role: str, size: int) -> Axis:
     """Return an axis as a schema stores it."""
-    label = file.label(axis)
-    if role == "space":
-        return Axis(axis, role, label.unit, direction_of(file, axis), label.rises)
-    if role != "channel":
+    if role not in ("space", "channel"):
         return Axis(axis, role)
-    entries = [entry if isinstance(entry, str) else f"{entry:g}" for entry in label.entries]
-    return Axis(axis, role, label.unit, entries=tuple(entries if len(set(entries)) == size else map(str, range(size))))
+    label = file.label(axis)
+    labels = [entry if isinstance(entry, str) else f"{entry:g}" for entry in label.entries]
+    checksums = tuple(zlib.crc32(ascii(some).encode()) for some in (labels, sorted(labels)) if labels)
+    entries = () if role == "space" else tuple(labels if len(set(labels)) == size else map(str, range(size)))
+    return Axis(axis, role, label.unit, direction_of(file, axis), label.rises, entries, label.positive, checksums)
 
 
 def roles_of_axes(
@@ -113,6 +114,8 @@ def roles_of_axes(
     if run and not any(array.axes) and axes[-1:] != [max(axis.name for axis in run.axes)]:
         known = stated_roles(request.options.axes)
     roles = {axis: known.get(axis) or plain_role(file, axis) for axis in axes}
+    renamed = {one.direction for one in (run.with_role("channel") if run else ()) if one.name not in axes} - {""}
+    roles |= {axis: "channel" for axis in axes if axis not in known and direction_of(file, axis) in renamed}
     times = [axis for axis in axes if roles[axis] in ("time", "period")]
     time = next((axis for axis in times if known.get(axis) == "time"), None)
     time = time or next((axis for axis in times if axis == file.time_axis), next(iter(times), None))
@@ -127,6 +130,7 @@ def roles_of_axes(
         time = _time_by_place(request, path, file, name, roles, is_alone)
     if time is not None:
         roles[time] = "time"
+        _check_text_times(request, path, file, time)
     is_before_time = axes[1:2] == [time] and len(axes) > 2 and "member" not in roles.values()
     has_spare_axis = not run or sum(sizes[axis] > 1 for axis in axes if axis != time) > len(fields)
     first = axes[0] if is_before_time and has_spare_axis else ""
@@ -141,6 +145,15 @@ def roles_of_axes(
         if roles[axis] in ("text", "channel") and axis not in known:
             roles[axis] = "channel" if has_space else "space"
     return {axis: role or "space" for axis, role in roles.items()}
+
+
+def _check_text_times(request: Request, path: Path, file: File, axis: str) -> None:
+    """Say so if the times along an axis are text, which is not read. Raise `UsageError` if that text is unsorted."""
+    label = file.label(axis)
+    if label.role == "text" and not file.times:
+        if list(label.entries) != sorted(label.entries) and re.match(r"\d{4}-\d\d", label.entries[0]):
+            raise UsageError(f"{path}: the dates along {axis} are unsorted text, expected times; convert them to dates")
+        request.note(f"the labels of {axis} are text, and are not read as times: the steps count in their order")
 
 
 def _time_by_place(
@@ -195,10 +208,11 @@ def roles_as_released(request: Request, path: Path, file: File, name: str) -> di
     return {axis: {member: "member", time: "time"}.get(place, "space") for place, axis in enumerate(axes)}
 
 
-def sample_axes(request: Request, file: File, arrays: Sequence[FileArray]) -> list[str]:
+def sample_axes(request: Request, file: File, arrays: Sequence[FileArray], is_alone: bool = True) -> list[str]:
     """Return the axes that number the samples of some arrays without --lead: that of the steps, then any members.
 
-    Return none if that is simply the first axis of each array.
+    Return none if that is simply the first axis of each array, and `FILE` if each file is a sample. `file` has the
+    first array, and `is_alone` if no other has.
     """
     known, axes = known_roles(request), names_of_axes(arrays[0].axes)
     shared = [axis for axis in axes if all(axis in names_of_axes(array.axes) for array in arrays)]
@@ -208,10 +222,8 @@ def sample_axes(request: Request, file: File, arrays: Sequence[FileArray]) -> li
         found += [axes[0]] * (axes[0] in shared and found[:1] != [FILE])
     elif not found:
         found = [axis for axis in shared if roles[axis] in ("time", "member")]
-        if not found and axes[0] in known:
-            raise UsageError(
-                f"--axes {axes[0]}={known[axes[0]]}: expected another axis for the samples, as NAME=member"
-            )
+        is_map = sum(role == "space" for role in roles.values()) > 1 and (file.time_axis is None or not is_alone)
+        found = found or [FILE] * (is_map or axes[0] in known)
     found = sorted(dict.fromkeys(found), key=lambda axis: axis != FILE and roles[axis] != "time")
     is_first = all(names_of_axes(array.axes)[:1] == found for array in arrays)
     return [] if is_first else found
@@ -247,6 +259,8 @@ def matched_axes(request: Request, run: Sequence[Axis], own: Sequence[Axis]) -> 
         theirs, ours = listed(axis.name for axis in left), listed(partners[axis].name for axis in left)
         request.note(f"the axes {ours} are taken for {theirs} of the run, in this order: no label tells them apart")
     for axis, partner in partners.items():
+        if axis.role == "space":
+            check_order(request, axis, partner, may_turn=True)
         kinds = [_kind_of_unit(one.unit) for one in (axis, partner)]
         turns_away = axis.name != partner.name and len({axis.direction, partner.direction} - {""}) > 1
         if turns_away or (all(kinds) and kinds[0] != kinds[1]):
@@ -262,9 +276,30 @@ def _kind_of_unit(unit: str) -> str:
     return next((kind for kind, pattern in KINDS_OF_UNITS.items() if re.fullmatch(pattern, unit.strip().lower())), "")
 
 
+def _scale_of_unit(unit: str) -> str:
+    """Return the kind of a unit of levels, and tell pascals from hectopascals and metres from others."""
+    is_basic = re.fullmatch(r"pa|m|met(er|re)s?", unit.strip().lower()) is not None
+    return _kind_of_unit(unit) + " in its basic unit" * is_basic
+
+
 def is_turned(run: Axis, own: Axis) -> bool:
     """Return whether an axis runs the other way than the run's."""
-    return None not in (run.rises, own.rises) and run.rises != own.rises
+    counts_the_other_way = {run.positive, own.positive} == {"up", "down"}
+    return None not in (run.rises, own.rises) and (run.rises != own.rises) != counts_the_other_way
+
+
+def check_order(request: Request, run: Axis, own: Axis, may_turn: bool) -> None:
+    """Raise `UsageError` unless an axis has the order of the `run`'s, or if it `may_turn`, the opposite one."""
+    schema = request.schema
+    if schema is not None and schema.field_axes is None and run.direction == "X":
+        may_turn = False  # the ends of its longitudes are all that is known, and may lie on both sides of 0
+    are_sorted = None not in (run.rises, own.rises)
+    is_unsorted = run.rises is not None and own.rises is None and bool(own.checksums)
+    is_shuffled = run.checksums[1:] == own.checksums[1:] and run.checksums != own.checksums and not are_sorted
+    if is_unsorted or is_shuffled or (is_turned(run, own) and not may_turn):
+        raise UsageError(
+            f"{request.path}: {own.name} is in another order than in the run, expected the same; sort it so"
+        )
 
 
 def chosen_entries(request: Request, run: Axis, own: Axis) -> list[int]:
@@ -277,7 +312,7 @@ def chosen_entries(request: Request, run: Axis, own: Axis) -> list[int]:
     lacking = [entry for entry in run.entries if entry not in places]
     if (
         lacking
-        or len({_kind_of_unit(run.unit), _kind_of_unit(own.unit)} - {""}) > 1
+        or len({_scale_of_unit(run.unit), _scale_of_unit(own.unit)} - {""}) > 1
         or (all(is_numbered) and run.entries != own.entries)
     ):
         found, expected = (f"{listed(one.entries)} {one.unit}".rstrip() for one in (own, run))

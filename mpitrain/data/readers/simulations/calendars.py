@@ -5,6 +5,7 @@ library for it. Only to count on in months, and to write dates as text, cftime i
 """
 
 import re
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.extras import library
+from mpitrain.errors import UsageError
 
 DAY = 86400
 MONTH = 365.2425 / 12  # days
@@ -97,19 +99,33 @@ class Clock(NamedTuple):
     def dates(self, times: np.ndarray) -> np.ndarray:
         """Return times as dates of cftime. The clock must have dates."""
         cftime = library("cftime", f"times in {self.units}: to count their dates")
-        return np.asarray(cftime.num2date(times, self.units, self._calendar))
+        found, origin = DATE.fullmatch(self.units.strip().lower().partition("since")[2].strip()), self._origin()
+        assert found and origin and self.seconds
+        year, month, day = (int(part or 1) for part in found.group(1, 2, 3))
+        how = {"calendar": self._calendar, **({"has_year_zero": True} if year == 0 else {})}
+        try:  # it reads fewer spellings of the units than files have
+            with warnings.catch_warnings(action="ignore"):  # of the year 0
+                seconds = np.asarray(times, np.float64) * self.seconds + origin[1]
+                return np.asarray(cftime.num2date(seconds, f"seconds since {year:04}-{month:02}-{day:02}", **how))
+        except (ValueError, OverflowError) as fault:
+            raise UsageError(
+                f"times in {self.units!r}: {fault}, expected dates; correct the units, or write .npy"
+            ) from None
 
-    def months_later(self, times: np.ndarray, apart: int, months: np.ndarray) -> np.ndarray:
+    def months_later(self, times: np.ndarray, apart: int, months: np.ndarray, may_be_middle: bool) -> np.ndarray:
         """Return the times some `months` after the last of some `times`, which are so many months `apart`.
 
-        They have the place in the month that those have: its middle, its last day, or one day of each.
+        They have the place in the month that those have: its middle if that `may_be_middle`, its end, or one day.
         """
         dates = self.dates(times)
         before = apart * np.arange(1 - len(dates), 1)
-        rules = list(_places_in_month(dates[-1], apart))
-        fitting = (rule for rule in rules if [rule(month) for month in before.tolist()] == dates.tolist())
-        later = list(map(next(fitting, rules[-1]), months.tolist()))
-        return np.asarray(library("cftime", "dates").date2num(later, self.units, self._calendar), np.float64)
+        with warnings.catch_warnings(action="ignore"):
+            rules = list(_places_in_month(dates[-1], apart, may_be_middle))
+            fitting = (rule for rule in rules if [rule(month) for month in before.tolist()] == dates.tolist())
+            later = map(next(fitting, rules[-1]), months.tolist())
+            return np.asarray(
+                times[-1] + np.array([(date - dates[-1]).total_seconds() for date in later]) / (self.seconds or 1)
+            )
 
     def _origin(self) -> tuple[float, ...] | None:
         """Return the day and the second of the time 0; nothing if no date is given, and None if it is unreadable."""
@@ -125,7 +141,7 @@ class Clock(NamedTuple):
         return None if number is None else (number, (hours * 60 + minutes - zone) * 60 + seconds)
 
 
-def _places_in_month(date: Any, apart: int) -> Iterator[Callable[[int], Any]]:
+def _places_in_month(date: Any, apart: int, may_be_middle: bool) -> Iterator[Callable[[int], Any]]:
     """Yield the rules by which a date may stand for a period of `apart` months. Each gives the date some months on."""
 
     def first(months: int) -> Any:
@@ -139,7 +155,7 @@ def _places_in_month(date: Any, apart: int) -> Iterator[Callable[[int], Any]]:
         days = (first(months + 1) - first(months)).days
         return date.replace(year=first(months).year, month=first(months).month, day=min(date.day, days))
 
-    for begin in {-(apart // 2), -((apart - 1) // 2)}:
+    for begin in {-(apart // 2), -((apart - 1) // 2)} if may_be_middle else ():
         yield partial(middle, begin)
     if (first(1) - date).total_seconds() <= DAY:
         yield lambda months: first(months + 1) - (first(1) - date)

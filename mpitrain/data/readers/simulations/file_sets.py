@@ -28,6 +28,7 @@ from mpitrain.data.samples.report import PREDICTED_BY
 from mpitrain.data.wording import folded, listed
 
 MOST_OPEN = 32  # files on a rank
+MOST_OPEN_TILES = 256  # the same, if each sample is read from more
 TIME = "<time>"
 """Our name of the axis of the steps, whatever a file calls it."""
 
@@ -87,9 +88,10 @@ class Label(NamedTuple):
         role: time, period (the lead time of a forecast), space, member or text; empty if they do not say.
         direction: X, Y or Z for space, if they say so.
         unit: That of the axis's own coordinate.
-        rises: Whether that rises; without one, whether the latitudes or longitudes along the axis do.
+        rises: Whether that rises, unless it is unsorted; without one, whether the latitudes or longitudes do.
         entries: Its values, unless they are very many.
         is_unlimited: The axis can grow, as that of the records of NetCDF.
+        positive: That attribute of levels: "up", "down" or empty.
     """
 
     role: str = ""
@@ -98,6 +100,7 @@ class Label(NamedTuple):
     rises: bool | None = None
     entries: Sequence[Any] = ()
     is_unlimited: bool = False
+    positive: str = ""
 
 
 class File(NamedTuple):
@@ -170,7 +173,7 @@ class FileSet:
             places = [numbers.setdefault(json.dumps(look), len(numbers)) for look in found]
             return list(map(json.loads, numbers)), places
 
-        different, places = request.prepared("names", make).about
+        different, places = request.prepared("names", make, in_turns=True).about
         looks = [different[place] for place in places]
         self.by_labels = reads_labels(request, any(has_labels for _, has_labels, _ in looks))
         is_ours = [writer == "marked" or (writer == "0.5.0" and self.by_labels) for _, _, writer in looks]
@@ -192,7 +195,7 @@ class FileSet:
         parts = parts_of_stores(self.request.path, self.paths)
         held = [part for part in HELD if part in parts]
         if "train" in parts and len(held) > 1:
-            self.request.note(f"{held[0]} is held out; {listed(held[1:])} is not used: score it with `mpitrain eval`")
+            self.request.note(f"the part {listed(held[1:])} is not used: score it with `mpitrain eval`")
             kept = [number for number, part in enumerate(parts) if part not in held[1:]]
             self.paths, self.names = [self.paths[number] for number in kept], [self.names[number] for number in kept]
 
@@ -274,8 +277,15 @@ class OpenFiles:
     """Opens the variables of some files when they are read, and closes the file that was used longest ago."""
 
     def __init__(self, files: FileSet):
-        self.paths, dataset = [path.absolute() for path in files.paths], files.request.dataset
-        self._file = lru_cache(MOST_OPEN)(lambda path: lru_cache(None)(open_store(Request.alone(path, dataset)).raw))
+        self.paths, self._dataset = [path.absolute() for path in files.paths], files.request.dataset
+        self._most = 0
+        self.keep_open(0)
+
+    def keep_open(self, count: int) -> None:
+        """Let at least so many files stay open, within the limit."""
+        if (most := max(MOST_OPEN, min(count, MOST_OPEN_TILES))) > self._most:
+            dataset, self._most = self._dataset, most
+            self._file = lru_cache(most)(lambda path: lru_cache(None)(open_store(Request.alone(path, dataset)).raw))
 
     def read(self, file: int, name: str, index: tuple[slice, ...]) -> np.ndarray:
         """Return the decoded values at `index` of a variable in the file with this number."""

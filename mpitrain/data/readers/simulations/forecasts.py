@@ -28,6 +28,7 @@ from mpitrain.data.readers.simulations.steps import Steps, fit_to_shuffle, lanes
 from mpitrain.data.readers.simulations.timeline import (
     Stride,
     Timeline,
+    has_half_days,
     months_of,
     steps_at,
     stretches,
@@ -93,7 +94,7 @@ def read_forecasts(request: Request) -> Forecasts:
         report=request.report(how)._replace(grid=labels.grid, turned=tuple(turned)),
         own_order=_order([one for name, one in rows.items() if len(one) == len(timeline.times)], train),
         from_path=True,
-        complete=not labelled or (has_no_mask and scales.are_complete(request, stored)),
+        complete=not labelled or (has_no_mask and scales.are_complete(request, repr(windows.targets), stored)),
     )
 
 
@@ -178,6 +179,7 @@ def _forecast(
         step_unit=unit,
         rises={axis.name: axis.rises for axis in found.axes.with_role("space") if axis.rises is not None},
         months=months_of(found.timeline, step or 1),
+        may_be_mid_month=has_half_days(found.timeline) or found.timeline.clock.calendar == "360_day",
     )
     own = {
         name: Source(name, [range(len(axis.entries)) for axis in found.axes.channel_axes(name)])
@@ -227,7 +229,7 @@ def _stride_of_run(request: Request, run: Forecast, timeline: Timeline, step: fl
         months = run.months or (
             0 if wanted is None or run.changes or run.step % 1 == 0 else int(clock.months_in(wanted))
         )
-        return Stride(run.lead, 1 if wanted is None else float(wanted), months)
+        return Stride(run.lead, 1 if wanted is None else float(wanted), months, run.may_be_mid_month)
     ours_apart = duration_text(*clock.duration(step))
     if wanted is None:
         request.note(f"steps of {ours_apart} are taken for those of the run, of {theirs_apart}")

@@ -15,7 +15,8 @@ from mpitrain.data.loading.chunked import KEPT, SMALLEST
 from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store
-from mpitrain.data.readers.simulations.axis_roles import FILE, check_stated, names_of_axes, sample_axes
+from mpitrain.data.readers.simulations.axis_roles import FILE, FROM_XARRAY, check_stated, names_of_axes, sample_axes
+from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import (
     TIME,
     File,
@@ -48,7 +49,12 @@ class OneFile:
         has_names = any(axis for name in names for axis in store.axes(name))
         in_run = request.schema is not None and request.schema.field_axes is not None
         if (has_names or request.options.axes or in_run) and reads_labels(request, has_names):
-            self._file = survey(request, [request.path], lambda *_: store, names, by_labels=True)[0]
+            if has_names:
+                self._file = survey(request, [request.path], lambda *_: store, names, by_labels=True)[0]
+            else:  # all ranks open these arrays together, so no task of a survey may
+                shapes = {name: store.arrays[name]().shape for name in names}
+                unnamed = {name: FileArray([""] * len(shape), shape, shape, "", "") for name, shape in shapes.items()}
+                self._file = File(unnamed, "", [], Clock(), 0, {})
             arrays = [self._file.arrays[name] for name in names]
             check_stated(request, list(dict.fromkeys(axis for one in arrays for axis in names_of_axes(one.axes))))
             return not all(one.axes for one in arrays) or not sample_axes(request, self._file, arrays)
@@ -57,6 +63,10 @@ class OneFile:
     def labels(self, name: str) -> tuple[File, list[str]] | None:
         """Return the file and the axis of an array's samples; None if the file is read as in 0.5.0."""
         return self._file and (self._file, names_of_axes(self._file.arrays[name].axes)[:1])
+
+    def unit(self, name: str) -> str:
+        """Return the unit of an array whose labels are read."""
+        return self._file.arrays[name].unit if self._file else ""
 
     def grid(self, name: str, space: Sequence[str], target: str) -> Grid:
         """Return the labels of the predictions of `target` for the samples of an array, along these axes of `space`."""
@@ -102,12 +112,18 @@ class JoinedFiles:
         if TIME in coordinates:
             coordinates[step_axis] = coordinates.pop(TIME)
         has_times = self._files[numbers[0]].time_axis == step_axis
-        if has_times and len(coordinates.get(step_axis, ((), ()))[1]) != len(timeline.times):  # in different units
+        if step_axis == FILE and timeline.clock.has_dates:
+            has_times, step_axis = True, "time"
+        if has_times and np.size(coordinates.get(step_axis, ((), ()))[1]) != len(timeline.times):  # in different units
             coordinates[step_axis] = timeline.coordinate([axis], timeline.times)
         having = (files.open(path) for path, names in zip(self.paths, files.names, strict=True) if target in names)
         return grid._replace(
             coordinates=coordinates, arrays=[OutputArray(target, attributes_of_target(having, target))]
         )
+
+    def unit(self, name: str) -> str:
+        """Return the unit of an array."""
+        return next(iter(self._arrays[name].values())).unit
 
     def _check(self, names: Sequence[str]) -> None:
         files = self._files = surveyed(self.file_set, {self.sources[name][0] for name in names})
@@ -115,9 +131,10 @@ class JoinedFiles:
             own, numbers = self.sources[name]
             self.sources[name] = own, [number for number in numbers if own in files[number].arrays]
         reference = files[self.sources[names[0]][1][0]]
-        files[:] = like_reference(files, reference)
         chosen = [files[numbers[0]].arrays[own] for own, numbers in map(self.sources.__getitem__, names)]
-        axes = sample_axes(self.request, reference, chosen) if self.file_set.by_labels else []
+        is_alone = len(self.sources[names[0]][1]) == 1
+        axes = sample_axes(self.request, reference, chosen, is_alone) if self.file_set.by_labels else []
+        files[:] = like_reference(files, reference, axes[:1] or [array.axes[0] for array in chosen])
         for name, array in zip(names, chosen, strict=True):
             self._samples[name] = axes or names_of_axes(array.axes)[:1]
             self._arrays[name] = {number: self._as_steps(name, number) for number in self.sources[name][1]}
@@ -134,7 +151,7 @@ class JoinedFiles:
         for name in names:  # the inputs decide, so that their targets stay with them
             own, numbers = self.sources[name]
             first = first_of_part.setdefault(self._parts[numbers[0]], name)
-            check_alike(self.paths, files, own, numbers, numbers[0], self._axes(name)[1:])
+            check_alike(self.file_set, files, own, numbers, self.sources[first][1][0], self._axes(name)[1:])
             self._timelines[name] = self._timeline(name, first, files)
 
     def _timeline(self, name: str, first: str, files: Sequence[File]) -> Timeline:
@@ -157,6 +174,14 @@ class JoinedFiles:
         timeline = joined(self.file_set, files, self.opened, own, numbers)
         if numbers != expected:
             check_times(self.request, own, timeline, other, self._timelines[first])
+            for number, partner in zip(numbers, expected, strict=False) if not files[numbers[0]].times else ():
+                axis = self._samples[name][0]
+                labels = [(one.label(axis).entries, one.grid.get(axis)) for one in (files[number], files[partner])]
+                if all(map(any, labels)) and labels[0] != labels[1]:
+                    raise UsageError(
+                        f"{self.paths[number]}: other labels of {axis} than in {self.paths[partner]}, expected the "
+                        f"same samples in the same order; sort them, or join the files with {FROM_XARRAY}"
+                    )
             if not files[numbers[0]].times and len(numbers) > 1:
                 self.request.note(f"the files of {own} and of {other} have no times, and are paired by their order")
         return timeline

@@ -99,7 +99,9 @@ def joined_labels(tiles: Sequence[tuple[Mapping[str, int], xr.Dataset]]) -> xr.D
 
 def labels_of(store: Store, name: str, time_axis: str | None) -> tuple[dict[str, Label], list[float]]:
     """Return the label of each axis and vertical scalar coordinate of a variable, and `File.region`."""
-    array = dataset_of(store, name)[name.rpartition("/")[2]]
+    array = dataset_of(store, name).get(name.rpartition("/")[2])
+    if array is None:  # it holds neither numbers nor text
+        return {}, []
     labels = {str(axis): Label() for axis in array.dims}
     region: list[float] = []
     for key, coordinate in sorted(array.coords.items(), key=lambda pair: (_direction(pair[1]), str(pair[0]))):
@@ -155,9 +157,22 @@ def _role(coordinate: xr.DataArray) -> str:
 def _own_label(coordinate: xr.DataArray, with_entries: bool) -> Label:
     values, is_text = np.ravel(coordinate.values), coordinate.dtype.kind in "SUO"
     entries = [attribute_text(text).strip() for text in values] if is_text else values.tolist()
-    rises = None if is_text or len(values) < 2 or not with_entries else bool(values[0] < values[-1])
+    direction, unit = _direction(coordinate), str(coordinate.attrs.get("units", ""))
+    is_longitude = direction == "X" and unit.lower().startswith("degree")
+    is_longitude |= not unit and str(coordinate.name).lower() in ("lon", "longitude")
+    rises = None if is_text or not with_entries else _rises(values, is_longitude)
     entries = entries if with_entries and len(entries) <= MOST_ENTRIES else []
-    return Label(_role(coordinate), _direction(coordinate), str(coordinate.attrs.get("units", "")), rises, entries)
+    positive = str(coordinate.attrs.get("positive", "")).strip().lower()
+    return Label(_role(coordinate), direction, unit, rises, entries, positive=positive)
+
+
+def _rises(values: np.ndarray, is_longitude: bool) -> bool | None:
+    """Return whether the values of a coordinate rise or fall; None if they do neither. Longitudes may pass 360."""
+    steps = np.diff(values.astype(np.float64))
+    for own in (steps, (steps + 180) % 360 - 180) if is_longitude and len(steps) > 1 else (steps,):
+        if len(own) and ((own > 0).all() or (own < 0).all()):
+            return bool(own[0] > 0)
+    return None
 
 
 def _along(field: xr.DataArray, direction: str, labels: Mapping[str, Label], own: Collection[Any]) -> dict[str, Label]:

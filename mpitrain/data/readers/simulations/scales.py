@@ -76,7 +76,7 @@ def with_changes(request: Request, what: Any, schema: Schema, windows: Callable[
     )
 
 
-def are_complete(request: Request, targets: Mapping[str, Rows]) -> bool:
+def are_complete(request: Request, what: Any, targets: Mapping[str, Rows]) -> bool:
     """Return whether no value of these arrays is missing; False if they are too many to look at. Collective."""
     largest = max(math.prod(rows.shape) * rows.dtype.itemsize for rows in targets.values())
     if max(map(len, targets.values())) > MEASURED or largest > LOOKED_AT:
@@ -85,6 +85,6 @@ def are_complete(request: Request, targets: Mapping[str, Rows]) -> bool:
     def has_gaps(name: str) -> bool:
         return any(np.isnan(part).any() for part in parts_of(targets[name]))
 
-    what = ["missing targets", list(targets)]
+    what = ["missing targets", what]
     found = request.prepared(what, lambda draft: draft.team.map("reading the targets", has_gaps, list(targets)))
     return not any(found.about)

@@ -108,6 +108,7 @@ class Steps:
             if axis in sizes
         }
         if array.tiles:
+            self.files.keep_open(4 * len(array.tiles))  # for several variables, at two times
             values = np.empty(tuple(map(len, stored.values())), array.dtype)
             for source, starts, tile in array.tiles:
                 shared, within = {}, []

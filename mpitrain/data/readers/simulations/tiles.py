@@ -7,6 +7,7 @@ The joined variable takes the place of its first piece, and the other files are 
 """
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, product
@@ -15,8 +16,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, direction_of, plain_role
-from mpitrain.data.readers.simulations.file_sets import File, FileArray, Label, outline
+from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, KINDS_OF_UNITS, direction_of, plain_role
+from mpitrain.data.readers.simulations.file_sets import File, FileArray, outline
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 
@@ -28,13 +29,15 @@ class _Extent(NamedTuple):
     size: int
 
 
-def joined_tiles(paths: Sequence[Path], files: Sequence[File], stated: Mapping[str, str]) -> list[File]:
-    """Return the files with their pieces joined. `stated` are the roles that are known already."""
+def joined_tiles(
+    paths: Sequence[Path], parts: Sequence[str], files: Sequence[File], stated: Mapping[str, str]
+) -> list[File]:
+    """Return the files with the pieces in each of their `parts`, such as train, joined. Some roles are `stated`."""
     found, alike = list(files), defaultdict(list)
     for number, file in enumerate(files):
-        alike[tuple(sorted(file.arrays))].append(number)
-    for names, numbers in alike.items():
-        cuts = _cuts([files[number] for number in numbers], stated) if names else {}
+        alike[parts[number], tuple(sorted(file.arrays))].append(number)
+    for (_, names), numbers in alike.items():
+        cuts = _cuts(paths[numbers[0]], [files[number] for number in numbers], stated) if names else {}
         for together in _at_the_same_times(files, numbers) if cuts else ():
             pieces = defaultdict(list)
             for number in together:
@@ -87,8 +90,8 @@ def _extent(file: File, axis: str) -> _Extent | None:
     return _Extent(tuple(sorted(float(np.float32(end)) for end in (values[0], values[-1]))), _size(file, axis))
 
 
-def _cuts(files: Sequence[File], stated: Mapping[str, str]) -> dict[str, list[_Extent]]:
-    """Return the axes along which the files have different parts, with these parts in order."""
+def _cuts(path: Path, files: Sequence[File], stated: Mapping[str, str]) -> dict[str, list[_Extent]]:
+    """Return the axes along which the files have different parts, with these parts in order. `path` is the first."""
     cuts: dict[str, list[_Extent]] = {}
     for axis, label in files[0].labels.items():
         role = stated.get(axis) or plain_role(files[0], axis)
@@ -99,6 +102,16 @@ def _cuts(files: Sequence[File], stated: Mapping[str, str]) -> dict[str, list[_E
         is_horizontal, is_single = direction_of(files[0], axis) in ("X", "Y"), max(one.size for one in extents) == 1
         if is_single and axis not in stated and (is_horizontal or not role):  # stations, or a parameter of each run
             continue
+        arrays = [array for array in files[0].arrays.values() if axis in array.axes]
+        if role in ("", "text") and any(array.axes[0] == axis for array in arrays):  # samples, or simulations
+            continue
+        if not arrays and axis not in stated and not re.fullmatch(KINDS_OF_UNITS["a pressure"], label.unit.lower()):
+            raise UsageError(
+                f"{path}: the files differ in their scalar {axis}, expected to know why; for levels of one field add "
+                f"--axes {axis}=space or {axis}=channel, for independent simulations --axes {axis}=member"
+            )
+        if len({file.label(axis).unit for file in files} - {""}) > 1:
+            raise UsageError(f"{path}: the files have {axis} in different units, expected one; convert it")
         if label.role == "text":
             entries = [entry for extent in extents for entry in extent.ends]
             cuts |= {axis: extents} if len(set(entries)) == len(entries) > 0 else {}
@@ -127,10 +140,15 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
     }
     places = {number: {axis: starts[axis][_extent(tile, axis)] for axis in cuts} for number, tile in tiles.items()}
     for number, tile in tiles.items():
-        for axis in first.grid.keys() - cuts.keys():
-            if not np.allclose(tile.grid.get(axis, np.nan), first.grid[axis], 1e-6, 1e-5 * np.ptp(first.grid[axis])):
+        for axis in {*first.grid, *first.labels} - {*cuts, first.time_axis}:
+            ends = first.grid.get(axis, [0])
+            is_alike = np.allclose(tile.grid.get(axis, [0]), ends, 1e-6, 1e-5 * np.ptp(ends))
+            if not is_alike or (
+                first.label(axis).role == "text" and tile.label(axis).entries != first.label(axis).entries
+            ):
                 raise UsageError(
-                    f"{paths[number]}: another {axis} than in {paths[numbers[0]]}; interpolate to one grid"
+                    f"{paths[number]}: other labels of {axis} than in {paths[numbers[0]]}, expected the same in all "
+                    f"pieces of a field; join the files with {FROM_XARRAY}"
                 )
     sizes = {axis: sum(one.size for one in parts) for axis, parts in cuts.items()}
     scalars = [axis for axis in cuts if not any(axis in array.axes for array in first.arrays.values())]
@@ -158,7 +176,7 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
     for axis in cuts:
         along = [tile for _, tile in sorted({places[number][axis]: tile for number, tile in tiles.items()}.items())]
         entries = [entry for tile in along for entry in tile.label(axis).entries]
-        labels[axis] = Label(*first.label(axis)[:3], rises[axis], entries if len(entries) == sizes[axis] else ())
+        labels[axis] = first.label(axis)._replace(rises=rises[axis], entries=entries * (len(entries) == sizes[axis]))
         if rises[axis] is not None:
             ends = [end for tile in along for end in tile.grid.get(axis, ())]
             grid[axis] = outline(np.array(labels[axis].entries or ends))

@@ -49,6 +49,7 @@ class Timeline(NamedTuple):
         precision: How far they may have been rounded.
         by_labels: As `FileSet` has it. In 0.5.0 steps of several months were uneven.
         is_converted: Some files have other units.
+        members: For each simulation the labels of its member, as text; empty where there are none.
     """
 
     places: np.ndarray
@@ -58,6 +59,7 @@ class Timeline(NamedTuple):
     precision: float
     by_labels: bool = False
     is_converted: bool = False
+    members: Sequence[str] = ()
 
     def coordinate(self, axes: Sequence[str], times: np.ndarray) -> Coordinate:
         """Return some times with the attributes that say what they mean."""
@@ -76,6 +78,7 @@ class Stride(NamedTuple):
     steps: int
     time: float
     months: int = 0
+    may_be_mid_month: bool = True
 
 
 def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
@@ -116,7 +119,7 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
     if not timeless and len(pieces) > 1:
         what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays})]
         groups = request.prepared(what, lambda draft: request.once(joiner.simulations, "joining the files")).about
-    places, times, repeated = [], [], 0
+    places, times, members, repeated = [], [], [], 0
     for group in groups:
         ends = [*(pieces[number].times[0] - joiner.tolerance for number in group[1:]), np.inf]
         used = [(pieces[number], pieces[number].times < end) for number, end in zip(group, ends, strict=True)]
@@ -124,13 +127,37 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
         for member in range(arrays[used[0][0].file].member_count):
             places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
             times.append(np.concatenate([one.times[kept] for one, kept in used]))
+            members.append(_label_of_member(files[used[0][0].file], name, member))
     if repeated:
         request.note(f"{counted(repeated, 'step')} stored twice, as after a restart: the later one is used")
     clock = Clock("steps") if timeless else files[having[0]].clock
     bounds, is_converted = np.cumsum([0, *map(len, times)]), any(files[number].is_converted for number in having)
     return Timeline(
-        np.concatenate(places), np.concatenate(times), bounds, clock, precision, file_set.by_labels, is_converted
+        np.concatenate(places),
+        np.concatenate(times),
+        bounds,
+        clock,
+        precision,
+        file_set.by_labels,
+        is_converted,
+        members,
     )
+
+
+def _label_of_member(file: File, name: str, member: int) -> str:
+    array = file.arrays[name]
+    along = ((file.label(axis).entries, member // apart % array.sizes[axis]) for axis, apart in array.members.items())
+    return ",".join(f"{entries[at]}".removesuffix(".0") for entries, at in along if entries)
+
+
+def check_members(request: Request, name: str, own: Timeline, other: str, theirs: Timeline) -> None:
+    """Raise `UsageError` unless the variables `name` and `other`, of as many simulations, have the same members."""
+    for found, expected in zip(own.members, theirs.members, strict=True):
+        if found != expected and found and expected:
+            raise UsageError(
+                f"{request.path}: {name} has the member {found} where {other} has {expected}, expected the same ones "
+                f"in the same order; sort them, or join the files with {FROM_XARRAY}"
+            )
 
 
 def check_times(request: Request, name: str, own: Timeline, other: str, theirs: Timeline) -> None:
@@ -142,7 +169,7 @@ def check_times(request: Request, name: str, own: Timeline, other: str, theirs: 
         place = abs(own.times - theirs.times).argmax()
         found, expected = (f"the time {one.times[place]:.10g}" for one in (own, theirs))
     else:
-        return
+        return check_members(request, name, own, other, theirs)
     raise UsageError(
         f"{request.path}: {name} has {found}, expected {expected} as {other} has; give both for the same times"
     )
@@ -279,8 +306,14 @@ def months_of(timeline: Timeline, step: float) -> int:
     return months if not is_even or months % 12 == 0 or timeline.clock.calendar.strip() == "360_day" else 0
 
 
+def has_half_days(timeline: Timeline) -> bool:
+    """Return whether some steps are no whole number of days, as those between the middles of months are."""
+    days = np.diff(timeline.times) * (timeline.clock.seconds or 0) / DAY
+    return bool((abs(days - np.rint(days)) > 0.25).any())
+
+
 def times_after(timeline: Timeline, steps: np.ndarray, predictions: np.ndarray, stride: Stride) -> np.ndarray:
-    """Return (steps, predictions): the times so many `predictions` after some `steps`. Those of the data come first."""
+    """Return the times so many `predictions` after some rising `steps`; the data's, if it has them."""
     bounds = stretches(timeline, stride.time)
     stretch = np.searchsorted(bounds, steps, "right")
     last = bounds[stretch, np.newaxis] - 1
@@ -288,9 +321,11 @@ def times_after(timeline: Timeline, steps: np.ndarray, predictions: np.ndarray, 
     beyond = np.maximum(later - last, 0)
     times = timeline.times[np.minimum(later, last)] + beyond * stride.time
     for number in np.unique(stretch[beyond.any(axis=1)]) if stride.months and timeline.clock.has_dates else ():
-        known, rows = timeline.times[bounds[number - 1] : bounds[number]][-12:], (stretch == number)[:, np.newaxis]
-        ahead = timeline.clock.months_later(known, stride.months, stride.months * np.arange(beyond.max() + 1))
-        times = np.where(rows & (beyond > 0), ahead[beyond], times)
+        known = timeline.times[bounds[number - 1] : bounds[number]][-12:]
+        rows = slice(*np.searchsorted(stretch, [number, number + 1]))
+        months = stride.months * np.arange(beyond[rows].max() + 1)
+        ahead = timeline.clock.months_later(known, stride.months, months, stride.may_be_mid_month)
+        times[rows] = np.where(beyond[rows] > 0, ahead[beyond[rows]], times[rows])
     return np.asarray(times)
 
 

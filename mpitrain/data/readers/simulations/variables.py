@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.fitting import FAR, NARROW
+from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles
 from mpitrain.data.readers.simulations.axis_roles import FILE, FROM_XARRAY, MEMBER_NAMES, described_axis, plain_role
@@ -20,8 +21,8 @@ from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, F
 from mpitrain.data.readers.simulations.steps import Steps, excerpt
 from mpitrain.data.readers.simulations.survey import survey
 from mpitrain.data.readers.simulations.tiles import joined_tiles
-from mpitrain.data.readers.simulations.timeline import Timeline, check_times, common_clock, joined
-from mpitrain.data.samples.axes import Axis, FieldAxes
+from mpitrain.data.readers.simulations.timeline import Timeline, check_members, check_times, common_clock, joined
+from mpitrain.data.samples.axes import Axis, FieldAxes, stated_roles
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.wording import counted, listed
@@ -33,11 +34,15 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     request, paths, known = file_set.request, file_set.paths, axis_roles.known_roles(file_set.request)
     request.variant = [file_set.by_labels, known, len(paths)]
     files = survey(request, paths, file_set.open, wanted, file_set.by_labels)
-    files = _as_single_steps(paths, files) if known.get(FILE) == "time" else common_clock(files, paths)
-    files = joined_tiles(paths, files, known) if file_set.by_labels else files
+    has_own_times = len({(file.clock, *file.times) for file in files}) > 1 or (request.schema and files[0].times)
+    files = (
+        _as_single_steps(paths, files)
+        if known.get(FILE) == "time" and not has_own_times
+        else common_clock(files, paths)
+    )
     axes = (axis for file in files for array in file.arrays.values() for axis in axis_roles.names_of_axes(array.axes))
-    axis_roles.check_stated(request, list(dict.fromkeys(axes)))
-    return files
+    axis_roles.check_stated(request, list(dict.fromkeys([*axes, *(axis for file in files for axis in file.labels)])))
+    return joined_tiles(paths, parts_of_stores(request.path, paths), files, known) if file_set.by_labels else files
 
 
 def _as_single_steps(paths: Sequence[Path], files: Sequence[File]) -> list[File]:
@@ -91,6 +96,12 @@ def simulations_in(
     for name, (number, *_) in having.items():
         if (dtype := np.dtype(files[number].arrays[name].dtype)).kind not in "biuf":
             raise UsageError(f"{paths[number]}: {name}: elements of {dtype}, expected numbers; choose other variables")
+    for path, file in zip(paths, files, strict=True) if file_set.by_labels else ():
+        if len(file.times) > 3 and np.mean(np.diff(file.times) == 0) > 1 / 3:
+            raise UsageError(
+                f"{path}: most times along {file.time_axis} come several times in a row, expected each once; if it is "
+                f"stacked from several axes, unstack it"
+            )
     widest = max(names, key=lambda name: _width(file_set, files[having[name][0]], name))
     first = having[widest][0]
     roles, space = _roles(file_set, opened, files[first], having[widest], widest)
@@ -101,7 +112,11 @@ def simulations_in(
         turned = [own.name for axis, own in zip(run, space, strict=True) if axis_roles.is_turned(axis, own)]
     sizes = dict(zip(roles, files[first].arrays[widest].shape, strict=True))
     box, reference = {axis.name: range(sizes[axis.name]) for axis in space}, files[first].turned(turned)
-    files = like_reference(files, reference)
+    members = [axis for axis, role in roles.items() if role == "member"]
+    differing = [
+        axis for axis in members if len({frozenset(file.label(axis).entries) for file in files} - {frozenset()}) > 1
+    ]
+    files = like_reference(files, reference, fixed=differing)
     files = [
         file._replace(
             arrays={name: _on_grid(file_set, path, file, name, roles, box) for name in names if name in file.arrays}
@@ -113,7 +128,7 @@ def simulations_in(
         file, array = files[numbers[0]], files[numbers[0]].arrays[name]
         own = [axis for axis in array.axes if _is_channel(file_set, file, axis, roles, array.sizes[axis])]
         channels[name] = [described_axis(file, axis, "channel", array.sizes[axis]) for axis in own]
-        check_alike(paths, files, name, numbers, first, box)
+        check_alike(file_set, files, name, numbers, first, box)
         file_set.note_doubts(numbers[0], name)
         is_static = array.sizes.get(TIME) == len(numbers) == 1 and widest not in file.arrays  # as in ERA5
         is_step = "time" not in roles.values() and array.shape and file.time_axis is None
@@ -142,6 +157,13 @@ def simulations_in(
     for name in varying:
         if name not in forcings:
             check_times(request, name, timelines[name], main, timelines[main])
+        elif len(timelines[name].bounds) == len(timelines[main].bounds):
+            check_members(request, name, timelines[name], main, timelines[main])
+        elif set(having[name]) & set(having[main]):
+            raise UsageError(
+                f"{paths[min(set(having[main]) ^ set(having[name]))]}: it has only one of {name} and {main}, expected "
+                f"both as in the other files, or {name} in a file of its own for all simulations"
+            )
     arrays = {name: {number: files[number].arrays[name] for number in having[name]} for name in names}
     dtype = np.result_type(np.float32, *{array.dtype for own in arrays.values() for array in own.values()})
     places = {name: timeline.places for name, timeline in timelines.items()}
@@ -153,7 +175,8 @@ def simulations_in(
         entries = {axis.name: range(len(axis.entries)) for axis in channels[name]}
         variables[name] = Steps(name, opened, arrays[name], places[name], box | entries, dtype)
     others = [Axis(axis, role) for axis, role in roles.items() if role in ("time", "member")]
-    others += [Axis(FILE, "time")] * (axis_roles.known_roles(request).get(FILE) == "time")
+    stated = stated_roles(request.options.axes).items()  # of `FILE`, and of scalar coordinates
+    others += [Axis(axis, role) for axis, role in stated if axis not in roles and role in ("time", "member")]
     axes = field_axes(request, [*others, *space], channels)
     return Simulations(variables, constants, main, timelines, axes, turned)
 
@@ -225,10 +248,10 @@ def _roles(
     return roles, [described_axis(file, axis, "space", sizes[axis]) for axis in space]
 
 
-def like_reference(files: Sequence[File], reference: File) -> list[File]:
+def like_reference(files: Sequence[File], reference: File, fixed: Collection[str] = ()) -> list[File]:
     """Return files whose axes have the names and the directions of those in the `reference`, as far as labels tell.
 
-    An axis that it lacks runs as in the first file that has it.
+    An axis that it lacks runs as in the first file that has it. The `fixed` axes are never turned.
     """
     horizontal = {axis_roles.direction_of(reference, axis): axis for axis in reference.grid}
     horizontal = {direction: axis for direction, axis in horizontal.items() if direction in ("X", "Y")}
@@ -247,7 +270,13 @@ def like_reference(files: Sequence[File], reference: File) -> list[File]:
             axis: file.label(axis).rises for axis in {*file.grid, *file.labels} if axis in own or axis in new.values()
         }
         found.append(
-            file.turned([axis for axis, up in orders.items() if up is not None and rises.setdefault(axis, up) != up])
+            file.turned(
+                [
+                    axis
+                    for axis, up in orders.items()
+                    if up is not None and axis not in fixed and rises.setdefault(axis, up) != up
+                ]
+            )
         )
     return found[1:]
 
@@ -293,18 +322,25 @@ def with_members(file: File, array: FileArray, members: Sequence[str]) -> FileAr
 
 
 def check_alike(
-    paths: Sequence[Path], files: Sequence[File], name: str, numbers: Sequence[int], first: int, space: Collection[str]
+    file_set: FileSet, files: Sequence[File], name: str, numbers: Sequence[int], first: int, space: Collection[str]
 ) -> None:
     """Raise `UsageError` unless a variable is the same in these files, and has the coordinates of the `first` file."""
-    own, grid = files[numbers[0]], files[first].grid
+    paths, own, grid = file_set.paths, files[numbers[0]], files[first].grid
+    known = axis_roles.known_roles(file_set.request)
     expected = own.arrays[name]
     others = [axis for axis in expected.axes if axis not in (TIME, *expected.members)]
     scalars = [axis for axis in own.labels if not any(axis in array.axes for array in own.arrays.values())]
     labelled = [
         axis
         for axis in (*others, *scalars)
-        if axis not in space and (expected.sizes.get(axis, 1) > 1 or axis_roles.direction_of(own, axis) == "Z")
+        if axis not in space
+        and known.get(axis) != "member"
+        and (expected.sizes.get(axis, 1) > 1 or axis_roles.direction_of(own, axis) == "Z")
     ]
+    if first not in numbers and len(own.region) == len(region := files[first].region) > 0:
+        span = np.repeat(np.diff(region)[::2], 2)  # staggered grids differ by half a cell
+        if (abs(np.subtract(own.region, region)) > span / 4 + 1e-3).any():
+            raise UsageError(f"{paths[numbers[0]]}: {name} is of another region than {paths[first]}, expected one grid")
     for number in numbers:
         path, file, array = paths[number], files[number], files[number].arrays[name]
         if array.unit != expected.unit and array.unit and expected.unit:
@@ -321,12 +357,19 @@ def check_alike(
                     f"{path}: {name} has other entries along {axis} than in {paths[numbers[0]]}, expected the same, or "
                     f"pieces of one field; give only files of one kind, or join them with {FROM_XARRAY}"
                 )
+        for axis in (axis for axis in space if file.label(axis) is not files[first].label(axis)):
+            ours, theirs = (described_axis(one, axis, "space", 0).checksums for one in (file, files[first]))
+            if ours[1:] == theirs[1:] and ours != theirs:
+                raise UsageError(
+                    f"{path}: the labels of {axis} are in another order than in {paths[first]}, expected the same; "
+                    f"sort them, or join the files with {FROM_XARRAY}"
+                )
         for axis, values in file.grid.items():
-            known = grid.get(axis, values) if axis in space else values
-            if values != known and not np.allclose(values, known, 1e-6, 1e-5 * np.ptp(known), equal_nan=True):
+            ends = grid.get(axis, values) if axis in space else values
+            if values != ends and not np.allclose(values, ends, 1e-6, 1e-5 * np.ptp(ends), equal_nan=True):
                 raise UsageError(
                     f"{path}: {axis} runs from {values[0]:g} over {values[2]:g} to {values[3]:g}, expected "
-                    f"{known[0]:g} over {known[2]:g} to {known[3]:g} as in {paths[first]}; interpolate to one grid"
+                    f"{ends[0]:g} over {ends[2]:g} to {ends[3]:g} as in {paths[first]}; interpolate to one grid"
                 )
 
 
