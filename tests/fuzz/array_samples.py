@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import h5py
+import netCDF4
 import numpy as np
 import soundfile
 import zarr
@@ -25,6 +26,18 @@ def _netcdf(folder: Path) -> None:
         features = file.create_dataset("features", data=STORED, compression="gzip", fillvalue=-32767)
         features.attrs.update(CODING)
         features.dims[0].attach_scale(file["time"])
+
+
+def _classic_netcdf(folder: Path) -> None:
+    with netCDF4.Dataset(folder / "a.nc", "w", format="NETCDF3_CLASSIC") as file:
+        file.createDimension("time", None)
+        file.createDimension("feature", 4)
+        time = file.createVariable("time", "f8", ("time",))
+        time[:], time.units = np.arange(12), "days since 2000-01-01"
+        file.createVariable("labels", "i4", ("time",), fill_value=-9)[:] = LABELS
+        features = file.createVariable("features", "i2", ("time", "feature"))
+        features[:] = STORED
+        features.setncatts({"scale_factor": 0.5, "add_offset": 3.0})
 
 
 def _links(folder: Path) -> None:
@@ -83,6 +96,7 @@ def _piped_sounds(folder: Path) -> None:
 
 SAMPLES: dict[str, tuple[Callable[[Path], None], str, str]] = {
     "netcdf": (_netcdf, "*", "a.nc"),
+    "netcdf 3": (_classic_netcdf, "*", "a.nc"),
     "hdf5, links": (_links, "a.h5", "a.h5"),
     "zarr 2 of xarray": (lambda folder: _zarr_of_xarray(folder, 2), "**/*", "a.zarr"),
     "zarr 3 of xarray": (lambda folder: _zarr_of_xarray(folder, 3), "**/*", "a.zarr"),
