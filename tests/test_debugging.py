@@ -49,7 +49,10 @@ class Terminal:
         deadline = time.monotonic() + 90
         while not (found := re.compile(pattern).search(self.seen, self._read)):
             assert select.select([self.fd], [], [], max(0, deadline - time.monotonic()))[0], self.seen
-            self.seen += os.read(self.fd, 4096).decode()
+            try:
+                self.seen += os.read(self.fd, 4096).decode()
+            except OSError:
+                pytest.fail(f"it ended without {pattern}:\n{self.seen}")
         self._read = found.end()
         return found
 

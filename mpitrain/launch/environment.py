@@ -156,9 +156,12 @@ def launcher_input_has_ended() -> bool:
 
 
 def launcher_reads_terminal() -> bool:
-    """Return whether the input of this rank's launcher is a terminal."""
+    """Return whether the input of this rank's launcher is a terminal; False if that may not be seen."""
     launcher = _ancestor(_LAUNCHERS)
-    return launcher is not None and os.path.realpath(launcher / "fd" / "0").startswith(("/dev/pts/", "/dev/tty"))
+    try:
+        return launcher is not None and os.readlink(launcher / "fd" / "0").startswith(("/dev/pts/", "/dev/tty"))
+    except OSError:
+        return False
 
 
 def input_has_ended(process: Path) -> bool:
