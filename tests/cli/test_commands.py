@@ -21,7 +21,7 @@ from mpitrain.training.description.fields import flag as option
     [
         (
             "epoch = 3",
-            "run.toml: unknown key 'epoch': expected some of algorithm, augment, average, balance, batch, ",
+            "run.toml: unknown key 'epoch': expected some of algorithm, augment, average, axes, balance, ",
         ),
         ('epochs = "x"', "run.toml: epochs = 'x': expected a whole number"),
         ("epochs = 2.5", "run.toml: epochs = 2.5: expected a whole number"),

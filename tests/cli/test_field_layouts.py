@@ -6,7 +6,7 @@ from itertools import product
 
 import numpy as np
 import pytest
-from fields import WARNINGS, opened, waves
+from labelled_fields import WARNINGS, opened, waves
 
 from mpitrain import data
 from mpitrain.cli import main

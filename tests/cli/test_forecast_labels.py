@@ -5,7 +5,7 @@ import json
 import h5py
 import numpy as np
 import pytest
-from fields import WARNINGS, opened, waves
+from labelled_fields import WARNINGS, opened, waves
 
 import mpitrain
 

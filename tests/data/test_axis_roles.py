@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fields import WARNINGS, waves
+from labelled_fields import WARNINGS, waves
 from refusals import refused
 
 from mpitrain.data import Schema, from_xarray, load
