@@ -63,6 +63,7 @@ def test_what_cannot_be_asked(run, capfdbinary, options, told):
     assert generated(run, capfdbinary, *options) == (2, b"", f"mpitrain: {told}\n")
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_in_the_place_of_its_run(run, capfdbinary):
     newest = max((run / "checkpoints").iterdir(), key=lambda path: int(path.name))
     code, out, _ = generated(newest, capfdbinary)

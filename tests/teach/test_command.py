@@ -110,6 +110,7 @@ PICTURE = """\
 """
 
 
+@pytest.mark.thorough
 def test_a_pipeline_that_hangs_gets_its_cycle_and_its_picture(capsys):
     Path("my_parallel.py").write_text(HANGS)
     assert teach("check", "my_parallel.py", html=Path("wrong.html")) == 1
@@ -169,6 +170,7 @@ def test_a_folder_is_graded(capsys):
     assert "│ ann " in out and " reduce_ ┃" in out and "…" not in out
 
 
+@pytest.mark.thorough
 def test_every_student_has_a_row_with_the_reason(capsys):
     solution = (COURSE / "3_ring/solution.py").read_text()
     files = {
