@@ -20,7 +20,7 @@ from mpitrain.collectives.hierarchical import lanes_of, nodes_of, turns
 from mpitrain.collectives.steps import LEFT, OUTPUT, SCRATCH
 from mpitrain.errors import ScheduleError
 
-pytestmark = [pytest.mark.thorough, pytest.mark.gate]
+pytestmark = pytest.mark.thorough
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather")
 NODES = [(12, 4), (8, (3, 3, 2))]

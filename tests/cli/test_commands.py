@@ -52,7 +52,6 @@ def test_help_names_every_option_and_its_default(mpitrain):
         assert default in out
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_words_that_people_type_by_habit(mpitrain, tmp_path):
     options = ("--batch-size", 500, "--optimizer", "adam", "--learning-rate", 0.5, "--seed", "array", "--steps", 1)
