@@ -78,7 +78,7 @@ class RelayedKeyboard(Keyboard):
 _keyboards = [Keyboard()]
 
 _processes: set[int] = set()
-"""Those that have taken the breakpoints. A forked worker has neither the input nor the watch."""
+"""The ids of the processes that called `take_breakpoints`. Their forked workers get no input, so skip breakpoints."""
 
 
 def take_breakpoints(keyboard: Keyboard | None = None) -> None:

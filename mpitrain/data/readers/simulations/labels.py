@@ -181,12 +181,16 @@ def _along(field: xr.DataArray, direction: str, labels: Mapping[str, Label], own
     They are space. If the field changes mostly along one of two axes, that has its direction.
     """
     with warnings.catch_warnings(action="ignore"):  # of an axis without two numbers
-        slopes = {str(axis): float(np.nanmedian(np.diff(field.values, axis=at))) for at, axis in enumerate(field.dims)}
+        increments = {
+            str(axis): float(np.nanmedian(np.diff(field.values, axis=at))) for at, axis in enumerate(field.dims)
+        }
     found = {}
-    for axis, slope in slopes.items() if len(slopes) > 1 else ():
+    for axis, increment in increments.items() if len(increments) > 1 else ():
         found[axis] = labels[axis]._replace(role=labels[axis].role or "space")
-        if axis not in own and all(abs(slope) > 4 * abs(other) for name, other in slopes.items() if name != axis):
-            found[axis] = found[axis]._replace(direction=direction, rises=slope > 0)
-    if len(slopes) == 1 and labels[axis := str(field.dims[0])].role == "text":  # names of places, not of variables
+        if axis not in own and all(
+            abs(increment) > 4 * abs(other) for name, other in increments.items() if name != axis
+        ):
+            found[axis] = found[axis]._replace(direction=direction, rises=increment > 0)
+    if len(increments) == 1 and labels[axis := str(field.dims[0])].role == "text":  # names of places, not of variables
         found[axis] = labels[axis]._replace(role="")
     return found

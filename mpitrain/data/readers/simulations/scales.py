@@ -18,7 +18,7 @@ from mpitrain.errors import UsageError
 MEASURED = 1024  # steps, at most, from which the statistics come
 CHANGES_MEASURED = 128  # samples
 SMALLEST_CHANGE = 1e-3
-"""Of a deviation: the scale of the changes of a variable in which none was seen."""
+"""The scale of the changes of a variable that was not seen to change, as a fraction of its standard deviation."""
 
 
 def some_of(steps: np.ndarray, step_bytes: int, most: int = MEASURED) -> np.ndarray:
