@@ -4,6 +4,7 @@ import numpy as np
 
 from mpitrain import grad, nn
 from mpitrain.array import Array
+from mpitrain.models import mlp
 from mpitrain.models.recipe import Size
 from mpitrain.nn.initialise import lecun_normal, normal
 
@@ -62,7 +63,14 @@ class ResNet20(nn.Module):
         return self.head(x.mean(axis=(1, 2)))
 
 
+def perceptron(*widths: int) -> nn.Layer:
+    """Return the built-in mlp, which is no module: its steps are replayed unasked."""
+    return mlp(widths[0], widths[-1], widths[1:-1])
+
+
 class VAE(nn.Module):
+    static = True
+
     def __init__(self, pixels: int, hidden: int, latent: int):
         self.encode = nn.Linear(pixels, hidden, lecun_normal)
         self.mean, self.log_variance = nn.Linear(hidden, latent, lecun_normal), nn.Linear(hidden, latent, lecun_normal)
@@ -130,6 +138,8 @@ class GraphNetwork(nn.Module):
 
 class HeatResidual(nn.Module):
     """From points (t, x) to u_t - u_xx, where u is the network."""
+
+    static = True
 
     def __init__(self, width: int, layers: int):
         self.layers = [nn.Linear(width if number else 2, width, lecun_normal) for number in range(layers)]

@@ -1,7 +1,8 @@
-"""What the tape costs: modules beside today's explicit networks, and beside PyTorch. One core, float32, in turns.
+"""Plain and replayed steps beside our explicit layers, PyTorch and JAX. One core, float32, in turns.
 
     python benchmarks/modules.py                    all of it
     python benchmarks/modules.py --only vae graph
+    taskset -c 0 python benchmarks/modules.py --compilers jax torch       JAX would take all cores
 
 A step is the forward, the backward and the update. Both sides start from the same values, and their first losses are
 compared. Times are medians of the processor's time; a ratio above 1 says how many times faster the module is.
@@ -15,7 +16,7 @@ import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import cyclopts
 import module_networks as ours
@@ -82,8 +83,8 @@ def in_turns(ways: Sequence[Callable[[], object]], rounds: int, calls: int) -> l
 def check(name: str, steps: Sequence[Callable[[], float]], tolerance: float) -> None:
     """Raise ArithmeticError if the losses of the first steps differ."""
     for number in range(1, CHECKED_STEPS + 1):
-        found, expected = (step() for step in steps)
-        if not abs(found - expected) <= tolerance * abs(expected):
+        found, *expected = (step() for step in steps)
+        if not np.allclose(found, expected, rtol=tolerance, atol=0):
             raise ArithmeticError(f"{name}, step {number}: the module has a loss of {found}, expected {expected}")
 
 
@@ -120,12 +121,12 @@ def beside_explicit(world: World, name: str, rounds: int) -> dict[str, Any]:
     else:
         explicit, module, optimiser = resnet(20, (28, 28, 1), 10, "local"), ours.ResNet20(1, 10), SGD
         samples = Batches(floats(64, 28, 28, 1), rng.integers(0, 10, 64))
-    today = trainer_of(world, explicit, CLASSES, samples, optimiser)
+    today = trainer_of(world, explicit, CLASSES, samples, optimiser, graphs=False)
     values = dict(today.weights())
     pairs = zip((*explicit.parameters(), *explicit.buffers()), (*module.parameters(), *module.buffers()), strict=True)
     taped = trainer_of(world, module, CLASSES, samples, optimiser, initial={b.name: values[a.name] for a, b in pairs})
     check(name, [lambda: taped.step().loss, lambda: today.step().loss], 1e-4)
-    seconds = in_turns([taped.step, today.step], rounds, 1)
+    seconds = dict(zip(("plain", "explicit"), in_turns([taped.step, today.step], rounds, 1), strict=True))
     return {"seconds": seconds, "bytes": [peak_bytes(taped.step), peak_bytes(today.step)]}
 
 
@@ -150,11 +151,18 @@ def graph() -> tuple[tuple[np.ndarray, ...], np.ndarray]:
     return (floats(1, 10_000, 64), *rng.integers(0, 10_000, (2, 1, 100_000))), floats(1, 10_000)
 
 
+def rows(batch: int, features: int, classes: int) -> tuple[np.ndarray, np.ndarray, int]:
+    return floats(200 * batch, features), rng.integers(classes, size=200 * batch), 200
+
+
 JOBS = {
+    "mlp": Job("perceptron", (784, 128, 10), partial(rows, 32, 784, 10), 20),
+    "mlp-wide": Job("perceptron", (520, 760, 380, 26), partial(rows, 96, 520, 26), 8),
     "vae": Job("VAE", (784, 512, 32), pictures, 5),
     "fourier": Job("FourierOperator", (32, 4, 12), lambda: (floats(16, 64, 64, 1), floats(16, 64, 64, 1)), 1),
     "graph": Job("GraphNetwork", (64, 3), graph, 1),
     "physics": Job("HeatResidual", (64, 4), lambda: (floats(4096, 2), np.zeros((4096, 1), np.float32)), 2),
+    "physics-small": Job("HeatResidual", (32, 3), lambda: (floats(256, 2), np.zeros((256, 1), np.float32)), 10),
 }
 
 
@@ -166,27 +174,39 @@ def squared_error(output: np.ndarray, targets: np.ndarray) -> np.ndarray:
     return ((output - targets) ** 2).sum(axis=-1)
 
 
-def torch_step(job: Job, trainer: Any, samples: Batches) -> Callable[[], float]:
+def batches_of(trainer: Any) -> list[np.ndarray]:
+    """Return the samples of each step of a trainer's first epoch."""
+    return [trainer.batches.dealt(step, 0).samples for step in range(trainer.steps_an_epoch)]
+
+
+def torch_step(job: Job, trainer: Any, samples: Batches, compiles: bool = False) -> Callable[[], float]:
     """Return a step of the job's twin, from the trainer's weights, with the same loss and the fused optimiser."""
-    model = getattr(theirs, job.network)(*job.arguments)
+    name = "FunctionalHeatResidual" if compiles and job.network == "HeatResidual" else job.network
+    model = getattr(theirs, name)(*job.arguments)
     weights, shapes = dict(trainer.weights()), {name: one.shape for name, one in model.state_dict().items()}
     turned = {name: (array.T if name.endswith(".weight") else array).copy() for name, array in weights.items()}
     model.load_state_dict({name: torch.from_numpy(array).reshape(shapes[name]) for name, array in turned.items()})
-    optimiser = torch.optim.AdamW(model.parameters(), LR, weight_decay=0, fused=True)
+    kind = partial(torch.optim.SGD, momentum=0.9) if job.network == "perceptron" else torch.optim.AdamW
+    optimiser = kind(model.parameters(), LR, weight_decay=0, fused=True)
     inputs = [*map(torch.from_numpy, samples.inputs if isinstance(samples.inputs, tuple) else (samples.inputs,))]
     every, predictions = [*inputs, torch.from_numpy(samples.targets)], samples.size * samples.predictions
-    dealt = (torch.from_numpy(trainer.batches.dealt(step, 0).samples) for step in range(trainer.steps_an_epoch))
-    batches = itertools.cycle(list(dealt))
+    batches = itertools.cycle(map(torch.from_numpy, batches_of(trainer)))
+
+    def loss_of(inputs: list[torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
+        if job.network == "perceptron":
+            return torch.nn.functional.cross_entropy(model(*inputs), targets)
+        if job.network == "VAE":
+            logits, divergence = model(*inputs)
+            error = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum")
+            return error / predictions + divergence
+        return torch.nn.functional.mse_loss(model(*inputs), targets, reduction="sum") / predictions
+
+    forward = torch.compile(loss_of, dynamic=False) if compiles else loss_of
 
     def step() -> float:
         chosen = next(batches)
         *inputs, targets = (array.index_select(0, chosen) for array in every)
-        if job.network == "VAE":
-            logits, divergence = model(*inputs)
-            error = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum")
-            loss = error / predictions + divergence
-        else:
-            loss = torch.nn.functional.mse_loss(model(*inputs), targets, reduction="sum") / predictions
+        loss = forward(inputs, targets)
         optimiser.zero_grad(set_to_none=True)
         loss.backward()
         optimiser.step()
@@ -195,16 +215,30 @@ def torch_step(job: Job, trainer: Any, samples: Batches) -> Callable[[], float]:
     return step
 
 
-def beside_torch(world: World, name: str, rounds: int) -> dict[str, Any]:
+def beside_peers(world: World, name: str, rounds: int, compilers: Sequence[str]) -> dict[str, Any]:
     job = JOBS[name]
     samples = Batches(*job.batch())
     task = Task.from_function(cross_entropy if name == "vae" else squared_error)
-    trainer = trainer_of(
-        world, getattr(ours, job.network)(*job.arguments), task, samples, partial(AdamW, weight_decay=0)
-    )
-    twin = torch_step(job, trainer, samples)
-    check(name, [lambda: trainer.step().loss, twin], 0.03 if name == "vae" else 1e-3)  # their noise differs
-    return {"seconds": in_turns([trainer.step, twin], rounds, job.turn)}
+    task, optimiser = (CLASSES, SGD) if job.network == "perceptron" else (task, partial(AdamW, weight_decay=0))
+
+    def trainer(graphs: bool) -> Any:
+        return trainer_of(world, getattr(ours, job.network)(*job.arguments), task, samples, optimiser, graphs=graphs)
+
+    plain = trainer(graphs=False)
+    ways = {"plain": lambda: plain.step().loss, "PyTorch": torch_step(job, plain, samples)}
+    if getattr(plain.model, "static", True):
+        replayed = trainer(graphs=True)
+        ways = {"replayed": lambda: replayed.step().loss} | ways
+        if "torch" in compilers:
+            ways["torch.compile"] = torch_step(job, plain, samples, compiles=True)
+        if "jax" in compilers:
+            from jax_models import jitted_step
+
+            ways["jax.jit"] = jitted_step(
+                job.network, dict(plain.weights()), LR, map(samples.batch, itertools.cycle(batches_of(plain)))
+            )
+    check(name, list(ways.values()), 0.03 if name == "vae" else 1e-3)  # their noise differs
+    return {"seconds": dict(zip(ways, in_turns(list(ways.values()), rounds, job.turn), strict=True))}
 
 
 OPERATIONS = {
@@ -220,7 +254,7 @@ OPERATIONS = {
 """Ours and PyTorch's, on matrices of 4 x 4."""
 
 
-def recording(ours: str, theirs: str, rounds: int, calls: int = 200) -> list[float]:
+def recording(ours: str, theirs: str, rounds: int, calls: int = 200) -> dict[str, float]:
     """Return the seconds of one operation with a gradient on both sides. Both keep all that they record."""
     found = np.empty((rounds, 2))
 
@@ -231,16 +265,24 @@ def recording(ours: str, theirs: str, rounds: int, calls: int = 200) -> list[flo
     for row in found:
         row[0] = mpitrain.grad(lambda a: (0.0, timed(ours, a, a)), has_aux=True)(floats(4, 4))[1]
         row[1] = timed(theirs, *torch.randn(2, 4, 4, requires_grad=True))
-    return list(np.median(found, axis=0).tolist())
+    return dict(zip(("plain", "PyTorch"), np.median(found, axis=0).tolist(), strict=True))
 
 
-def main(*, only: list[str] | None = None, rounds: int = 30, json: Path | None = None) -> None:
+def main(
+    *,
+    only: list[str] | None = None,
+    compilers: list[Literal["jax", "torch"]] | None = None,
+    rounds: int = 30,
+    json: Path | None = None,
+) -> None:
     """Measure, and print a table.
 
     Parameters
     ----------
     only
-        Some of gpt, resnet20, vae, fourier, graph, physics and operations.
+        Some of gpt, resnet20, mlp, mlp-wide, vae, fourier, graph, physics, physics-small and operations.
+    compilers
+        Further peers of the steps that are replayed: jax.jit, which needs JAX installed, and torch.compile.
     """
     torch.set_num_threads(1)
     limit_threads(1)
@@ -249,14 +291,17 @@ def main(*, only: list[str] | None = None, rounds: int = 30, json: Path | None =
         for name in only or ("gpt", "resnet20", *JOBS, "operations"):
             if name == "operations":
                 measured |= {one: {"seconds": recording(one, OPERATIONS[one], 5 * rounds)} for one in OPERATIONS}
+            elif name in JOBS:
+                measured[name] = beside_peers(world, name, rounds, compilers or ())
             else:
-                measured[name] = (beside_torch if name in JOBS else beside_explicit)(world, name, rounds)
-    table = Table("", "module, ms", "beside", "its ms", "ratio", "peak, MB", "its peak, MB")
+                measured[name] = beside_explicit(world, name, rounds)
+    table = Table("", "ours", "ms", "beside", "its ms", "ratio", "peak, MB", "its peak, MB")
     for name, found in measured.items():
-        module, other = found["seconds"]
-        peer, peaks = "explicit" if "bytes" in found else "PyTorch", found.get("bytes", ())
-        times = f"{module * 1e3:.4g}", peer, f"{other * 1e3:.4g}", f"{other / module:.3f}"
-        table.add_row(name.replace("[", "\\["), *times, *(f"{nbytes / 1e6:.2f}" for nbytes in peaks))
+        peaks = [f"{nbytes / 1e6:.2f}" for nbytes in found.get("bytes", ())]
+        for (way, own), (peer, other) in itertools.combinations(found["seconds"].items(), 2):
+            if way == "replayed" or (way == "plain" and peer in ("PyTorch", "explicit")):
+                times = way, f"{own * 1e3:.4g}", peer, f"{other * 1e3:.4g}", f"{other / own:.3f}"
+                table.add_row(name.replace("[", "\\["), *times, *peaks)
     Console().print(table)
     if json is not None:
         write_json(json, measured)

@@ -1,5 +1,8 @@
 """Networks as PyTorch's users write them, the same as ours by these names."""
 
+from collections import OrderedDict
+from itertools import pairwise
+
 import torch
 from torch import nn
 
@@ -65,6 +68,14 @@ class ResNet(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         x = self.blocks(nn.functional.relu(self.norm(self.conv(x)), inplace=True))
         return self.head(x.mean((2, 3)))
+
+
+def perceptron(*widths: int) -> nn.Module:
+    layers: dict[str, nn.Module] = {}
+    for number, sides in enumerate(pairwise(widths), 1):
+        layers |= {f"fc{number}": nn.Linear(*sides), f"relu{number}": nn.ReLU(inplace=True)}
+    layers.popitem()
+    return nn.Sequential(OrderedDict(layers))
 
 
 class VAE(nn.Module):
@@ -145,4 +156,21 @@ class HeatResidual(nn.Module):
             x = torch.tanh(layer(x))
         (first,) = torch.autograd.grad(self.head(x).sum(), points, create_graph=True)
         (second,) = torch.autograd.grad(first[:, 1].sum(), points, create_graph=True)
+        return first[:, :1] - second[:, 1:]
+
+
+class FunctionalHeatResidual(HeatResidual):
+    """The same by torch.func: torch.compile has no second derivatives of torch.autograd.grad."""
+
+    def total(self, x: torch.Tensor) -> torch.Tensor:
+        for layer in self.layers:
+            x = torch.tanh(layer(x))
+        return self.head(x).sum()
+
+    def forward(self, points: torch.Tensor) -> torch.Tensor:
+        def along_x(at: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+            first = torch.func.grad(self.total)(at)
+            return first[:, 1].sum(), first
+
+        second, first = torch.func.grad(along_x, has_aux=True)(points)
         return first[:, :1] - second[:, 1:]

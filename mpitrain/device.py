@@ -39,7 +39,7 @@ class Device:
 
     def array(self, host: Any) -> Array:
         """A NumPy array's numbers on the device: a copy, but on the CPU the array itself."""
-        return self.xp.asarray(host)
+        return host if self.xp is np and host.__class__ is np.ndarray else self.xp.asarray(host)
 
     def host(self, x: Array) -> Any:
         """An array's numbers as a NumPy array: a copy, but on the CPU the array itself."""

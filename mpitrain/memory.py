@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.replay import CAPTURE
 from mpitrain.sizes import format_size
 
 SMALLEST = 1 << 17  # bytes; what is smaller malloc has at hand
@@ -198,6 +199,8 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: ModuleType = np) -> Array:
     """Like `xp.empty`, contiguous and not initialised. CuPy's arrays come from CuPy, which has such a pool itself."""
     if xp is not np:
         return xp.ndarray(shape, dtype)
+    if (capture := CAPTURE.get()) is not None:
+        return capture.empty(shape, dtype)
     dtype = np.dtype(dtype)
     if math.prod(shape) * dtype.itemsize < SMALLEST:
         return np.empty(shape, dtype)

@@ -18,6 +18,7 @@ import numpy as np
 
 from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
+from mpitrain.replay import CAPTURE
 
 VARIABLE = "MPITRAIN_KERNELS"
 LOSS = "steps take 1.4 to 2.6 times as long"
@@ -57,7 +58,16 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
             flags = array.flags
             if not (flags.aligned and (strided or flags.c_contiguous)):
                 return None
-    return kernel_path().kernels
+    return (CAPTURE.get() or kernel_path()).kernels
+
+
+@cache
+def written_by(kernel: str) -> list[int]:
+    """Return the positions of the arguments into which a kernel writes."""
+    module = extension()
+    assert module is not None
+    bits = module.written(getattr(kernel_path().kernels, kernel).__self__)
+    return [at for at in range(bits.bit_length()) if bits >> at & 1]
 
 
 @cache

@@ -168,6 +168,16 @@ static PyObject *paths(PyObject *module, PyObject *nothing) {
     return found;
 }
 
+static PyObject *written(PyObject *module, PyObject *capsule) {
+    (void)module;
+    const Kernel *kernel = PyCapsule_GetPointer(capsule, NULL);
+    if (!kernel) return NULL;
+    long bits = 0;
+    for (int i = 0; kernel->parameters[i].name; i++)
+        if (kernel->parameters[i].takes & WRITTEN) bits |= 1L << i;
+    return PyLong_FromLong(bits);
+}
+
 static PyObject *threads(PyObject *module, PyObject *nothing) {
     (void)module, (void)nothing;
     return PyLong_FromLong(thread_count());
@@ -184,6 +194,7 @@ static PyObject *set_threads(PyObject *module, PyObject *arguments) {
 PyMODINIT_FUNC PyInit__native(void) {
     static PyMethodDef functions[] = {
         {"paths", paths, METH_NOARGS, "Return the kernels of each path that this processor runs, fastest path first."},
+        {"written", written, METH_O, "Return a bit for each argument that a kernel writes, given its __self__."},
         {"threads", threads, METH_NOARGS, "Return how many threads a kernel may use."},
         {"set_threads", set_threads, METH_VARARGS, "Let kernels use so many threads from now on."},
         {"bind", bind_function, METH_VARARGS, "Return a function of calls.c by its name, bound to a tuple of state."},

@@ -12,6 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models.loss import name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.cast import widened
+from mpitrain.replay import one_call
 from mpitrain.tape.grad import value_and_grad
 from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
 
@@ -122,14 +123,14 @@ def _mask_of(numbers: Any, name: str, samples: int, targets: Any, counted: np.nd
 def _sum(numbers: Array, weight: float) -> Any:
     """Return a weighted sum as `Scored` has it."""
     total = plain(mapped(plain, numbers).sum(dtype=np.float64)) * weight
-    return float(total) if namespace(total) is np else total
+    return one_call(float, total) if namespace(total) is np else total
 
 
 def _like(gradient: Array, output: Array, rows: Array | None) -> Array:
     """Return the gradient of some `rows` of an output, or of all, in the shape and the type of that output."""
     gradient = gradient.astype(output.dtype, copy=False)
     if rows is None:
-        return namespace(gradient).ascontiguousarray(gradient)
+        return one_call(namespace(gradient).ascontiguousarray, gradient)
     whole = namespace(output).zeros(output.shape, output.dtype)
     whole[rows] = gradient
     return whole

@@ -24,10 +24,12 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.captured import all_for_capture
 from mpitrain.nn.declaration import Declaration, Scope, declaration_of
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.ops.cast import add
+from mpitrain.replay import one_call
 
 
 class Container(Layer):
@@ -358,7 +360,7 @@ class Sequential(Container):
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         contexts = []
-        for layer in self.layers.values():
+        for layer in all_for_capture(self.layers).values():
             x, context = layer.forward(x, call)
             if not call.forgetting:
                 contexts.append(context)
@@ -379,7 +381,7 @@ class Sequential(Container):
         # No gradient is needed below the first layer that learns, unless the caller wants that of the input.
         learning = (position for position, layer in enumerate(self.layers.values()) if layer.is_trainable())
         lowest = -1 if input_gradient else next(learning, len(self.layers))
-        for position, (name, layer) in reversed(list(enumerate(self.layers.items()))):
+        for position, (name, layer) in reversed(list(enumerate(all_for_capture(self.layers).items()))):
             goes_on = position > lowest
             report = self._reports(finished, name)
             dy = layer.backward(context.pop(), dy, accumulate, report, goes_on, **put_off(layer, later))
@@ -389,12 +391,14 @@ class Sequential(Container):
         return dy
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        for layer, layer_context in zip(reversed(self.layers.values()), reversed(context), strict=True):
+        for layer, layer_context in zip(
+            reversed(all_for_capture(self.layers).values()), reversed(context), strict=True
+        ):
             dy = layer.backward_input(*layer.prepare_backward(layer_context, dy))
         return dy
 
     def _declare(self) -> Declaration:
-        return Declaration(self._define, mixes="nothing", joins="chain", packs=True, cut="layers")
+        return Declaration(self._define, mixes="nothing", joins="chain", packs=True, captures=True, cut="layers")
 
     def _define(self, x: Any, scope: Scope) -> Any:
         for layer in self.layers.values():
@@ -432,7 +436,7 @@ class Branches(Container):
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         results, contexts = [], []
-        for branch in self.layers.values():
+        for branch in all_for_capture(self.layers).values():
             y, context = branch.forward(x, call)
             results.append(y)
             if not call.forgetting:
@@ -453,7 +457,7 @@ class Branches(Container):
     ) -> Array | None:
         ends, contexts = context
         slopes = []
-        for number, (name, branch) in reversed(list(enumerate(self.layers.items()))):
+        for number, (name, branch) in reversed(list(enumerate(all_for_capture(self.layers).items()))):
             report = self._reports(finished, name)
             part, branch_context = _part(dy, ends, number), contexts.pop()
             if input_gradient or branch.is_trainable():
@@ -465,7 +469,7 @@ class Branches(Container):
         ends, contexts = context
         parts = [
             branch.backward_input(*branch.prepare_backward(contexts[number], _part(dy, ends, number)))
-            for number, branch in enumerate(self.layers.values())
+            for number, branch in enumerate(all_for_capture(self.layers).values())
         ]
         return _sum_of_slopes(parts[::-1])
 
@@ -476,6 +480,7 @@ class Branches(Container):
             mixes="channels",
             joins="branches",
             packs=True,
+            captures=True,
             reads_mask=any(declaration_of(branch).reads_mask for branch in self.layers.values()),
         )
 
@@ -513,7 +518,13 @@ class Identity(Layer):
 
     def _declare(self) -> Declaration:
         return Declaration(
-            lambda x, scope: x, is_differentiable=True, mixes="nothing", packs=True, cut="elements", role="identity"
+            lambda x, scope: x,
+            is_differentiable=True,
+            mixes="nothing",
+            packs=True,
+            captures=True,
+            cut="elements",
+            role="identity",
         )
 
 
@@ -521,7 +532,7 @@ def _part(dy: Array, ends: list[int] | None, number: int) -> Array:
     """What of the gradient is one branch's: all of it, where the results were summed. Contiguous."""
     if ends is None:
         return dy
-    return namespace(dy).ascontiguousarray(dy[..., ends[number - 1] if number else 0 : ends[number]])
+    return one_call(namespace(dy).ascontiguousarray, dy[..., ends[number - 1] if number else 0 : ends[number]])
 
 
 def _sum_of_slopes(slopes: list[Array | None]) -> Array | None:

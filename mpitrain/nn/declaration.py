@@ -99,6 +99,7 @@ class Declaration(NamedTuple):
         joins: How a container joins its layers: in a "chain", as "branches", or as a "skip" connection.
         counts_positions: Its result depends on where a position is along axis 1.
         packs: It can take the real positions of several samples as one sequence (packing.py).
+        captures: A replay need not run its code (captured.py): that never reads numbers, and its weights are `tracked`.
         cut: See `CutAlong`.
         sums_statistics: Its buffers are of the samples of all ranks that `Call.reduce` reaches.
         role: What it is there for. This and all below hold for any subclass.
@@ -118,6 +119,7 @@ class Declaration(NamedTuple):
     joins: Literal["", "chain", "branches", "skip"] = ""
     counts_positions: bool = False
     packs: bool = False
+    captures: bool = False
     cut: CutAlong = ""
     sums_statistics: bool = False
     role: Role = ""
@@ -152,7 +154,7 @@ def declaration_of(layer: Layer) -> Declaration:
     if names or not is_built_in(layer):
         declared = declared._replace(packs=False)
     if names:
-        declared = declared._replace(cut="", overridden=names)
+        declared = declared._replace(cut="", captures=False, overridden=names)
     if passes and overridden_passes(layer):
         declared = declared._replace(is_differentiable=False)
     if passes - OF_BACKWARD and ("forward" in passes or set(overridden_passes(layer)) - OF_BACKWARD):

@@ -288,6 +288,7 @@ class Layer:
     positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
+    _runs_on_tape = False  # it is a module
 
     def __repr__(self) -> str:
         return described(self)

@@ -28,6 +28,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import copy_rounded, is_half, widened
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, int64s, launch, over_rows, type_name, units_of
+from mpitrain.replay import one_call
 
 # Elements. A tile of x, y, slope and scratch in float32 is 512 KiB, half of a core's second-level cache.
 TILE = 1 << 15
@@ -191,11 +192,15 @@ def _gelu_exact(z: Array, y: Array, slope: Array | None) -> None:
             tail *= t
         tail *= bell
     else:
-        tail = np.fromiter(map(math.erfc, (distance * math.sqrt(0.5)).flat), z.dtype, z.size).reshape(z.shape) / 2
+        tail = one_call(_erfc, distance * math.sqrt(0.5)) / 2
     gate = np.where(z < 0, tail, 1 - tail)
     if slope is not None:
         np.add(gate, z * bell * (1 / math.sqrt(2 * math.pi)), out=slope)
     np.multiply(z, gate, out=y)
+
+
+def _erfc(x: Array) -> Array:
+    return np.fromiter(map(math.erfc, x.flat), x.dtype, x.size).reshape(x.shape)
 
 
 def _identity_backward(y: Array, dy: Array, out: Array) -> None:

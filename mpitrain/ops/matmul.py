@@ -30,6 +30,7 @@ from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
 from mpitrain.ops.product_precision import stacked_product, takes_integers
+from mpitrain.replay import CAPTURE, one_call
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -40,7 +41,7 @@ def as_rows(x: Array) -> Array:
     if (xp := namespace(x)) is not np:  # there a view takes longer than anything else here
         return xp.ascontiguousarray(x if len(shape) == 2 else x.reshape(math.prod(shape[:-1]), shape[-1]))
     rows = x.reshape(math.prod(shape[:-1]), shape[-1])
-    return rows if rows.flags.c_contiguous else np.ascontiguousarray(rows)
+    return rows if rows.flags.c_contiguous else rows.copy()
 
 
 def host_rows(x: Array) -> Array:
@@ -78,6 +79,8 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
         cublas.product(a, b, out, accumulate)
     elif b.ndim == 2 and is_half(b.dtype) and not is_half(out.dtype):
         _times_half(a, b, out, accumulate, reproducible)
+    elif CAPTURE.get() is not None and _depends_on_numbers(a, b):
+        one_call(matmul, a, b, out, accumulate, reproducible, writes=[out])
     elif not reproducible and _is_sparse(a, b) and (kernels := _compiled_for(a, b, out)):
         kernels.sparse_matmul(a, b, out, bool(accumulate))
     elif not accumulate and _has_few_rows(a, b):
@@ -166,6 +169,9 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
+    if CAPTURE.get() is not None and _depends_on_numbers(x, weight):
+        one_call(linear, x, weight, bias, activation, out, slope, writes=[out, slope])
+        return out
     has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
     if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
         stacked_product(kernels, *_as_stacks(x, for_kernel(weight), out), bias, slope, activation_number(activation))
@@ -176,9 +182,18 @@ def linear(
     return out
 
 
+def _depends_on_numbers(a: Array, b: Array) -> bool:
+    """Return whether the way to a product may depend on its numbers, so that each replay must choose it anew."""
+    return _may_be_sparse(a, b) or _is_for_integers(a, b)
+
+
+def _may_be_sparse(a: Array, b: Array) -> bool:
+    return bool(a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE)
+
+
 def _is_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
-    if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
+    if not _may_be_sparse(a, b):
         return False
     if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(len(a), len(b), b.shape[1]):
         return False
@@ -200,7 +215,7 @@ def _has_one_row_or_column(a: Array, b: Array) -> bool:
 def _times_vector(kernels: Any, a: Array, b: Array) -> Array:
     """Return their product in float64."""
     matrix, vector = (b.T, a) if len(a) == 1 else (a, b)
-    sums = np.empty(len(matrix))
+    sums = empty((len(matrix),), np.float64)
     if matrix.flags.c_contiguous:
         kernels.row_dots(matrix, vector.ravel(), sums)
     else:
@@ -246,7 +261,7 @@ def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
         return
     matrix = widened(matrix)
     if kernels := compiled(matrix):
-        sums = np.empty((1, matrix.shape[1]))
+        sums = empty((1, matrix.shape[1]), np.float64)
         kernels.column_sums(matrix, None, None, sums)
         out[...] = out + sums[0] if accumulate else sums[0]
         return

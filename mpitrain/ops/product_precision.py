@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain import native
+from mpitrain.replay import CAPTURE, one_call
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
 INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone
@@ -86,6 +87,9 @@ def stacked_product(
     side = products and out.shape[-1] >= LEAST_SIDE and _shortest_side(a, b, out)
     if not (products and side):
         kernels.matmul(a, b, *rest, False)
+        return
+    if CAPTURE.get() is not None:  # each replay counts its time, too
+        one_call(stacked_product, native.kernel_path().kernels, a, b, *rest, writes=[out, slope])
         return
     begun = perf_counter()
     if products.on_integers:

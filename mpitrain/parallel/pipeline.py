@@ -169,10 +169,12 @@ class Microbatch(NamedTuple):
     samples: int
     inputs: Callable[[], Any]
     call: Call
-    loss: Callable[[Any], Scored]
+    loss: Callable[..., Scored]  # of the output; a second argument takes the place of the `batch`
     passed: Callable[[int, bool], None]  # after each forward, and each `BackwardInput`: of which part, and whether back
     finished: Finished | None = None
     accumulate: bool = False
+    batch: Callable[[], Any] = tuple  # returns this rank's `Batch`
+    scored: Callable[[Any, Any], None] | None = None  # gets its sums of loss and score
 
 
 class PipelineStage:
@@ -389,6 +391,8 @@ class PipelinePass:
         if backward_is_next and isinstance(y, DeferredLogits):
             y.accumulate = microbatch.accumulate
         scored = microbatch.loss(y)
+        if microbatch.scored is not None:
+            microbatch.scored(scored.loss_sum, scored.score_sum)
         self._gradients[action.microbatch] = scored.gradient
         self.loss_sum, self.score_sum = self.loss_sum + scored.loss_sum, self.score_sum + scored.score_sum
 

@@ -6,6 +6,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import add as add_into
+from mpitrain.replay import CAPTURE
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.rules.elementwise import add, astype
 from mpitrain.tape.rules.indexing import Scattered
@@ -50,7 +51,8 @@ class Backward:
             add_into(total, part, total)
         else:
             total = self._gradients[place] = resolved(add(total, part))
-            if type(total) is Traced or isinstance(total, np.generic) or not total.flags.c_contiguous:
+            is_constant = type(total) is np.ndarray and CAPTURE.get() is not None  # which every replay needs unchanged
+            if type(total) is Traced or isinstance(total, np.generic) or not total.flags.c_contiguous or is_constant:
                 self._owned.discard(place)
             else:
                 self._owned.add(place)

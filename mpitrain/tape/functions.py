@@ -14,6 +14,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.indices import Site, checked_indices
+from mpitrain.replay import one_call, with_effects
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract
@@ -161,8 +162,8 @@ def segment_sum(x: Array, segments: Array, count: int) -> Array:
     if ids.dtype.kind not in "iu" or ids.shape != x.shape[: ids.ndim] or not ids.ndim:
         raise ValueError(f"segment_sum: expected an integer for each row of {x.shape}, found {ids.dtype} {ids.shape}")
     if (xp := namespace(plain(local_part(x)))) is np:
-        check_ids(ids, count, "segment_sum")
-        ids = np.asarray(ids) if isinstance(segments, Operand) else np.array(ids)
+        with_effects(check_ids, ids, count, "segment_sum")
+        ids = one_call(np.asarray if isinstance(segments, Operand) else np.array, ids)
     else:
         ids = checked_indices(xp, ids, count, Site(f"{users_line()}: segment_sum"))
     return scatter(x, index=(ids,), shape=(count, *x.shape[ids.ndim :]))
@@ -207,7 +208,7 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         given, named = mapped(partial(_lent, is_kept=bool(tapes)), (arguments, options))
         token = OPEN.set(())
         try:
-            returned = function(*given, **named)
+            returned = with_effects(_call_with, function, given, named)
         finally:
             OPEN.reset(token)
         if not (isinstance(returned, tuple) and len(returned) == 2 and callable(returned[1])):
@@ -226,6 +227,10 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         )
 
     return own
+
+
+def _call_with(function: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    return function(*arguments, **options)
 
 
 def _pull_of_totals(tape: Tape, pull: Callable[..., Any], gradients: list[Array]) -> Any:

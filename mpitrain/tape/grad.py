@@ -141,7 +141,7 @@ def _without(tape: Tape, x: Any, wrapped: bool) -> Any:
         return x
     x = x.resolved()
     x = alias(x.value) if type(x) is Traced and x.tape is tape else x
-    x = x[()] if type(x) is np.ndarray and not x.ndim else x
+    x = x[()] if x.__class__ is np.ndarray and not x.ndim else x
     return constant(x) if wrapped and type(x) is not Traced else x
 
 

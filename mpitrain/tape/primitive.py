@@ -19,7 +19,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.ops.cast import is_half, wide_type
-from mpitrain.tape.refusals import users_line
+from mpitrain.replay import CAPTURE, one_call
+from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.tape import OPEN, Pull, Step, Tape
 from mpitrain.tape.traced import (
     FUNCTIONS,
@@ -83,6 +84,8 @@ def primitive(
                     if isinstance(x, Distributed):
                         return x.apply(run, *operands, **options)
                     wrapped = True
+        if shared and CAPTURE.get() is not None:
+            raise refusal("graphs: this is a collective, expected no exchange in a pass; omit graphs")
         if not (wrapped or shared):
             return compute(*operands, **options)
         values = prepared(operands, keeps) if wrapped and not is_ready else operands
@@ -158,7 +161,7 @@ def _constant(x: Any, xp: Any, precision: Any, is_own: bool, copy: bool) -> Any:
     if holds_operands(x):
         return resolved(FUNCTIONS[np.stack](x))
     check_subclass(x)
-    given = array = x if namespace(x) is not np else np.asarray(x)
+    given = array = x if namespace(x) is not np else one_call(np.asarray, x)
     if precision is not None and not (is_own and is_inexact(array.dtype)):
         kind = np.result_type(wide_type(precision), np.complex64) if array.dtype.kind == "c" else precision
         array = array.astype(kind, copy=False)
@@ -267,13 +270,13 @@ def fitted(x: Any, like: Array | None, is_shared: bool = False) -> Any:
 
     If its memory `is_shared`, the result is never the array itself.
     """
-    if type(x) is not np.ndarray:
+    if x.__class__ is not np.ndarray:
         if not is_array(x):
             return x
-        x = np.asarray(x) if isinstance(x, np.generic) else x
+        x = one_call(np.asarray, x) if isinstance(x, np.generic) else x
     given = x
-    if like is not None and (x.dtype != like.dtype or type(x) is not type(like)):
+    if like is not None and (x.dtype != like.dtype or x.__class__ is not like.__class__):
         if x.dtype != like.dtype and (x.dtype.kind == "f" or is_half(x.dtype)):
             x = x.astype(like.dtype)
-        x = namespace(like).asarray(x) if isinstance(x, np.ndarray) else x
+        x = one_call(namespace(like).asarray, x) if isinstance(x, np.ndarray) else x
     return copied(x) if not x.flags.c_contiguous or (is_shared and x is given) else x

@@ -286,7 +286,7 @@ def check_subclass(x: Any) -> None:
         raise refusal(f"an operand is {x!r}, expected an array or a number")
     if hasattr(x, "tocoo"):
         raise refusal(SPARSE)
-    if isinstance(x, np.ndarray) and type(x) is not np.ndarray and isinstance(x, np.ma.MaskedArray | np.matrix):
+    if isinstance(x, np.ndarray) and x.__class__ is not np.ndarray and isinstance(x, np.ma.MaskedArray | np.matrix):
         raise refusal(f"a {type(x).__name__} has no gradient, expected a plain array; use np.asarray, and np.where")
 
 

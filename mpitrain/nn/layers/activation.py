@@ -256,7 +256,7 @@ def activated(x: Array, bias: Array | None, function: str, call: Call, out: Arra
 
 
 def _elementwise(definition: Callable[[Any, Scope], Any]) -> Declaration:
-    return Declaration(definition, is_differentiable=True, mixes="nothing", packs=True, cut="elements")
+    return Declaration(definition, is_differentiable=True, mixes="nothing", packs=True, captures=True, cut="elements")
 
 
 # The same in functions of the tape.

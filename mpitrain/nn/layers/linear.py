@@ -16,6 +16,7 @@ from mpitrain.nn.layers.lora import A, Adapter, B
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
+from mpitrain.replay import tracked
 from mpitrain.tape.rules.products import affine
 from mpitrain.tape.traced import Distributed
 
@@ -75,8 +76,8 @@ class Linear(Layer):
             )
         shape = (*x.shape[:-1], self.outputs)
         y = empty_aligned(shape, x) if self._aligns_rows else empty(shape, x.dtype, namespace(x))
-        weight = as_stored(self, "weight")  # a frozen one may be of a half type
-        bias = self.values["bias"] if self.bias else None
+        weight = tracked(as_stored(self, "weight"))  # a frozen one may be of a half type
+        bias = tracked(self.values["bias"]) if self.bias else None
         has_slope = keeps_slope(self.activation) and (call.training or not call.forgetting)
         slope = empty(shape, x.dtype, namespace(x)) if has_slope else None
         if self.adapter is None and isinstance(x, np.ndarray):
@@ -97,7 +98,7 @@ class Linear(Layer):
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(context[0].shape, dy.dtype, namespace(dy))
         dz = host_rows(self._before_activation(context[1], dy))
-        rows_product(dz, as_stored(self, "weight"), dx, (False, not self.transposed))
+        rows_product(dz, tracked(as_stored(self, "weight")), dx, (False, not self.transposed))
         if self.adapter is not None:
             self.adapter.add_input_gradient(self, context[0], dz, dx)
         return dx
@@ -115,19 +116,18 @@ class Linear(Layer):
         if "weight" not in notes_on(self).frozen:
             x = kept if self.adapter is None else kept.x
             a, b = (dz, x) if self.transposed else (x, dz)
-            rows_product(
-                host_rows(a), host_rows(b), self.gradients["weight"], (True, False), self.adds("weight", accumulate)
-            )
+            gradient = tracked(self.gradients["weight"])
+            rows_product(host_rows(a), host_rows(b), gradient, (True, False), self.adds("weight", accumulate))
         if self.adapter is not None:
             self.adapter.store_gradients(self, kept, host_rows(dz), accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias and "bias" not in notes_on(self).frozen:
-            take_row_sum(self.gradients["bias"], host_rows(dz), self.adds("bias", accumulate))
+            take_row_sum(tracked(self.gradients["bias"]), host_rows(dz), self.adds("bias", accumulate))
 
     def _product(self, x: Array, out: Array) -> Any:
         """Write x times the weight into `out`, with the adapter's share. Return what the backward needs."""
-        rows_product(host_rows(x), as_stored(self, "weight"), out, (False, self.transposed))
+        rows_product(host_rows(x), tracked(as_stored(self, "weight")), out, (False, self.transposed))
         return kept_for_weight(self, x) if self.adapter is None else self.adapter.add_forward(self, x, out)
 
     def _before_activation(self, kept: Array | None, dy: Array) -> Array:
@@ -147,6 +147,7 @@ class Linear(Layer):
             is_differentiable=self.adapter is None,
             mixes="channels",
             packs=True,
+            captures=self.adapter is None,
             cut="features" if type(self) is Linear else "",  # a method that a subclass adds may read the whole weight
             role="linear",
             torch_names={

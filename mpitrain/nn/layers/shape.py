@@ -167,7 +167,7 @@ class Flatten(Layer):
         return dy.reshape(context)
 
     def _declare(self) -> Declaration:
-        return Declaration(self._define, is_differentiable=True, mixes="field", role="flatten")
+        return Declaration(self._define, is_differentiable=True, mixes="field", captures=True, role="flatten")
 
     def _define(self, x: Any, scope: Scope) -> Any:
         return x.reshape(len(x), math.prod(x.shape[1:]))

@@ -13,12 +13,14 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
+from mpitrain.nn.captured import for_capture
 from mpitrain.nn.declaration import overridden_passes
 from mpitrain.nn.layer import Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import ALONE, Exchanges
 from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
+from mpitrain.replay import one_call
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import fitted, record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
@@ -77,7 +79,7 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
         is_step = tape is not None and (learns or talks or has_source)
         call = _call_for(recording, member, arrays[0] if arrays else None, is_step, bool(inner))
         with exchanges.entered(member, -1) if talks else ALONE:
-            y, context = layer.forward(nested(arrays), call)
+            y, context = for_capture(layer).forward(nested(arrays), call)
     outputs, nested = _flattened(y)
     if tape is not None and is_step:
         place = len(tape.entries)
@@ -134,7 +136,8 @@ class LayerStep:
         """Return the gradients of the layer's inputs for `grad`, and leave the context as it is."""
         layer, dy = self._member.layer, self._nested([fitted(one, None) for one in gradients])
         with Paused(), self._exchanges.entered(self._member, 1):
-            dx = layer.backward_input(*layer.prepare_backward(self.contexts[0], dy))
+            passes = for_capture(layer)
+            dx = passes.backward_input(*passes.prepare_backward(self.contexts[0], dy))
         return _input_gradients(layer, dx)
 
 
@@ -199,7 +202,7 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
         if drops and order is None and recording.orders is not None and recording.conditions.warns:
             warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_ROWS}", stacklevel=1)
         if shape[0] != len(call.samples):
-            call = call._replace(samples=_samples_of_rows(call.samples, shape[0], order))
+            call = call._replace(samples=one_call(_samples_of_rows, call.samples, shape[0], order))
     forgetting = not is_nested and (call.forgetting or not is_step)
     return call if forgetting == call.forgetting else call._replace(forgetting=forgetting)
 

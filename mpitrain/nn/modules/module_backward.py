@@ -20,12 +20,14 @@ from operator import is_
 from typing import Any
 
 from mpitrain.array import Array, namespace
+from mpitrain.nn.captured import for_capture
 from mpitrain.nn.container import SPENT, joined, own_lists
 from mpitrain.nn.layer import Finished, Later, Layer
 from mpitrain.nn.modules.outline import Holder, Member, Outline
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
 from mpitrain.ops.cast import add
+from mpitrain.replay import tracked
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.traced import flattened
 
@@ -168,7 +170,7 @@ class ParameterGradients:
 
         Its context is taken out of `contexts`, so that the layer alone holds it.
         """
-        layer, contexts = member.layer, own_lists(contexts) if self._keep else contexts
+        layer, contexts = for_capture(member.layer), own_lists(contexts) if self._keep else contexts
         if not (learns and self._weights):
             return layer.backward_input(*layer.prepare_backward(contexts.pop(), dy)) if input_gradient else None
         own, shares = self._learning.within(member)
@@ -185,7 +187,7 @@ class ParameterGradients:
         for key in own.keys() & self._unwritten - spare.keys():
             self._unwritten.remove(key)
             if not overwrites:
-                self._in_turn(partial(own[key].fill, 0))
+                self._in_turn(partial(tracked(own[key]).fill, 0))
         put_off: Later = []
         options = {} if self._later is None or is_prompt else {"later": put_off}
         with _redirected(member.holders, spare) if spare else nullcontext():
@@ -211,16 +213,16 @@ class ParameterGradients:
                 self._write(gradient, self._spare.pop(key))
             elif key in self._unwritten:
                 self._unwritten.remove(key)
-                self._in_turn(partial(gradient.fill, 0))
+                self._in_turn(partial(tracked(gradient).fill, 0))
         if report is not None:
             self._in_turn(report)
 
     def _write(self, gradient: Array, part: Array) -> None:
         if id(gradient) in self._unwritten:
             self._unwritten.remove(id(gradient))
-            self._in_turn(partial(gradient.__setitem__, ..., part))
+            self._in_turn(partial(tracked(gradient).__setitem__, ..., part))
         else:
-            self._in_turn(partial(add, gradient, part, gradient))
+            self._in_turn(partial(add, tracked(gradient), part, tracked(gradient)))
 
     def _is_early(self, key: int) -> bool:
         return self.buckets.get(key) not in (None, self.bucket)

@@ -81,6 +81,7 @@ class Inlined(Container):
     """A container whose own code calls its layers on a tape. `Module` is its only subclass."""
 
     _conditions: Conditions
+    _runs_on_tape = True
 
     @property
     def _source(self) -> "Inlined":

@@ -15,6 +15,7 @@ from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.nn.modules.graph_rows import NO_KIND, GraphRows
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import philox_key, random_words
+from mpitrain.replay import CAPTURE, one_call
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.rules.shapes import as_shape
 from mpitrain.tape.traced import constant
@@ -74,6 +75,8 @@ class RandomNumbers:
 
     def shared(self) -> np.random.Generator:
         """Return a generator that gives the same numbers for all samples of a step, such as which layer to skip."""
+        if CAPTURE.get() is not None:
+            raise refusal("graphs: a replay cannot follow random.shared(), expected random.uniform; or omit graphs")
         return np.random.default_rng([*philox_key(self._call.seed, self._next_name()), self._call.step])
 
     def _fractions(self, words: np.ndarray) -> np.ndarray:
@@ -109,11 +112,16 @@ class RandomNumbers:
             whole, start = (shape[0], len(own), *shape[2:]), own.start * math.prod(shape[2:])
         each, (first, lead) = math.prod(whole[1:]), divmod(start, 4)
         blocks = -(-(lead + each) // 4)
-        words = random_words(samples, blocks, philox_key(call.seed, name), call.step, first)
+        words = one_call(_words_of_step, call, samples, blocks, philox_key(call.seed, name), first)
         numbers = convert(words.reshape(4, -1))
         numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, lead : lead + each].reshape(whole)
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers
         dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype
-        numbers = namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype))
+        numbers = one_call(namespace(self._like).asarray, one_call(np.ascontiguousarray, numbers, dtype))
         drawn = numbers if RECORDING.get() is None else constant(numbers)
         return field.like(drawn) if is_split else drawn
+
+
+def _words_of_step(call: Call, samples: np.ndarray, blocks: int, key: tuple[int, int], first: int) -> np.ndarray:
+    """Return `random_words` for the step of a call. Each replay reads the step there, where a line search sees it."""
+    return random_words(samples, blocks, key, call.step, first)

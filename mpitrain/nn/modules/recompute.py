@@ -14,6 +14,7 @@ from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.outline import Inlined, blocks_of, divided_modules, with_conditions
 from mpitrain.nn.modules.recording import Recording
+from mpitrain.replay import CAPTURE
 from mpitrain.tape.primitive import record_step, snapshot
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.tape import Tape
@@ -85,6 +86,8 @@ def call_recomputed(recording: Recording, name: str, code: Callable[[Any], Any],
 
 def _some_numbers(results: list[Any]) -> list[bytes]:
     """Return some elements of each result on the host, by which to know it again. A device would have to wait."""
+    if CAPTURE.get() is not None:  # the plain passes before and after it compare them
+        return []
     return [y.flat[:: y.size // 61 | 1].tobytes() for y in results if isinstance(y, np.ndarray)]
 
 

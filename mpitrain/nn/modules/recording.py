@@ -24,6 +24,7 @@ from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.ops.cast import wide_type
+from mpitrain.replay import tracked, with_effects
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, fitted, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
@@ -319,7 +320,7 @@ class Recording:
             like_parameter((layer, name))
             with self.exchanges.entered(member, -1):
                 # The memory of a sharded parameter serves another one before the backward.
-                value = copied(layer.values[name]) if self.exchanges.is_sharded(member) else layer.values[name]
+                value = copied(layer.values[name]) if self.exchanges.is_sharded(member) else tracked(layer.values[name])
             learns = member.is_own and name not in notes_on(layer).frozen
         if tape is None or not learns:
             return constant(value)
@@ -360,7 +361,7 @@ class Recording:
             )
         numbers = plain(term)
         if self.conditions.log is not None and not self.call.recomputing:
-            self.conditions.log(name, numbers.astype(np.float64).sum() if self.rows else 0.0)
+            with_effects(self.conditions.log, name, numbers.astype(np.float64).sum() if self.rows else 0.0)
         if self.tape in tapes_in([term]) and self.rows and self.call.sample_weight:
             assert self.tape is not None
             dy = namespace(numbers).full(term.shape, self.call.sample_weight, wide_type(term.dtype))

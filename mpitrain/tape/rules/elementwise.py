@@ -17,6 +17,7 @@ from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.cast import cast, is_half, widened
 from mpitrain.ops.softplus import softplus
+from mpitrain.replay import one_call
 from mpitrain.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive
 from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (
@@ -50,7 +51,7 @@ def _pooled(ufunc: np.ufunc) -> Function:
             if is_array(a) and is_half(a.dtype):
                 # NumPy would first round the number: in float16, 1e-8 to 0 and 70,000 to infinity.
                 return _compute_astype(compute(*(widened(x) if x is a else x for x in values)), a.dtype)
-        if type(a) is not np.ndarray or type(b) is not np.ndarray:
+        if a.__class__ is not np.ndarray or b.__class__ is not np.ndarray:
             return ufunc(*values)
         largest = a if a.size >= b.size else b
         if largest.nbytes < SMALLEST or a.dtype != b.dtype or not (largest.flags.c_contiguous and is_inexact(a.dtype)):
@@ -69,7 +70,12 @@ def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
     UFUNCS[general] = ufunc
 
     def function(a: Any) -> Array:
-        if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
+        if (
+            type(a) is Traced
+            and (tape := a.tape).recording
+            and (x := a.value).__class__ is np.ndarray
+            and x.size < _SMALL
+        ):
             y = ufunc(x)
             return recorded(y, tape, (y.shape, y.dtype, a.place, rule(y, x)))
         return general(a)
@@ -83,15 +89,25 @@ def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Fun
     UFUNCS[general] = ufunc
 
     def function(a: Any, b: Any) -> Array:
-        if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
+        if (
+            type(a) is Traced
+            and (tape := a.tape).recording
+            and (x := a.value).__class__ is np.ndarray
+            and x.size < _SMALL
+        ):
             if type(b) is Traced:
-                if b.tape is tape and type(z := b.value) is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
+                if b.tape is tape and (z := b.value).__class__ is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
                     y = ufunc(x, z)
                     return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, z), b.place, right(y, x, z)))
-                if b.tape is CONSTANT and type(z := b.value) is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
+                if (
+                    b.tape is CONSTANT
+                    and (z := b.value).__class__ is np.ndarray
+                    and z.size < _SMALL
+                    and z.dtype is x.dtype
+                ):
                     y = ufunc(x, z)
                     return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, z)))
-            elif type(b) is np.ndarray:
+            elif b.__class__ is np.ndarray:
                 if b.size < _SMALL and b.dtype is x.dtype:
                     y = ufunc(x, b)
                     return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, b.copy() if keeps else b)))
@@ -100,7 +116,7 @@ def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Fun
                 return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, b)))
         elif type(a) in (float, int) and type(b) is Traced and (tape := b.tape).recording:
             z = b.value
-            if type(z) is np.ndarray and z.size < _SMALL and z.itemsize > 2:
+            if z.__class__ is np.ndarray and z.size < _SMALL and z.itemsize > 2:
                 y = ufunc(a, z)
                 return recorded(y, tape, (y.shape, y.dtype, b.place, right(y, a, z)))
         return general(a, b)
@@ -242,7 +258,7 @@ def has_kernel(*arrays: Array) -> bool:
 
 def _compute_through_relu(dy: Array, y: Array) -> Array:
     """Return `dy`, and 0 where `y` is 0. A product of the bits keeps no NaN, and is 3 times as fast as `where`."""
-    if type(dy) is np.ndarray and dy.ndim and dy.itemsize <= 8:
+    if dy.__class__ is np.ndarray and dy.ndim and dy.itemsize <= 8:
         return (dy.view(f"u{dy.itemsize}") * ~(y <= 0)).view(dy.dtype)
     return _compute_where(0, dy, y <= 0)
 
@@ -321,7 +337,7 @@ def maximum(a: Any, b: Any) -> Array:
 
 def _compute_where(a: Any, b: Any, mask: Array) -> Array:
     xp = next((module for module in map(namespace, (mask, a, b)) if module is not np), np)
-    y = xp.where(*(xp.asarray(x) if isinstance(x, np.ndarray | np.generic) else x for x in (mask, a, b)))
+    y = xp.where(*(one_call(xp.asarray, x) if isinstance(x, np.ndarray | np.generic) else x for x in (mask, a, b)))
     arrays = [x for x in (a, b) if type(x) not in (int, float)]
     if y.dtype == np.float64 and len(arrays) == 1 and is_array(arrays[0]) and is_half(arrays[0].dtype):
         return y.astype(arrays[0].dtype)  # older ml_dtypes widens so far beside a Python float

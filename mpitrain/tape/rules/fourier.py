@@ -14,6 +14,7 @@ from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
+from mpitrain.replay import one_call
 from mpitrain.tape.counting import count
 from mpitrain.tape.primitive import Function, implements, primitive
 from mpitrain.tape.rules.indexing import along
@@ -27,7 +28,7 @@ def _compute(x: Array, name: str, n: int, axis: int, factor: float) -> Array:
     NumPy computes a transform of float32 that does not divide in float64, which takes three times as long.
     """
     x, norm = widened(x), "backward" if name.startswith("i") else "forward"
-    if type(x) is np.ndarray and x.dtype.kind in "fc" and n > 0:
+    if x.__class__ is np.ndarray and x.dtype.kind in "fc" and n > 0:
         shape = (*x.shape[:axis], n // 2 + 1 if name == "rfft" else n, *x.shape[axis + 1 :])
         dtype = np.finfo(x.dtype).dtype if name == "irfft" else np.result_type(x.dtype, np.complex64)
         y = getattr(np.fft, name)(x, n, axis, norm, out=empty(shape, dtype))
@@ -65,7 +66,7 @@ def _rule(y: Array, x: Array, name: str, n: int, axis: int, factor: float) -> Pu
 def _compute_mirrored(x: Array, n: int, axis: int, single: float, paired: float) -> Array:
     """Return the conjugate of a real transform of `n` points, with one factor for pairs and one for the others."""
     xp = namespace(x)  # a CUDA graph takes no arrays from the host
-    parts, y = _parts(xp.ascontiguousarray(x)), empty(x.shape, x.dtype, xp)
+    parts, y = _parts(one_call(xp.ascontiguousarray, x)), empty(x.shape, x.dtype, xp)
     shape = [x.shape[at] if at in (axis, x.ndim - 1) else 1 for at in range(axis, x.ndim)]
     factors = xp.full((*shape, 2), paired, parts.dtype)  # for real and imaginary parts
     factors[0] = single

@@ -17,6 +17,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.indices import Site, checked_indices
+from mpitrain.replay import CAPTURE, one_call
 from mpitrain.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rows import RowOrders, report
@@ -49,6 +50,9 @@ class Scattered(NamedTuple):
 
     def add_to(self, total: Array) -> None:
         """Add the values into a contiguous array, in a fixed order. Where the index repeats, they add up."""
+        if CAPTURE.get() is not None and not _is_basic(self.index):
+            one_call(Scattered.add_to, self, total, writes=[total])
+            return
         xp, (ids, *others) = namespace(total), self.index or (None,)
         takes_rows = _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others)
         if not takes_rows and not _may_repeat(self.index, total.shape):
@@ -110,11 +114,11 @@ def _as_index(given: Any, x: Any) -> Index:
         elif type(part) is slice:
             part = slice(*(at if at is None else operator.index(at) for at in (part.start, part.stop, part.step)))
         elif isinstance(part, Operand):
-            part = plain(part) if xp is not np else np.asarray(plain(part))
+            part = plain(part) if xp is not np else one_call(np.asarray, plain(part))
         elif isinstance(part, list | tuple | range):
             part = np.array(part, None if len(part) else np.intp)
         elif is_array(part) and (xp is np or not _is_integers(part)):
-            part = xp.array(part) if isinstance(x, Operand) else xp.asarray(part)
+            part = one_call(xp.array if isinstance(x, Operand) else xp.asarray, part)
         parts.append(part)
     return tuple(parts) if xp is np or not any(map(is_array, parts)) else _checked(parts, x.shape, xp)
 
@@ -142,8 +146,11 @@ def _axes_taken(part: Any) -> int:
 
 
 def _compute_getitem(x: Array, index: Index) -> Array:
+    if (capture := CAPTURE.get()) is not None and not _is_basic(index):
+        capture.check_index(index)
+        return one_call(_compute_getitem, x, index)
     ids: Any = index[0] if len(index) == 1 else None
-    takes_rows = type(x) is np.ndarray and type(ids) is np.ndarray and ids.dtype.kind == "i" and x.ndim > 1
+    takes_rows = x.__class__ is np.ndarray and ids.__class__ is np.ndarray and ids.dtype.kind == "i" and x.ndim > 1
     if takes_rows and ids.size and x.flags.c_contiguous and 0 <= ids.min() <= ids.max() < len(x):
         return np.take(x, ids, axis=0, out=empty((*ids.shape, *x.shape[1:]), x.dtype), mode="clip")
     return x[index]
@@ -181,7 +188,7 @@ def _is_basic(index: Index) -> bool:
 def getitem(x: Any, given: Any) -> Array:
     """Return `x[given]`."""
     index = given if type(given) is tuple else (given,)
-    if type(x) is Traced and x.tape.recording and type(x.value) is np.ndarray and _is_basic(index):
+    if type(x) is Traced and x.tape.recording and x.value.__class__ is np.ndarray and _is_basic(index):
         y = x.value[index]
         view = recorded(y, x.tape, (y.shape, y.dtype, x.place, bound(Scattered, index)))
         if not y.ndim:
@@ -249,9 +256,9 @@ def _last_values(x: Traced, index: Index, values: Array) -> Array:
     So it does not matter which thread of a GPU writes last. Only that last value gets a gradient.
     """
     xp = namespace(plain(x))
-    positions = _positions(x.shape, index, xp)
+    positions = _compute_getitem(xp.arange(x.size).reshape(x.shape), index)
     turns = xp.arange(positions.size)
-    last = xp.zeros(x.size, turns.dtype)
+    last = zeros((x.size,), turns.dtype, xp)
     if xp is np:  # which writes in order, and faster so
         last[positions.reshape(-1)] = turns
     else:

@@ -66,7 +66,7 @@ def matmul(a: Any, b: Any) -> Array:
     """Return a @ b. Two small matrices of the host take a short way."""
     if type(a) is Traced is type(b) and (tape := a.tape).recording and b.tape is tape:
         x, z = a.value, b.value
-        is_small = type(x) is np.ndarray is type(z) and x.ndim == 2 == z.ndim and x.size + z.size <= _SMALL
+        is_small = x.__class__ is np.ndarray is z.__class__ and x.ndim == 2 == z.ndim and x.size + z.size <= _SMALL
         if is_small and x.dtype is z.dtype and x.itemsize > 2 and x.shape[1] == len(z):
             y = x.dot(z)
             return recorded(y, tape, (y.shape, y.dtype, a.place, bound(_pull_left, z), b.place, bound(_pull_right, x)))

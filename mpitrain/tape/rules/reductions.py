@@ -89,7 +89,12 @@ def summing_method(function: Function) -> Function:
 
     def method(a: Any, axis: Any = None, *more: Any, keepdims: bool = False, **options: Any) -> Array:
         x = a.value if type(a) is Traced and a.tape.recording and not (more or options) else None
-        if type(x) is not np.ndarray or x.itemsize == 2 or not 0 < x.nbytes < SMALLEST or type(axis) not in _ONE_OR_ALL:
+        if (
+            x.__class__ is not np.ndarray
+            or x.itemsize == 2
+            or not 0 < x.nbytes < SMALLEST
+            or type(axis) not in _ONE_OR_ALL
+        ):
             return call_function(function, (a, axis, *more), options | {"keepdims": True} if keepdims else options)
         y = reduce(x, axis, None, None, True) if keepdims else reduce(x, axis)
         count = x.size // y.size if is_mean else 1

@@ -22,7 +22,7 @@ from mpitrain.tape.traced import Operand, Traced, as_view, call_function, check_
 
 
 def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
-    has_gaps = type(x) is np.ndarray and not x.flags.c_contiguous
+    has_gaps = x.__class__ is np.ndarray and not x.flags.c_contiguous
     keeps_sides = has_gaps and [side for side in x.shape if side != 1] == [side for side in shape if side != 1]
     y = (copied(x) if has_gaps and not keeps_sides else x).reshape(shape)
     return y if y.shape[:1] == x.shape[:1] else report(RowOrders.reshaped, y, x.shape, x.strides)
@@ -70,7 +70,7 @@ def reshape(a: Any, shape: Any, order: str = "C") -> Array:
 def reshape_method(a: Any, *shape: Any, order: str = "C", **options: Any) -> Array:
     """Return `a.reshape(2, 3)`, or `a.reshape((2, 3))`. A contiguous array of the host takes a short way."""
     x = a.value if type(a) is Traced and a.tape.recording else None
-    if type(x) is np.ndarray and order == "C" and x.size and x.flags.c_contiguous and not options:
+    if x.__class__ is np.ndarray and order == "C" and x.size and x.flags.c_contiguous and not options:
         y = x.reshape(*shape)
         if y.ndim and x.ndim and len(y) != len(x):
             report(RowOrders.reshaped, y, x.shape, x.strides)
@@ -81,7 +81,7 @@ def reshape_method(a: Any, *shape: Any, order: str = "C", **options: Any) -> Arr
 @implements(np.transpose)
 def transpose(a: Any, axes: Any = None) -> Array:
     """Return a view with the axes in this order; by default reversed."""
-    if axes is None and type(a) is Traced and a.tape.recording and type(a.value) is np.ndarray:
+    if axes is None and type(a) is Traced and a.tape.recording and a.value.__class__ is np.ndarray:
         y = a.value.T
         return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, transpose)), a)
     order = range(a.ndim)[::-1] if axes is None else normalize_axis_tuple(axes, a.ndim)

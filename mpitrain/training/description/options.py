@@ -441,11 +441,12 @@ class Options(DataOptions, Subject):
         interchangeable=INTERCHANGEABLE,
         keyword=True,
     )
-    graphs: bool = option(
+    graphs: bool | None = option(
         COMPUTATION,
-        False,
-        "Record the pass over a microbatch as a CUDA graph, and launch it with one call, so that the GPU does not wait "
-        "for Python. Gradients are exchanged after it, not during it.",
+        None,
+        "Record the pass over a microbatch once, and replay it, so that small steps do not wait for Python. On a GPU "
+        "it is a CUDA graph, and gradients are exchanged after it. Default: on CPUs, for small built-in models; "
+        "--graphs=false switches that off.",
         resume=FREE,
         keyword=True,
     )

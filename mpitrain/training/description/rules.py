@@ -307,7 +307,6 @@ SMALLER_BATCH = Trait(
     lambda run: 0 < (run.options.global_batch or 0) < (run.options.microbatches or 1) and not run.options.reproducible,
 )
 
-CPU = among("device", "`--device cpu`", "cpu")
 GPU = given("device", "a GPU", usual="cpu")
 NO_CUDA = given("device", "another device than `cuda`", usual="cuda")
 TF32 = among("precision", "`--precision tf32`", "tf32")
@@ -315,6 +314,7 @@ INT16 = among("precision", "`--precision int16`", "int16")
 HALF = among("precision", "`--precision bf16` or `fp16`", "bf16", "fp16")
 FP64 = among("precision", "`--precision fp64`", "fp64")
 GRAPHS, BALANCE = given("graphs"), given("balance")
+CUDA_GRAPHS = Trait("`--graphs` on a GPU", "graphs", lambda run: GRAPHS.holds(run) and GPU.holds(run))
 
 MESH, MEMORY = given("mesh", usual=AUTO), given("memory")
 PLANNED = among("mesh", "`--mesh auto`", AUTO)
@@ -470,27 +470,26 @@ RULES = (
     excludes(LINE_SEARCH, HALF, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
     excludes(LINE_SEARCH, INT16, "fp32 or fp64 with {it}, whose line search compares losses that differ little"),
     excludes(LINE_SEARCH, GROUPS, "none with {it}, which moves all parameters along one line"),
-    excludes(LINE_SEARCH, GRAPHS, "none with {it}, which repeats the passes of a step"),
+    excludes(LINE_SEARCH, CUDA_GRAPHS, "none with {it}, which repeats the passes of a step"),
     excludes(LINE_SEARCH, BALANCE, "none with {it}, whose steps differ in their number of passes"),
     needs(LINE_SEARCH, EXPERTS, "another optimiser with {it}: their routing makes the loss jump"),
     excludes(LINE_SEARCH, PARAMETER_SIDES, "no pipeline, tensor or expert ranks with {it}; sharding saves memory"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
     excludes(GRAPH_SAMPLES, CUT_PASSES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
-    excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a CUDA graph repeats one pass"),
+    excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a graph repeats one pass"),
     excludes(GRAPH_SAMPLES, WHOLE_BATCH, "a loss of each graph, node or edge alone with {it}"),
     excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
     excludes(GPU, INT16, "tf32 or bf16 with {it}: int16 is a mode of CPUs"),
-    excludes(GRAPHS, CPU, "cuda with {it}"),
-    excludes(GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
+    excludes(CUDA_GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
     needs(
         GRAPHS,
         DYNAMIC_MODULE,
         "none with {it}, since a graph repeats one pass; if its code never branches on data, draws random numbers or "
         "takes arrays from the host, say so by static=True in its class",
     ),
-    needs(GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
+    needs(CUDA_GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
     needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
     excludes(GRAPHS, CUT_PASSES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),

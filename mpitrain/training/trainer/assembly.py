@@ -72,6 +72,7 @@ from mpitrain.training.trainer.model_checks import doubts_of_groups, unused_code
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.purity import is_pure
+from mpitrain.training.trainer.replay import Replay, allows_graphs
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
 from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
@@ -217,6 +218,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
     replica.counted_length = first.padded_length
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy)
+    if device.on_host and (options.graphs or (options.graphs is None and allows_graphs(run))):
+        passes.replay = Replay(replica, strategy.gradients, world.rank, is_asked=bool(options.graphs))
     if not run.own_step and _needs_probe(replica.objective, options, mesh):
         passes.probe = CouplingProbe(replica)
     if all(isinstance(one, np.ndarray) for one in flattened(first.inputs)[0]):
@@ -256,7 +259,9 @@ def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callab
         return partial(ReproduciblePasses, making=making)
     if run.options.balance:
         return BalancedPasses
-    return GraphedPasses if run.options.graphs else OwnPace if run.exchange.own_pace else Passes
+    if run.options.graphs and run.options.device != "cpu":
+        return GraphedPasses
+    return OwnPace if run.exchange.own_pace else Passes
 
 
 def _check_counts(samples: Any) -> None:

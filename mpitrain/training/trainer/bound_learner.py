@@ -136,6 +136,8 @@ class BoundLearner:
         self.form = Form.of(samples) if described else None
         self.scaling = Scaling.of(self.form, schema_in(samples))
         self.replica.use(self.model, self.task, self.scaling)
+        if self.passes.replay is not None:
+            self.passes.replay.forget()
 
     @property
     def description(self) -> Description:

@@ -95,12 +95,13 @@ class Computation:
         device: The CPU by default. For another device, the trainer's world must give memory of that device.
         precision: The type of the model's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64"; or "int16",
             which is float32 with large products on 16-bit integers.
-        graphs: Record the pass over a microbatch as one CUDA graph.
+        graphs: Record the pass over a microbatch once, and replay it: on a GPU as a CUDA graph. By default a CPU does
+            so for small models of built-in layers with a built-in loss.
     """
 
     device: Device | None = None
     precision: str = "fp32"
-    graphs: bool = False
+    graphs: bool | None = None
 
 
 def refuse_torch_module(model: object) -> None:

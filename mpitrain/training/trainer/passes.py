@@ -31,8 +31,10 @@ from mpitrain.tape.traced import mapped
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss
+from mpitrain.training.trainer.replay import Replay
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.step_clock import StepClock
+from mpitrain.world import World
 
 
 class Meeting(NamedTuple):
@@ -53,6 +55,7 @@ class Passes:
         clock: Times the steps.
         together: The ranks whose samples make one gradient.
         probe: Looks whether a user's loss couples samples; None once that is known.
+        replay: On a CPU, runs the microbatches from records; None if all passes are plain.
     """
 
     def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy):
@@ -60,6 +63,7 @@ class Passes:
         self.world, self.partition = mesh.world, replica.partition
         self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
         self.probe: CouplingProbe | None = None
+        self.replay: Replay | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
@@ -89,7 +93,7 @@ class Passes:
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
         replica, numbers = self.replica, range(batches.microbatches)
-        scale = self.strategy.update.scale / (counted.targets or 1)
+        scale = self._scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
 
         def own_loss(place: int, output: Any, batch: Batch) -> Scored:
@@ -111,7 +115,13 @@ class Passes:
                 whole.compute()
             loss = whole.share
         replica.terms.begin()
-        self._run(microbatches, counted)
+        if self.replay is not None and step + 1 == batches.last:
+            self.replay.check_soon()
+        self._run(microbatches, step, counted)
+
+    def _scale(self, counted: Totals) -> float:
+        """Return the factor of the loss's gradient."""
+        return self.strategy.update.scale / (counted.targets or 1)
 
     def repeat(self, batches: Batches, step: int, counted: Totals, finished: Callable[[str, Array], None]) -> None:
         """Run the passes of a step again, in the plain way and unknown to the strategy. Collective for the replica.
@@ -120,7 +130,7 @@ class Passes:
         """
         again: Any = copy(self)
         again.gradients = UnsummedGradients(self.partition, self.strategy, finished)
-        again.probe = None
+        again.probe = again.replay = None
         again._forward_done = again.computed = lambda *_: None
         Passes.forward_and_backward(again, batches, step, counted)
 
@@ -144,9 +154,12 @@ class Passes:
             probe.judge(self.mesh[OWN_SAMPLES if alike else OWN_SAMPLES[1:]], everyone, self.world)
         return self.replica.terms.means(everyone, samples, self.replica.task)
 
-    def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
+    def _run(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
         self.gradients.begin()
-        self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
+        if self.replay is None or not self.replay.is_on or self.is_plain or self.probe is not None:
+            self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
+        else:
+            self.own_sums = self.replay.run(microbatches, self._forward_done, step, self._scale(counted))
         self.gradients.end()
 
     def _microbatch(
@@ -167,7 +180,12 @@ class Passes:
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
         others = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
-        return self.clock.timed(others.allreduce) if others.size > 1 else None
+        return partial(self._reduce, others) if others.size > 1 else None
+
+    def _reduce(self, others: World, *arguments: Any, **options: Any) -> Any:
+        if self.replay is not None:
+            self.replay.refuse("graphs: a layer sums over the ranks by call.reduce, expected no exchange in a pass")
+        return self.clock.timed(others.allreduce)(*arguments, **options)
 
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""

@@ -437,8 +437,9 @@ class Replica:
             count,
             lambda: self.place(own().inputs),
             call,
-            lambda output: finish(output, own(), call),
+            lambda output, batch=None: finish(output, batch or own(), call),
             lambda part, back: computed(self.flops(part, back) * work),
+            batch=own,
         )
 
     def work(self, samples: int, mask: Array | None) -> float:

@@ -22,7 +22,6 @@ from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.loss import Scored
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.fixed_tree import homes_of, nested
@@ -177,19 +176,17 @@ class ReproduciblePasses(Passes):
     def _sum_over_samples(self) -> None:
         """Let batch norm see each part alone."""
 
-    def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
+    def _run(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
         self._sums, self._moves, self._before[...] = {}, {}, self._buffers
         turns = zip(microbatches, self.turns.own, strict=True)
-        super()._run([self._watched(one, part, counted.samples) for one, part in turns], counted)
+        super()._run([self._watched(one, part, counted.samples) for one, part in turns], step, counted)
 
     def _watched(self, microbatch: Microbatch, part: int | None, samples: int) -> Microbatch:
         """Return a microbatch of a step of so many `samples`, so that its results are noted."""
 
-        def loss(output: Any) -> Scored:
-            scored = microbatch.loss(output)
+        def scored(loss_sum: Any, score_sum: Any) -> None:
             if part is not None:
-                self._sums[part] = float(scored.loss_sum), float(scored.score_sum)
-            return scored
+                self._sums[part] = float(loss_sum), float(score_sum)
 
         def passed(layers: int, back: bool) -> None:
             microbatch.passed(layers, back)
@@ -199,7 +196,7 @@ class ReproduciblePasses(Passes):
                     self._moves[part] = self._moves.get(part, 0.0) + move
                 self._buffers[...] = self._before
 
-        return microbatch._replace(loss=loss, passed=passed)
+        return microbatch._replace(scored=scored, passed=passed)
 
     def summed(self, exchanged: Exchanged) -> Exchanged:
         """Move the running statistics by the mean of all parts, and sum their losses and scores. Collective."""

@@ -1,0 +1,314 @@
+"""`--graphs` on CPUs: a microbatch's forward, loss and backward are recorded once for each shape, and then replayed.
+
+    microbatches of one shape    plain ... capture, check, replay, replay ... check, replay ...
+
+A check runs the replay and the plain pass, and compares their bits. Each rank decides all this alone: whatever it does,
+the strategy hears the same things in the same order. In a capture and a check it hears them after the pass.
+"""
+
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from mpitrain.errors import UsageError
+from mpitrain.log import logger
+from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
+from mpitrain.nn.container import Wrapper
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.logits import DeferredLogits
+from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.replay import with_effects
+from mpitrain.replay.capture import Capture
+from mpitrain.replay.guards import Settings, is_ours, refusing
+from mpitrain.replay.record import SHARED_BYTES, Record
+from mpitrain.tape.traced import flattened, mapped
+from mpitrain.training.description.rules import GRAPHS, broken
+from mpitrain.training.description.run import Description
+from mpitrain.training.trainer.replica import Replica
+from mpitrain.world import World
+
+KEPT = 16
+"""Records at most. Usual are those of the first and of later microbatches, in an epoch's last step and in others."""
+
+CHECK_EVERY = 200
+"""Steps between two checks of a record. One that has not run for so long gives way to a new one."""
+
+PLAIN_FIRST = 8
+"""Plain passes of a shape before it is recorded unasked. A capture takes about as long as these."""
+
+MOST_FLOPS = 5e7
+"""Of a microbatch's forward, for each layer. Above it, Python's share of the time is too small to replay unasked."""
+
+SPARE_BYTES = 1 << 20
+"""What the constants of further records may take beside a tenth of the memory of a pass."""
+
+
+def allows_graphs(run: Description) -> bool:
+    """Return whether no rule stands against `--graphs` in this run."""
+    asking = replace(run, options=replace(run.options, graphs=True))
+    return not any(GRAPHS.option in (rule.head.option, rule.other.option) for rule in broken(asking))
+
+
+class Reports:
+    """What a pass tells the trainer. A record calls these methods, and they go to the `microbatch` that runs now."""
+
+    microbatch: Microbatch
+
+    def __init__(self) -> None:
+        self.sums: tuple[Any, Any] = 0.0, 0.0  # of loss and score, in this step so far
+        self.forward_done: Callable[[Any, Any], None] | None = None  # is set for the last microbatch
+        self._held: list[partial[None]] | None = None
+
+    def loss(self, output: Any) -> Any:
+        """Compute a loss that brings its own gradient, report it, and return that gradient."""
+        if isinstance(output, DeferredLogits):
+            output.accumulate = self.microbatch.accumulate
+        scored = self.microbatch.loss(output)
+        self.scored(scored.loss_sum, scored.score_sum)
+        return scored.gradient
+
+    def scored(self, loss_sum: Any, score_sum: Any) -> None:
+        """Report that the forward is done, with these sums."""
+        if self._held is not None:
+            self._held.append(partial(self.scored, loss_sum, score_sum))
+            return
+        self.microbatch.passed(0, False)
+        if self.microbatch.scored is not None:
+            self.microbatch.scored(loss_sum, score_sum)
+        self.sums = self.sums[0] + loss_sum, self.sums[1] + score_sum
+        if self.forward_done is not None:
+            self.forward_done(*self.sums)
+
+    def finished(self, unit: str) -> None:
+        """Report that the backward is past a unit."""
+        if self._held is not None:
+            self._held.append(partial(self.finished, unit))
+        elif self.microbatch.finished is not None:
+            self.microbatch.finished(unit)
+
+    @contextmanager
+    def held(self) -> Iterator[list[partial[None]]]:
+        """Collect the reports of the `with` block in a list, instead of making them."""
+        self._held = []
+        try:
+            yield self._held
+        finally:
+            self._held = None
+
+
+class Replay:
+    """Runs the microbatches of a `replica` that has the whole model, from records where it can.
+
+    Unless it `is_asked` for, it records only small passes without code of the user's, and never refuses one.
+
+    Attributes:
+        records: By the shapes and constants of their microbatches.
+        replayed: The number of microbatches that have run from a record.
+        is_on: False once it has found that no record would be right.
+    """
+
+    def __init__(self, replica: Replica, gradients: np.ndarray, rank: int, is_asked: bool):
+        self._replica, self._gradients, self._rank, self._is_asked = replica, gradients, rank, is_asked
+        self.replayed = 0
+        self.is_on = True
+        self._reports = Reports()
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop all records, and free their memory."""
+        self.records: dict[Any, Record] = {}
+        self._due: dict[Any, int] = {}  # the step from which each record is to be checked again
+        self._used: dict[Any, int] = {}  # the step in which it has last run
+        self._seen = Counter[Any]()
+        self._arena: np.ndarray | None = None
+        self._settings: Settings | None = None
+
+    def run(
+        self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
+    ) -> tuple[Any, Any]:
+        """Do what `PipelineStage.run` does, in a `step` whose loss has this `scale`."""
+        reports = self._reports
+        reports.sums, reports.forward_done = (0.0, 0.0), None
+        changed = self._settings.changed() if self._settings else ""
+        for microbatch in microbatches:
+            reports.microbatch = microbatch
+            if microbatch is microbatches[-1]:
+                reports.forward_done = forward_done
+            self._run_one(microbatch, step, scale, changed)
+            if changed:
+                changed = ""
+                self.forget()
+        del reports.microbatch  # with its batch
+        reports.forward_done = None
+        return reports.sums
+
+    def check_soon(self) -> None:
+        """Compare each record with a plain pass when it runs next."""
+        self._due = dict.fromkeys(self._due, 0)
+
+    def _run_one(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
+        x, call, is_taped = microbatch.inputs(), microbatch.call, self._replica.objective.is_taped
+        arrays = [x] if type(x) is np.ndarray else flattened(x)[0]
+        targets = None
+        is_masked = call.mask is not None
+        if is_taped:
+            _, targets, _, counted = microbatch.batch()
+            is_masked |= counted is not None
+            arrays.append(targets)
+        if is_masked or not (self.is_on and microbatch.samples):
+            return self._pass(x, targets, call)
+        forms = [(one.shape, one.dtype, one.strides) for one in arrays]
+        kind = (microbatch.accumulate, call.sample_weight, is_taped and scale, *forms)
+        if (record := self.records.get(kind)) is None or (changed and not self._is_asked):
+            if changed or not self._is_worth_recording(kind, microbatch.samples, step):
+                return self._pass(x, targets, call)
+            return self._capture(kind, step, x, targets, call)
+        inputs = [*arrays, step, call.samples]
+        self._used[kind] = step
+        if changed or (step >= self._due[kind] and not microbatch.accumulate):
+            self._due[kind] = step + CHECK_EVERY
+            return self._check(partial(record.replay, inputs), partial(self._pass, x, targets, call), step, changed)
+        self.replayed += 1
+        return record.replay(inputs)
+
+    def _pass(self, x: Any, targets: Any, call: Call) -> None:
+        """Run the forward, the loss and the backward of the present microbatch, in a capture or plainly."""
+        reports, microbatch = self._reports, self._reports.microbatch
+        model = for_capture(self._replica.partition.stage.parts[0])
+        kept = list(model.forward(x, call))  # in a list, so that the layers alone hold these, and can free them early
+        if targets is None:
+            kept[0] = with_effects(reports.loss, kept[0])
+        else:
+            *sums, kept[0] = microbatch.loss(kept[0], microbatch.batch()._replace(targets=targets))
+            with_effects(reports.scored, *sums)
+        model.backward(kept.pop(), kept.pop(), microbatch.accumulate, partial(with_effects, reports.finished), False)
+
+    def _is_worth_recording(self, kind: Any, samples: int, step: int) -> bool:
+        """Count a microbatch without a record, and return whether to record it. Make room for that."""
+        if len(self._seen) > KEPT * KEPT:
+            self._seen.clear()
+        self._seen[kind] += 1
+        if self._seen[kind] <= (1 if self._is_asked else PLAIN_FIRST):
+            return False
+        del self._seen[kind]
+        if not self._is_asked:
+            layers = list(_layers_in(self._replica.partition.stage.parts[0]))
+            self.is_on = is_transparent(layers[0]) and not has_users_code(self._replica)
+            if not self.is_on or self._replica.flops(0, back=False) * samples > MOST_FLOPS * len(layers):
+                return False
+        if len(self.records) >= KEPT:
+            oldest = min(self._used, key=self._used.__getitem__)
+            if step - self._used[oldest] < CHECK_EVERY:
+                return False
+            del self.records[oldest], self._due[oldest], self._used[oldest]
+        return True
+
+    def _capture(self, kind: Any, step: int, x: Any, targets: Any, call: Call) -> None:
+        """Run a pass on proxies, and keep its record."""
+        if self._arena is None:
+            self._arena = np.empty(SHARED_BYTES, np.uint8)
+        capture, settings = Capture(), Settings(_roots_of(self._replica))
+        x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
+        call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
+        with (
+            self._reports.held() as reports,
+            capture.opened(),
+            refusing(_is_world) if self._is_asked else nullcontext(),
+        ):
+            self._pass(x, targets, call)
+        if capture.fault:
+            self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
+        elif changed := settings.changed():
+            self.refuse(f"graphs: each pass changes {changed}, which a replay would not do: expected no side effects")
+        elif self._has_memory_for(record := Record(capture, self._arena)):
+            self.records[kind], self._due[kind], self._used[kind] = record, step + 1, step
+            self._settings = settings
+        else:
+            self._seen[kind] = -CHECK_EVERY
+        capture.close()
+        for report in reports:
+            report()
+
+    def _has_memory_for(self, new: Record) -> bool:
+        """Return whether the constants of one more record, such as masks that the code builds, are few enough."""
+        records = [*self.records.values(), new]
+        every = {key: nbytes for record in records for key, nbytes in record.constants.items()}
+        largest = max(sum(record.constants.values()) for record in records)
+        return sum(every.values()) - largest <= SPARE_BYTES + max(record.peak_bytes for record in records) / 10
+
+    def refuse(self, reason: str) -> None:
+        """Stop replaying. If that was asked for, raise `UsageError` with the `reason` instead."""
+        if self._is_asked:
+            raise UsageError(f"{reason}; or omit graphs")
+        self.is_on = False
+        self.forget()
+
+    def _check(self, replay: partial[None], plain: Callable[[], None], step: int, changed: str) -> None:
+        """Run a replay and undo it, and then the plain pass. If they differ, warn, and stop replaying."""
+        replica = self._replica
+        given = [*replay.args[0], self._reports.microbatch.batch().targets, replica.buffers]
+        saved = [(one, one.copy()) for one in given if isinstance(one, np.ndarray) and one.flags.writeable]
+        summands = list(replica.terms.summands)
+        replayed, _ = self._outcome(replay)
+        replica.terms.summands = summands
+        while saved:
+            np.copyto(*saved.pop())
+        expected, reports = self._outcome(plain)
+        if replayed != expected:
+            self.is_on = False
+            self.forget()
+            self._warn(step, changed)
+        for report in reports:
+            report()
+
+    def _outcome(self, work: Callable[[], None]) -> tuple[Any, list[partial[None]]]:
+        """Run a pass. Return a fingerprint of all that it has computed, and the reports that it would have made."""
+        with self._reports.held() as reports:
+            work()
+        checksums = [zlib.crc32(one.view(np.uint8).data) for one in (self._gradients, self._replica.buffers)]
+        return (checksums, repr([one.args for one in reports]), repr(self._replica.terms.summands)), reports
+
+    def _warn(self, step: int, changed: str) -> None:
+        rank = self._rank
+        if changed and rank == 0:
+            logger.warning("graphs: %s has changed, so from step %d on the passes are not replayed", changed, step + 1)
+        elif not changed:
+            logger.warning(
+                "graphs: in step %d on rank %d the replay differs from a plain pass: something that the model or the "
+                "loss reads has changed, and up to %d steps have used its old value; the next are not replayed",
+                step + 1,
+                rank,
+                min(CHECK_EVERY, self.replayed),
+            )
+
+
+def _layers_in(layer: Layer) -> Iterator[Layer]:
+    """Yield a layer and all layers in it, also in wrappers, and the modules whose code its copies run."""
+    yield layer
+    if (source := getattr(layer, "_source", layer)) is not layer and isinstance(source, Layer):
+        yield source
+    for inner in [layer.layer] if isinstance(layer, Wrapper) else layer.children().values():
+        yield from _layers_in(inner)
+
+
+def has_users_code(replica: Replica) -> bool:
+    """Return whether a pass may call anything that is not a part of mpitrain."""
+    layers = _layers_in(replica.partition.stage.parts[0])
+    return not replica.objective.is_built_in or any(not is_ours(one) or has_own_method(one) for one in layers)
+
+
+def _roots_of(replica: Replica) -> list[tuple[str, Any]]:
+    """Return the layers and the functions on whose settings a record depends, each with a name."""
+    layers = _layers_in(replica.partition.stage.parts[0])
+    loss = vars(replica.objective.function).items() if replica.objective.is_taped else ()
+    return [*((one.path or type(one).__name__, one) for one in layers), *((f"the loss's {n}", one) for n, one in loss)]
+
+
+def _is_world(thing: Any) -> bool:
+    return isinstance(thing, World) or type(thing).__module__.startswith(("mpi4py", "mpitrain.communicator"))
