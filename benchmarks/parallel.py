@@ -12,12 +12,13 @@ from typing import Any
 import numpy as np
 
 import mpitrain
-from mpitrain.data import Features, load
+from mpitrain.data import Features, from_dataset, load
 from mpitrain.data.samples.protocols import Samples
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, MODELS, mlp
 from mpitrain.models.gpt import gpt
-from mpitrain.models.recipe import SIZES
+from mpitrain.models.recipe import SIZES, Size
+from mpitrain.optim import AdamW
 from mpitrain.parallel import SharedWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -71,6 +72,27 @@ def transformer(world: World) -> Mapping[str, Trainer]:
     }
 
 
+def wide_transformer(world: World) -> Mapping[str, Trainer]:
+    """A gpt of 6 layers of 384 with 4,096 words on 8 x 128 tokens, whose weights fit no cache."""
+    ids = np.random.default_rng(0).integers(4096, size=(80, 129))
+    samples = from_dataset([(row[:-1], row[1:]) for row in ids[:64]], [(row[:-1], row[1:]) for row in ids[64:]])
+
+    def trainer(mesh: Mesh, **how: Any) -> Trainer:
+        options = {"lr": 1e-4, "global_batch": 8, "epochs": 1000, "mesh": mesh} | how
+        return Trainer(mesh.world, gpt(Size(6, 384, 6, 128), 4096), CLASSES, samples, AdamW, **options)
+
+    stages = Mesh(world, pipeline=world.size)
+    return {
+        "one rank": trainer(Mesh(SoloWorld())),
+        "one rank, 8 microbatches": trainer(Mesh(SoloWorld()), microbatches=8),
+        "--shard optimiser": trainer(Mesh(world), strategy=ShardedOptimiser),
+    } | {
+        f"pipeline, {name}, {count}": trainer(stages, microbatches=count, pipeline=name)
+        for name in ("1f1b", "zero_bubble")
+        for count in (4, 8)
+    }
+
+
 def experts(world: World) -> Mapping[str, Trainer]:
     """gpt nano with 8 experts, on a batch of 16."""
     samples: Samples = load(MODELS["gpt"].recipe.data, sequence=SIZES["nano"].sequence)
@@ -113,7 +135,7 @@ def compared(
     first = next(iter(trainers))
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in trainers}
     for _ in range(1 + rounds):
-        times = {name: timed(world, trainer, steps, name == "one rank") for name, trainer in trainers.items()}
+        times = {name: timed(world, trainer, steps, name.startswith("one rank")) for name, trainer in trainers.items()}
         for name, (seconds, busy) in times.items():
             found[name].append((seconds, seconds / best(name, times[first][0], busy)))
     if world.rank == 0:
@@ -127,16 +149,24 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--steps", type=int, default=10)
+    parser.add_argument("--only-wide", action="store_true", help="only the gpt of 6 layers of 384")
     given = parser.parse_args()
     with mpitrain.init() as world:
         size, rounds = world.size, given.rounds
+
+        def even(name: str, first: float, busy: float) -> float:
+            return first / (1 if name.startswith("one rank") else size)
+
+        compared(world, "gpt of 6 layers of 384", wide_transformer(world), rounds, 1, even)
+        if given.only_wide:
+            return
         compared(world, "mlp 784-1024-1024-10", perceptron(world), rounds, given.steps, lambda name, first, busy: first)
 
         def best(name: str, first: float, busy: float) -> float:
             """A pipeline: the busiest stage, and the time in which it must wait, (p - 1) / m of that."""
             if name.startswith("pipeline"):
                 return busy * (1 + (size - 1) / MICROBATCHES)
-            return first / (1 if name == "one rank" else size)
+            return even(name, first, busy)
 
         compared(world, "gpt nano, batch 16", transformer(world), rounds, max(1, given.steps // 3), best)
         compared(world, "gpt nano with 8 experts", experts(world), rounds, max(1, given.steps // 3), best)

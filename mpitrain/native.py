@@ -46,7 +46,7 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
     for array in halves:
         if array is not None and not (
             isinstance(array, np.ndarray)
-            and array.dtype.str + array.dtype.char in _FLOATS
+            and (array.dtype is _FLOAT32 or array.dtype.str + array.dtype.char in _FLOATS)
             and array.flags.aligned
             and array.flags.c_contiguous
         ):

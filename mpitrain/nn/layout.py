@@ -111,7 +111,7 @@ class Layout:
         in_turn = isinstance(model, Sequential)
         return cls(tuple(slots), named, model.buffers(), in_turn, frozenset(tied), inner_blocks=frozenset(inner))
 
-    @property
+    @cached_property
     def count(self) -> int:
         """The number of elements in a vector of this layout, padding included."""
         return self._end(self.slots[-1]) if self.slots else 0

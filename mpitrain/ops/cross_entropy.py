@@ -63,23 +63,30 @@ def cross_entropy(
     if namespace(logits) is not np:
         return _on_gpu(logits, labels, scale, smoothing, ignore, in_place, weights)
     rows, classes = logits.shape
-    counted = np.ones(rows, bool) if ignore is None else labels != ignore
-    labels = np.where(counted, labels, 0)
+    counted = None if ignore is None else labels != ignore
+    labels = labels if counted is None else np.where(counted, labels, 0)
+    labels = labels.astype(np.int64) if labels.dtype == bool else labels
     check_labels(labels, classes)
     gradient = logits if in_place else empty(logits.shape, logits.dtype)
+    factors = None if weights is None else weights[labels]
+    if rows and (kernels := compiled(logits)):
+        return CrossEntropy(
+            *_by_kernel(kernels, logits, labels, counted, scale, smoothing, gradient, factors), gradient
+        )
+    counted = np.ones(rows, bool) if counted is None else counted
     loss_sum, right = 0.0, 0
-    step = max(1, rows if compiled(logits) else TILE // max(1, classes))
+    step = max(1, TILE // max(1, classes))
     for start in range(0, rows, step):
         tile = slice(start, start + step)
-        factors = None if weights is None else weights[labels[tile]]
-        loss, hits = _tile(logits[tile], labels[tile], counted[tile], scale, smoothing, gradient[tile], factors)
+        own = None if factors is None else factors[tile]
+        loss, hits = _tile(logits[tile], labels[tile], counted[tile], scale, smoothing, gradient[tile], own)
         loss_sum, right = loss_sum + loss, right + hits
     return CrossEntropy(loss_sum, right, gradient)
 
 
 def check_labels(labels: Array, classes: int) -> None:
-    """On the host."""
-    if len(labels) and not 0 <= labels.min() <= labels.max() < classes:
+    """Raise ValueError for a label on the host that is no class. For few labels, `min` and `max` would take longer."""
+    if len(labels) and not 0 <= labels.item(labels.argmin()) <= labels.item(labels.argmax()) < classes:
         wrong = labels[(labels < 0) | (labels >= classes)][0]
         raise ValueError(
             f"labels must be 0 to {classes - 1}, found {wrong}: the last layer must give a number for each class"
@@ -95,11 +102,7 @@ def _tile(
         gradient[...] = slope
         return sums
     if kernels := compiled(logits, gradient):
-        losses, hits = np.empty(len(logits)), np.empty(len(logits), bool)
-        labels = np.where(counted, labels.astype(np.int64, casting="same_kind"), -1)
-        kernels.cross_entropy(logits, labels, gradient, losses, hits, np.asarray(scale).item(), smoothing)
-        _weigh(losses, gradient, factors)
-        return float(losses.sum()), int(np.count_nonzero(hits))
+        return _by_kernel(kernels, logits, labels, counted, scale, smoothing, gradient, factors)
     classes, every = logits.shape[1], np.arange(len(logits))
     best = logits.argmax(axis=1)  # several times faster than max
     np.subtract(logits, logits[every, best, np.newaxis], out=gradient)
@@ -118,6 +121,26 @@ def _tile(
         gradient[~counted] = 0
     _weigh(losses, gradient, factors)
     return float(losses.sum(where=counted, dtype=np.float64)), int(((best == labels) & counted).sum())
+
+
+def _by_kernel(
+    kernels: Any,
+    logits: Array,
+    labels: Array,
+    counted: Array | None,
+    scale: float,
+    smoothing: float,
+    gradient: Array,
+    factors: Array | None,
+) -> tuple[float, int]:
+    losses, hits = np.empty(len(logits)), bytearray(len(logits))
+    labels = labels.astype(np.int64, casting="same_kind")
+    if counted is not None:
+        labels[~counted] = -1
+    scale = scale if type(scale) is float else np.asarray(scale).item()
+    kernels.cross_entropy(logits, labels, gradient, losses, hits, scale, smoothing)
+    _weigh(losses, gradient, factors)
+    return float(np.add.reduce(losses)), hits.count(1)
 
 
 def _weigh(losses: Array, gradient: Array, factors: Array | None) -> None:

@@ -180,13 +180,13 @@ def check_vectors(values: Array, gradients: Array, copy: Array | None) -> None:
     _check_like("gradients", gradients, FLOATS, values)
     if copy is not None:
         _check_like("copy", copy, HALVES, values)
-        if gradients.dtype.name in HALVES and copy.dtype != gradients.dtype:
+        if gradients.itemsize == 2 and copy.dtype != gradients.dtype:
             raise ValueError(f"copy must be of the gradients' type, {gradients.dtype}, found {copy.dtype}")
 
 
 def check_vector(name: str, vector: Array, dtypes: tuple[str, ...] = FLOATS) -> None:
     """Raises ValueError unless it is a contiguous vector of one of these types."""
-    if vector.ndim != 1 or not vector.flags.c_contiguous or vector.dtype.name not in dtypes:
+    if vector.ndim != 1 or not vector.flags.c_contiguous or vector.dtype.type.__name__ not in dtypes:
         raise ValueError(
             f"{name} must be a contiguous vector of {', '.join(dtypes[:-1])} or {dtypes[-1]}, found shape "
             f"{vector.shape}, strides {vector.strides}, {vector.dtype}"
@@ -195,7 +195,7 @@ def check_vector(name: str, vector: Array, dtypes: tuple[str, ...] = FLOATS) -> 
 
 def _check_like(name: str, vector: Array, dtypes: tuple[str, ...], values: Array) -> None:
     check_vector(name, vector, dtypes)
-    beside = vector.dtype.name in HALVES and values.dtype == np.float32
+    beside = vector.dtype.type.__name__ in HALVES and values.dtype == np.float32
     if vector.shape != values.shape or not (vector.dtype == values.dtype or beside):
         raise ValueError(
             f"{name} must have the shape and type of values, {values.shape} {values.dtype}, found {vector.shape} "
@@ -269,7 +269,7 @@ class CompiledStep(NamedTuple):
 
     def run(self, kernel: str, part: slice, numbers: Sequence[float], sums: Array | None = None) -> None:
         """Step a part of the vectors; kernels/native/optimisers.c says which `numbers` each kernel takes."""
-        values, gradients, copy, first, second = (None if vector is None else vector[part] for vector in self[2:])
+        values, gradients, copy, first, second = [None if vector is None else vector[part] for vector in self[2:]]
         rounded = np.array(
             [number.item() if isinstance(number, np.ndarray) else number for number in numbers], np.float32
         )
@@ -284,7 +284,7 @@ def compiled_step(
     kernels = compiled(values, first, second, halves=(gradients, copy))
     if kernels is None:
         return None
-    factor = np.asarray(scale, np.float32).item()
+    factor = scale if type(scale) is float else np.asarray(scale).item()  # which the kernel rounds to float32
     return CompiledStep(kernels, factor, values, for_kernel(gradients), for_kernel(copy), first, second)
 
 

@@ -87,7 +87,7 @@ class Adam(Optimiser):
         self.decayed = Spans(weights, len(values))
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
-        self.steps += 1
+        self.steps[()] = int(self.steps) + 1  # a ufunc would take as long as a small update
         self.move(slice(0, len(self.values)), self.decayed, gradients, lr, scale, copy)
 
     def move(
@@ -104,7 +104,7 @@ class Adam(Optimiser):
                 one on the values' device.
             copy: a vector of float16 or bfloat16 that receives the new values, rounded.
         """
-        values, mean, square, gradients = (x[part] for x in (self.values, self.mean, self.square, gradients))
+        values, mean, square, gradients = self.values[part], self.mean[part], self.square[part], gradients[part]
         copy = None if copy is None else copy[part]
         flat.check_vectors(values, gradients, copy)
         corrected = corrections(int(self.steps), lr, self.betas, self.eps)

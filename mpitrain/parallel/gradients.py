@@ -42,34 +42,39 @@ class GradientAccumulator:
         if unit not in self.partition.layout.units:  # its own parameters are frozen, and it shares another's
             return
         last = number == self.microbatches - 1 or not self.strategy.keeps_gradients
-        self._add_up(self.partition.layout.units[unit], number, last)
+        if self.sums is not None:
+            self._add_up(self.partition.layout.units[unit], number, last)
         if last:
             self._complete.add(unit)
         while self._next in self._complete:
             self._complete.remove(self._next)
-            self._waiting.append(self._next)
-            self._next = next(self._order, "")
+            unit, self._next = self._next, next(self._order, "")
+            if self.partition.complete:  # no other rank has a share of its gradients
+                self.strategy.finished(unit)
+                continue
+            self._waiting.append(unit)
             if self.partition.may_sum(self._waiting):
                 self._pass_on()
 
     def all_finished(self, number: int) -> None:
         """Do what `finished` does for all units at once: a microbatch's whole backward is done."""
         last = number == self.microbatches - 1
-        self._add_up(slice(None), number, last)
+        if self.sums is not None:
+            self._add_up(slice(None), number, last)
         if last:
             self._waiting = list(self.partition.layout.units)
 
     def _add_up(self, span: slice, number: int, last: bool) -> None:
-        """Add a `span` of a microbatch's gradients to the wider sums, if any. After the `last`, round them."""
-        if self.sums is not None:
-            gradients, sums = self.strategy.gradients[span], self.sums[span]
-            add_up(gradients, sums, number == 0)
-            if last:
-                cast(sums, gradients)
+        """Add a `span` of a microbatch's gradients to the wider sums. After the `last`, round them."""
+        gradients, sums = self.strategy.gradients[span], self.sums[span]
+        add_up(gradients, sums, number == 0)
+        if last:
+            cast(sums, gradients)
 
     def end(self) -> None:
         """All backward passes of the step are done."""
-        self._pass_on()
+        if self._waiting:
+            self._pass_on()
 
     def _pass_on(self) -> None:
         """The units that wait have all gradients of this replica."""

@@ -7,7 +7,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from math import log, prod
 
 import numpy as np
@@ -112,6 +112,13 @@ def misfit(sides: Mapping[str, int], ranks: int) -> str:
     return f"{needed} ranks, found {ranks}; start {needed} (mpitrain run -n {needed}), or use mesh {other}"
 
 
+@lru_cache(256)
+def _spanned(asked: tuple[str, ...], sizes: tuple[tuple[str, int], ...]) -> tuple[tuple[str, ...], bool]:
+    """Return the `asked` dimensions that matter in a mesh of these `sizes`, and whether they span all its ranks."""
+    key = tuple(side for side in SIDES if side in asked and (dict(sizes)[side] > 1 or side == "data"))
+    return key, all(size == 1 for side, size in sizes if side not in key)
+
+
 class Mesh:
     """The ranks of a world as a grid, with one dimension for each kind of parallelism.
 
@@ -152,9 +159,8 @@ class Mesh:
 
     def __getitem__(self, sides: str | tuple[str, ...]) -> World:
         """Return the world of the ranks that differ from this one only along these `sides`, in the mesh's order."""
-        asked = (sides,) if isinstance(sides, str) else sides
-        key = tuple(side for side in SIDES if side in asked and (self.sides[side] > 1 or side == "data"))
-        if all(size == 1 for side, size in self.sides.items() if side not in key):
+        key, is_all = _spanned((sides,) if isinstance(sides, str) else tuple(sides), tuple(self.sides.items()))
+        if is_all:
             return self.world
         if not key:
             return SoloWorld()

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -110,7 +110,7 @@ class ModelPartition:
         """Whether this is the first rank of those that have one network together."""
         return self.owners is None or self.owners.world.rank == 0
 
-    @property
+    @cached_property
     def complete(self) -> bool:
         """Whether it is all of the network."""
         return self.owners is None
@@ -138,8 +138,6 @@ class ModelPartition:
     def may_sum(self, units: Sequence[str]) -> bool:
         """Whether it is time for `sum_gradients` of these units, whose backward is done: after each block, since each
         call waits for the slowest rank; at the end, if other stages have one of their parameters, too."""
-        if self.complete:
-            return True
         tied = {slot.unit for slot in self.layout.slots if slot.name in self.tied}
         return units[-1] in self.layout.blocks and tied.isdisjoint(units)
 

@@ -316,7 +316,9 @@ class PipelineStage:
     ) -> tuple[Any, Any]:
         schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
         program = list(schedule(self.world.rank, self.world.size, len(microbatches)))
-        if self.world.orders_messages:
+        if not self.last:
+            expected: Sequence[Sequence[Action]] = [()] * len(program)
+        elif self.world.orders_messages:
             expected = arrivals(
                 ScheduleEntry(schedule, len(self.parts)), self.world.size, len(microbatches), self.world.rank
             )

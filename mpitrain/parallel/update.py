@@ -221,7 +221,7 @@ class Update:
 
     def _note_norm(self, clipped: Clipped) -> bool:
         """Keep the `norm` of a step's gradient for the metrics. Return whether it is finite."""
-        norm = float(np.ravel(to_host(clipped.norm))[0])
+        norm = clipped.norm if type(clipped.norm) is float else float(np.ravel(to_host(clipped.norm))[0])
         self.norm = norm if math.isfinite(norm) else None
         return self.norm is not None
 

@@ -8,10 +8,10 @@ Whatever is no proxy is a constant of the record.
 """
 
 import operator
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from hashlib import blake2b
 from itertools import count
 from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple
@@ -29,6 +29,8 @@ NUMBERS = (np.ndarray, np.generic, int, float, complex)
 
 IN_PLACE = {"add": (0, 1), "activation_backward": (0, 1), "bias_activation": (0,)}
 """The arguments that the result of a kernel may overwrite."""
+
+CHANGED = "a plain array is changed after this use of it"
 
 _NUMBERS = count()
 
@@ -96,7 +98,7 @@ class Capture:
     Attributes:
         inputs: The symbols of the values that each replay is given.
         state: By their ids, the proxies of the arrays that outlive the pass, such as weights and their gradients.
-        constants: By their ids, the other arrays that operations read, each with a checksum and its first line of use.
+        constants: By their content, the other arrays that operations read, each with its first line of use.
         fault: The user's line and the reason, if no replay would be right. Else empty.
         kernels: Stand for the compiled ones, if there are any.
     """
@@ -105,7 +107,7 @@ class Capture:
         self.operations: list[Operation] = []
         self.inputs: list[Symbol] = []
         self.state: dict[int, Proxy] = {}
-        self.constants: dict[int, tuple[np.ndarray, int, str]] = {}
+        self.constants: dict[Any, tuple[np.ndarray, str]] = {}
         self.fault = ""
         self._errors = np.geterr()
         self.kernels = None
@@ -120,8 +122,9 @@ class Capture:
             yield
         finally:
             CAPTURE.reset(token)
-        for array, _, _ in self.constants.values():
-            self._note_constant(array)
+        for key, (array, line) in self.constants.items():
+            if _fingerprint(array) != key:
+                self.spoil(CHANGED, line)
 
     def close(self) -> None:
         """Let go of all arrays now. The proxies' references to their capture would leave that to the collector."""
@@ -232,9 +235,7 @@ class Capture:
         proxies = [x for x in leaves if isinstance(x, Proxy)]
         if any(x.capture is not self for x in proxies):
             self.spoil("an array is left from an earlier pass")
-        for x in leaves:
-            if isinstance(x, np.ndarray) and not isinstance(x, Proxy):
-                self._note_constant(x)
+        arguments, options = mapped(self._constant, (arguments, options))
         if (errors := np.geterr()) != self._errors:
             function = np.errstate(**errors)(function)
         if len(proxies) > sum(isinstance(x, Proxy) for x in arguments):
@@ -242,11 +243,14 @@ class Capture:
             return Operation("new", function, tuple(x.symbol for x in proxies))
         return Operation("new", function, mapped(lambda x: x.symbol if isinstance(x, Proxy) else x, arguments), options)
 
-    def _note_constant(self, array: np.ndarray) -> None:
-        checksum = zlib.crc32(array.reshape(-1).view(np.uint8).data if _has_bytes(array) else array.tobytes())
-        _, earlier, line = self.constants.setdefault(id(array), (array, checksum, users_line()))
-        if checksum != earlier:
-            self.spoil("a plain array is changed after this use of it", line)
+    def _constant(self, x: Any) -> Any:
+        """Return what the record keeps for an argument: of equal arrays the first, since loops build many such."""
+        if not isinstance(x, np.ndarray) or isinstance(x, Proxy):
+            return x
+        first, line = self.constants.setdefault(key := _fingerprint(x), (x, users_line()))
+        if first is not x and _fingerprint(first) != key:
+            self.spoil(CHANGED, line)
+        return first
 
     def _listed(self, y: Any, operation: Operation, leaves: Sequence[Any]) -> Any:
         """List an operation that has returned `y` for the arguments `leaves`. Return the proxy of `y`."""
@@ -280,8 +284,10 @@ class Capture:
         return _maker(y)(parts)
 
 
-def _has_bytes(array: np.ndarray) -> bool:
-    return array.flags.c_contiguous and array.size > 1 and not array.dtype.hasobject
+def _fingerprint(array: np.ndarray) -> tuple[Any, ...]:
+    has_bytes = array.flags.c_contiguous and array.size > 1 and not array.dtype.hasobject
+    content = np.asarray(array).reshape(-1).view(np.uint8).data if has_bytes else array.tobytes()
+    return type(array), form_of(array), blake2b(content, digest_size=16).digest()
 
 
 def _maker(tree: Any) -> Callable[[list[Any]], Any]:

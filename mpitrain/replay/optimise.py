@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.replay.capture import Operation, Symbol
 
-GROWTH = 1.1
+GROWTH = 1.05
 """The most by which the peak memory may grow, since a result that serves twice lives longer."""
 
 

@@ -21,11 +21,10 @@ from mpitrain.memory import ALIGNMENT, SMALLEST, Loan, Pool, PoolLoan, Segment
 from mpitrain.replay.capture import Capture, Operation, Symbol, form_of
 from mpitrain.replay.optimise import last_uses, optimised, peak_bytes
 
-
 SHARED_BYTES = 1 << 20
 """Of the arena that small records share. To borrow one would take a tenth of their time."""
 
-MOST_MEMORY = 1.2
+MOST_MEMORY = 1.1
 """The most that a replay may need, as a multiple of a plain pass. Above it, large arrays stay out of the arena."""
 
 ADDRESSES = 4
@@ -53,7 +52,7 @@ class Record:
     def __init__(self, capture: Capture, shared: np.ndarray):
         operations = optimised(capture.operations)
         self.peak_bytes = peak_bytes(capture.operations)
-        owners = (x.base if isinstance(x.base, np.ndarray) else x for x, _, _ in capture.constants.values())
+        owners = (x.base if isinstance(x.base, np.ndarray) else x for x, _ in capture.constants.values())
         self.constants = {id(x): x.nbytes for x in owners}
         self._offsets, self.arena_bytes = _planned(operations, math.inf)
         made = (one.result for one in operations if one.kind != "view" and one.result)

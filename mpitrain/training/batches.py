@@ -110,6 +110,7 @@ class Dealing:
     def __init__(self, places: int):
         self.places = places
         self.borders = lru_cache(8)(self._borders)
+        self.cut = lru_cache(256)(self._cut)
 
     def _borders(self, count: int) -> np.ndarray:
         """Return where the share of each place begins among `count` samples, and at last `count`."""
@@ -118,6 +119,14 @@ class Dealing:
     def share(self, count: int, place: int) -> range:
         """Return which of `count` samples belong to a place."""
         return range(*self.borders(count)[place : place + 2].tolist())
+
+    def _cut(
+        self, count: int, number: int, microbatches: int, place: int, group: range
+    ) -> tuple[range, tuple[int, ...]]:
+        """Return a place's share of one microbatch of `count` samples, and the lengths of its `group`'s shares."""
+        batch = share(count, number, microbatches)  # identical on any number of ranks
+        own = self.share(len(batch), place)
+        return batch[own.start : own.stop], tuple(len(self.share(len(batch), other)) for other in group)
 
     def largest(self, count: int) -> int:
         """Return the length of the largest share."""
@@ -329,10 +338,8 @@ class Batches:
         return number * self.ranks + self.place
 
     def _deal(self, step: int, number: int) -> Dealt:
-        batch = share(self.count(step), number, self.microbatches)  # alike on any number of ranks
-        own = self.dealing.share(len(batch), self.place)
-        counts = tuple(len(self.dealing.share(len(batch), place)) for place in self.group)
-        return Dealt(self._samples_at(step, batch[own.start : own.stop]), counts)
+        own, counts = self.dealing.cut(self.count(step), number, self.microbatches, self.place, self.group)
+        return Dealt(self._samples_at(step, own), counts)
 
     def _samples_at(self, step: int, places: range) -> np.ndarray:
         """Return the samples at some `places` of a step's global batch."""

@@ -61,6 +61,7 @@ OPTIONS = {
     "precision": ("fp64", "fp32", "bf16", "fp16"),
     "batch": (6, 7),
     "reproducible": (False, True),
+    "graphs": (False, True),
     "resume": (None, "same mesh", "other mesh"),
 }
 """The values of each option. A failure shrinks towards the first."""
@@ -107,7 +108,7 @@ def arguments(run):
 
 
 def keywords(run):
-    same = ("microbatches", "recompute", "clip", "average", "precision", "reproducible")
+    same = ("microbatches", "recompute", "clip", "average", "precision", "reproducible", "graphs")
     return {name: run[name] for name in same} | {
         "mesh": ",".join(f"{side}={run[side]}" for side in SIDES),
         "pipeline": run["schedule"],
@@ -265,6 +266,7 @@ def _check(run, folder):
         np.testing.assert_array_equal(found.outputs, train(run, f"{folder}/whole").outputs, "a resume changes bits")
     if not (run["compress"] or found.skipped):  # float16 skips a step that overflows
         plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "sharded", "algorithm", "precision")}
+        plain["graphs"] = False
         expected = train(run | plain | ({} if has_one_model(run) else {"data": run["data"]}), f"{folder}/plain")
         assert_close(found.summary["train_loss"], expected.summary["train_loss"], tolerance, "the training loss")
         if not kind.local_statistics:

@@ -6,8 +6,8 @@ count.
 """
 
 from collections.abc import Iterator, Sequence
-from functools import cache
-from typing import NamedTuple
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,6 +30,10 @@ HUGE = 10_000
 """Deviations from the mean. Of n numbers none is more than sqrt(n) away, so the measured floats stay below."""
 
 
+SHORT_ROW = 64
+"""Channels, below which a row is too short for NumPy's loops."""
+
+
 class Statistics(NamedTuple):
     """Mean and deviation of each channel, float64 (channels,); the deviation of a constant counts as 1."""
 
@@ -45,8 +49,12 @@ class Statistics(NamedTuple):
 
         `UsageError` for other numbers that are not finite.
         """
-        normalised = self._scaled(rows)
-        warn_of_constants(self, normalised)
+        mean, deviation = self
+        repeats = rows.shape[-2] if 1 < len(mean) < SHORT_ROW and rows.ndim > 1 else 1
+        factors = _factors((mean.tobytes(), mean.dtype), (deviation.tobytes(), deviation.dtype), repeats)
+        normalised = self._scaled(rows, factors)
+        if factors.may_be_constant:
+            warn_of_constants(self, normalised)
         if rows.dtype.kind in "biu":
             return normalised
         if gaps:
@@ -59,22 +67,43 @@ class Statistics(NamedTuple):
             )
         return normalised
 
-    def _scaled(self, rows: np.ndarray) -> np.ndarray:
+    def _scaled(self, rows: np.ndarray, factors: "Factors") -> np.ndarray:
         normalised = empty(rows.shape, np.float32)
-        if self.deviation.min(initial=1) < np.finfo(np.float32).tiny:
+        if factors.scale is None:
             return np.divide(rows - self.mean, self.deviation, out=normalised, casting="same_kind")
         if np.can_cast(rows.dtype, np.float32):
             normalised[...] = rows
         else:  # numbers with more digits, such as times since 1970: what is left of them has fewer
             np.subtract(rows, self.mean, out=normalised, casting="same_kind")
             return np.divide(normalised, self.deviation.astype(np.float32), out=normalised)
-        flat = normalised.reshape(*rows.shape[:-2], rows.shape[-2] * rows.shape[-1])  # long rows: NumPy's loops are
-        mean, deviation = self.mean, self.deviation
-        if len(mean) > 1:
-            mean, deviation = np.tile(mean, rows.shape[-2]), np.tile(deviation, rows.shape[-2])
-        flat -= mean.astype(np.float32)
-        flat *= (1 / deviation).astype(np.float32)
+        flat = normalised
+        if len(factors.shift) != len(self.mean):
+            flat = normalised.reshape(*rows.shape[:-2], rows.shape[-2] * rows.shape[-1])
+        flat -= factors.shift
+        flat *= factors.scale
         return normalised
+
+
+class Factors(NamedTuple):
+    """What normalises rows in float32. `scale` is None if it would overflow. A tiny deviation `may_be_constant`."""
+
+    shift: np.ndarray
+    scale: np.ndarray | None
+    may_be_constant: bool
+
+
+@lru_cache(8)
+def _factors(means: tuple[bytes, Any], deviations: tuple[bytes, Any], repeats: int) -> Factors:
+    """Return the factors of some statistics, given as bytes and their type: for a small batch they take longest."""
+    mean, deviation = np.frombuffer(*means), np.frombuffer(*deviations)
+    with np.errstate(over="ignore", divide="ignore"):
+        shift, scale = (np.tile(one, repeats).astype(np.float32) for one in (mean, 1 / deviation))
+    overflows = deviation.min(initial=1) < np.finfo(np.float32).tiny
+    return Factors(shift, None if overflows else scale, bool(_are_tiny(mean, deviation).any()))
+
+
+def _are_tiny(mean: np.ndarray, deviation: np.ndarray) -> np.ndarray:
+    return np.asarray(deviation < NOISE * np.maximum(abs(mean), 1))
 
 
 def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
@@ -84,7 +113,7 @@ def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
     deviation for exact constants, too. It cannot be replaced: the model was trained with it.
     """
     mean, deviation = statistics
-    is_tiny = deviation < NOISE * np.maximum(abs(mean), 1)
+    is_tiny = _are_tiny(mean, deviation)
     if is_tiny.any() and (is_huge := abs(normalised) > HUGE).any():
         for channel in np.flatnonzero(is_tiny & is_huge.reshape(-1, len(mean)).any(axis=0))[:1]:
             _warn_once(

@@ -16,6 +16,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import INFERENCE, Paused
 from mpitrain.nn.notes import ShapeOnly
+from mpitrain.replay import one_call
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import Function, fitted, primitive
 from mpitrain.tape.traced import Distributed
@@ -63,21 +64,21 @@ def _compute_weight_gradient(x: Array, dy: Array, of: ConvolutionCall) -> Array:
 
 
 _result: Function = primitive(
-    _compute_result,
+    lambda x, w, of: one_call(_compute_result, x, w, of),
     (
         lambda y, x, w, of: lambda g: _input_gradient(g, w, of=of),
         lambda y, x, w, of: lambda g: _weight_gradient(x, g, of=of),
     ),
 )
 _input_gradient: Function = primitive(
-    _compute_input_gradient,
+    lambda dy, w, of: one_call(_compute_input_gradient, dy, w, of),
     (
         lambda dx, dy, w, of: lambda g: _result(g, w, of=of),
         lambda dx, dy, w, of: lambda g: _weight_gradient(g, dy, of=of),
     ),
 )
 _weight_gradient: Function = primitive(
-    _compute_weight_gradient,
+    lambda x, dy, of: one_call(_compute_weight_gradient, x, dy, of),
     (
         lambda dw, x, dy, of: lambda g: _input_gradient(dy, g, of=of),
         lambda dw, x, dy, of: lambda g: _result(x, g, of=of),

@@ -152,8 +152,8 @@ class Module(Inlined):
 
     Attributes:
         ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.
-        static: Set it in a class whose code never branches on data, draws random numbers or takes arrays from the host.
-            CUDA graphs need it.
+        static: Set it in a class whose code never branches on data. `graphs=True` needs it. On a GPU, the code must not
+            draw random numbers or take arrays from the host, either.
         positionwise: Set it in a class whose code computes each position of a sequence alone. Sequence ranks need it.
     """
 

@@ -83,6 +83,7 @@ def run_backward(
     """
     if recording is None or recording.tape is None or recording.outline is None or not recording.tape.waiting:
         raise ValueError(f"the module has no tape: {SPENT}")
+    recording.outline.entries = len(recording.tape.entries)
     learning, root = Learning.of(recording.outline), recording.outline.root.path
     sink = ParameterGradients(learning, recording.is_kept, accumulate, later, input_gradient, weights)
     units, bucket_of = learning.units if weights else [], recording.conditions.bucket_of

@@ -209,10 +209,12 @@ class Outline:
         units: The name and the parameters of each unit, in the order in which they are to be reported.
         holding: The layers that have parameters of their own.
         learning: What module_backward.py has found out about their gradients.
+        entries: The length of the tape at its last backward.
     """
 
     def __init__(self, root: Layer, is_own: bool = True):
         self.root, self._is_own = root, is_own
+        self.entries = 0
         self._beside: dict[int, Outline] = {}
         self.members: dict[int, Member] = {}
         self._known: list[Layer] = []  # so that no other object gets one of those addresses

@@ -187,7 +187,7 @@ class BucketedStrategy(Strategy):
         for work in self._under_way if self._header_work is None else [self._header_work, *self._under_way]:
             work.wait()
         sums = to_host(self.header[: 2 + len(NOTHING)])  # on a device this waits for all before it
-        loss_sum, score_sum, *asked = map(float, sums)
+        loss_sum, score_sum, *asked = sums.tolist()
         self._in_header = tuple(asked)
         ended = self.world.now()
         overlapped, self.overlapped, self._header_work = self.overlapped, 0.0, None

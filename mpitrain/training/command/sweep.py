@@ -67,6 +67,7 @@ class Sweep:
             slow = [f"{first + rank}:{by:f}" for first in firsts for rank, by in job.slowdowns.items() if rank < ranks]
             job = replace(job, slow=",".join(slow))
         unused = [*OF_THE_JOB, *(field for field in varied if field != "seed" or drawn is None)]
+        unused += [] if options.graphs else ["graphs"]  # up to 0.5.0, false was the default
         lasting = _typed(replace(options, **{field: getattr(Config(), field) for field in unused}))
         lasting |= {"ranks-per-trial": str(ranks)}
         values = {name: {a.option: v.text for a, v in zip(axes, row, strict=True)} for name, row in chosen.items()}

@@ -486,8 +486,11 @@ RULES = (
     needs(
         GRAPHS,
         DYNAMIC_MODULE,
-        "none with {it}, since a graph repeats one pass; if its code never branches on data, draws random numbers or "
-        "takes arrays from the host, say so by static=True in its class",
+        lambda run: (
+            "none with {it}, since a graph repeats one pass; if its code never branches on data"
+            + ", draws random numbers or takes arrays from the host" * bool(GPU.holds(run))
+            + ", say so by static=True in its class"
+        ),
     ),
     needs(CUDA_GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
     needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
@@ -569,7 +572,7 @@ RULES = (
     ),
     excludes(REPRODUCIBLE, UNORDERED_ALGORITHM, _in_tree_instead),
     needs(BALANCE, REPRODUCIBLE, "none with {it}: the shares change the rounding"),
-    needs(BALANCE, GRAPHS, "none with {it}, which records batches of one size"),
+    needs(BALANCE, CUDA_GRAPHS, "none with {it}, which records batches of one size"),
     needs(BALANCE, OWN_MODELS, "none with {it}, whose result would depend on the shares"),
     needs(BALANCE, STREAM, "Samples with it, found {it}, which has its own batches"),
     needs(PARTS, NOT_REPRODUCIBLE, "{--reproducible} with it"),

@@ -21,6 +21,7 @@ from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
 from mpitrain.training.loop.integer_gain import about_integers, describe_integers
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
+from mpitrain.training.loop.speed_hints import FEW_STEPS, about_speed, describe_graphs, describe_schedule
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, WORTH_SHOWING, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
@@ -28,9 +29,6 @@ from mpitrain.training.trainer.hardware import hash_of
 
 if TYPE_CHECKING:
     from mpitrain.console import Console
-
-FEW_STEPS = 10
-"""The times of fewer steps do not show which rank is slow."""
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
@@ -97,6 +95,7 @@ def summarise(
         own["shares"] = trainer.batches.of_replicas().tolist()
     elif slow := _slow_replica(trainer, spent):
         own["slow_replica"] = slow
+    own |= about_speed(trainer, steps)
     if network is None:
         own |= about_integers(trainer, sum(steps))
     if held_out is not None and held_out.expert_loads:
@@ -286,6 +285,8 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", "" if alone else summary["engine"]),
         ("kernels", summary["kernels"] or ""),
+        ("graphs", describe_graphs(summary)),
+        ("schedule", describe_schedule(summary)),
         ("int16", describe_integers(summary)),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),

@@ -162,7 +162,9 @@ class Trainer(BaseTrainer):
         self._count_steps(self.done + 1, together=self.pace is None)
         self.last_loss = loss
         waits = tuple(self.partition.waits())
-        overlapped = exchanged.overlapped + self.passes.clock.summing + sum(end - start for start, end in waits)
+        if waits or self.passes.clock.summing:
+            overlapped = exchanged.overlapped + self.passes.clock.summing + sum(end - start for start, end in waits)
+            exchanged = exchanged._replace(overlapped=overlapped)
         done = StepDone(
             step=self.done,
             epoch=(self.done - 1) // self.steps_an_epoch + 1,
@@ -172,7 +174,7 @@ class Trainer(BaseTrainer):
             lr=float(lr),
             begun=self.passes.clock.begun,
             ended=self.world.now(),
-            exchanged=exchanged._replace(overlapped=overlapped),
+            exchanged=exchanged,
             waits=waits,
             targets=batch.targets,
         )

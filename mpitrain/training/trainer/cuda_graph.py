@@ -108,8 +108,9 @@ class GraphedPasses(Passes):
             return _masked_loss(replica, output, batch, given.scale)
 
         replica.terms.begin()
-        microbatch = replica.microbatch(lambda: batch, call._replace(mask=batch.mask), loss, masked=False)
-        microbatch = microbatch._replace(accumulate=accumulate)
+        microbatch = replica.microbatch(
+            lambda: batch, call._replace(mask=batch.mask), loss, masked=False, accumulate=accumulate
+        )
         assert call.samples is not None
         with counting_from(given.counters, call.samples, call.step):
             return self.partition.stage.run([microbatch], lambda *sums: None), replica.terms.summands

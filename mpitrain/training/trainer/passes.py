@@ -6,6 +6,8 @@
     reproducible.py    sums a fixed number of parts in a fixed order
     balance.py         deals the samples by the speed of the replicas
     own_pace.py        each rank takes the next batch when it is ready
+
+On a CPU, each of these may run its microbatches from records: see replay.py.
 """
 
 import math
@@ -173,9 +175,10 @@ class Passes:
         weight = self.strategy.update.scale / (counted.samples or 1) / self.mesh.sides["space"]
         reduce = self._sum_over_samples()
         call = self.make_call(True, self.options.seed, step, samples, reduce, counts=counts, sample_weight=weight)
-        made = replica.microbatch(read, call, finish, self.computed, masked=not batches.fixed)
-        finished = partial(self._finished, replica.work(len(samples), made.call.mask), number)
-        return made._replace(finished=finished, accumulate=self.gradients.accumulate(number))
+        finished, accumulate = partial(self._finished, number), self.gradients.accumulate(number)
+        return replica.microbatch(
+            read, call, finish, self.computed, not batches.fixed, finished=finished, accumulate=accumulate
+        )
 
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
@@ -191,7 +194,7 @@ class Passes:
         """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""
         self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
 
-    def _finished(self, samples: float, number: int, unit: str) -> None:
+    def _finished(self, number: int, samples: float, unit: str) -> None:
         """Take note that a microbatch's backward is past a unit."""
         self.computed(self.replica.unit_flops.get(unit, 0.0) * samples)
         self.gradients.finished(number, unit)
@@ -199,7 +202,8 @@ class Passes:
     def computed(self, flops: float) -> None:
         """Take note of operations within the passes, where a rank that is to be slow loses its time."""
         self.count(flops)
-        self.clock.lag()
+        if self.clock.slowdown > 1:
+            self.clock.lag()
 
     def count(self, flops: float) -> None:
         """Count operations that this rank has done. A virtual rank takes their time."""

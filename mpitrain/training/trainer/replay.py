@@ -46,7 +46,7 @@ MOST_FLOPS = 5e7
 """Of a microbatch's forward, for each layer. Above it, Python's share of the time is too small to replay unasked."""
 
 SPARE_BYTES = 1 << 20
-"""What the constants of further records may take beside a tenth of the memory of a pass."""
+"""What the constants of further records may take beside a twentieth of the memory of a pass."""
 
 
 def allows_graphs(run: Description) -> bool:
@@ -198,7 +198,7 @@ class Replay:
             return False
         del self._seen[kind]
         if not self._is_asked:
-            layers = list(_layers_in(self._replica.partition.stage.parts[0]))
+            layers = list(layers_in(self._replica.partition.stage.parts[0]))
             self.is_on = is_transparent(layers[0]) and not has_users_code(self._replica)
             if not self.is_on or self._replica.flops(0, back=False) * samples > MOST_FLOPS * len(layers):
                 return False
@@ -240,7 +240,7 @@ class Replay:
         records = [*self.records.values(), new]
         every = {key: nbytes for record in records for key, nbytes in record.constants.items()}
         largest = max(sum(record.constants.values()) for record in records)
-        return sum(every.values()) - largest <= SPARE_BYTES + max(record.peak_bytes for record in records) / 10
+        return sum(every.values()) - largest <= SPARE_BYTES + max(record.peak_bytes for record in records) / 20
 
     def refuse(self, reason: str) -> None:
         """Stop replaying. If that was asked for, raise `UsageError` with the `reason` instead."""
@@ -288,24 +288,24 @@ class Replay:
             )
 
 
-def _layers_in(layer: Layer) -> Iterator[Layer]:
+def layers_in(layer: Layer) -> Iterator[Layer]:
     """Yield a layer and all layers in it, also in wrappers, and the modules whose code its copies run."""
     yield layer
     if (source := getattr(layer, "_source", layer)) is not layer and isinstance(source, Layer):
         yield source
     for inner in [layer.layer] if isinstance(layer, Wrapper) else layer.children().values():
-        yield from _layers_in(inner)
+        yield from layers_in(inner)
 
 
 def has_users_code(replica: Replica) -> bool:
     """Return whether a pass may call anything that is not a part of mpitrain."""
-    layers = _layers_in(replica.partition.stage.parts[0])
+    layers = layers_in(replica.partition.stage.parts[0])
     return not replica.objective.is_built_in or any(not is_ours(one) or has_own_method(one) for one in layers)
 
 
 def _roots_of(replica: Replica) -> list[tuple[str, Any]]:
     """Return the layers and the functions on whose settings a record depends, each with a name."""
-    layers = _layers_in(replica.partition.stage.parts[0])
+    layers = layers_in(replica.partition.stage.parts[0])
     loss = vars(replica.objective.function).items() if replica.objective.is_taped else ()
     return [*((one.path or type(one).__name__, one) for one in layers), *((f"the loss's {n}", one) for n, one in loss)]
 

@@ -66,6 +66,8 @@ class LayerBinding(NamedTuple):
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
     """A batch on the host as a network of that type takes it on the device: ids stay as they are."""
+    if type(inputs) is np.ndarray and device.xp is np and inputs.dtype == dtype:
+        return inputs
     if isinstance(inputs, Graph):
         return map_arrays(lambda array: placed(device, array, dtype), inputs)
     if isinstance(inputs, tuple):
@@ -280,7 +282,9 @@ class Replica:
     def resume(self) -> None:
         """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
         for layer, values, gradients, running, path in self._bindings:
-            layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
+            is_bound = vars(layer).get("values") is values and layer.gradients is gradients
+            if not (is_bound and layer.running is running and layer.path is path):
+                layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
@@ -302,7 +306,7 @@ class Replica:
 
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
-        if any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1]):
+        if self._learning and self._learning[0].layer.gradients is not self._learning[0].gradients:
             raise UsageError(
                 "two trainers use one model at the same time: expected one for each; on virtual ranks, build the "
                 "model inside the function that each rank runs"
@@ -415,6 +419,8 @@ class Replica:
         computed: Callable[[float], None] = lambda flops: None,
         masked: bool = True,
         targets: bool = True,
+        finished: Callable[[float, str], None] | None = None,
+        accumulate: bool = False,
     ) -> Microbatch:
         """Make a pass of a batch, for the stage to run. Collective for the ranks that share layers.
 
@@ -425,6 +431,8 @@ class Replica:
             computed: Is called with the operations of each part of the pass.
             masked: Whether the batch may have a padding mask that the `call` lacks.
             targets: Whether it has targets.
+            finished: Is called with its `work` and each unit that the backward has passed.
+            accumulate: Whether the backward adds to the gradients.
         """
         assert call.samples is not None
         count, read = len(call.samples), _once(read)
@@ -439,7 +447,9 @@ class Replica:
             call,
             lambda output, batch=None: finish(output, batch or own(), call),
             lambda part, back: computed(self.flops(part, back) * work),
-            batch=own,
+            None if finished is None else partial(finished, work),
+            accumulate,
+            own,
         )
 
     def work(self, samples: int, mask: Array | None) -> float:

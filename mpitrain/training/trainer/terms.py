@@ -46,7 +46,7 @@ class Terms:
         Raises:
             UsageError: A term has the name of another result of the run.
         """
-        if not self.has_modules:
+        if not self.has_modules or (world.size == 1 and not self.summands):
             return {}
         sums = sums_by_name(world, self.summands)
         for name in sums:
