@@ -462,7 +462,7 @@ def test_a_program_that_names_no_folder_keeps_its_own_through_a_restart(tmp_path
         (job.run,) = tmp_path.glob("runs/*")
         os.kill(job.ranks()[1][0], signal.SIGKILL)
         assert job.outcome() == 0 and job.summary["resumed_at"] > 0 and job.has_each_step_once(), job.output
-        assert [*tmp_path.glob("runs/*")] == [job.run]
+        assert [*tmp_path.glob("runs/*/")] == [job.run]  # a hidden file beside it marks the restart
 
 
 def test_a_folder_that_was_cleared_gets_no_snapshot_of_the_run_before(tmp_path):
