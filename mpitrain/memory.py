@@ -89,7 +89,8 @@ class Pool:
             place = bisect_left(self._by_size, (size, 0))
             if place == len(self._by_size):
                 self._grow(size)
-            found, address = self._by_size[bisect_left(self._by_size, (size, 0))]
+                place = bisect_left(self._by_size, (size, 0))
+            found, address = self._by_size[place]
             self._forget(address)
             if found > size:
                 self._note(address + size, found - size)
@@ -100,7 +101,10 @@ class Pool:
 
     def segment_of(self, address: int) -> Any:
         """The segment that holds this address, None if none does."""
-        return next((s for s in self.segments if 0 <= address - s.address < s.size), None)
+        for segment in self.segments:
+            if 0 <= address - segment.address < segment.size:
+                return segment
+        return None
 
     def figures(self) -> Figures:
         """Of this moment."""

@@ -20,6 +20,7 @@ enum {
     FEW_ROWS = 128,             /* below which b is hardly used before its next block is due: blocks are smaller then */
     LEAST_TASK = 1 << 18,       /* multiply-adds */
     SMALL_RESULT = 1 << 15,     /* elements; for a smaller one, threads also share the depth */
+    SMALL_FACTORS = 1 << 14,    /* elements of both, up to which prefetching costs more than it saves */
     MOST_PARTS = 16,
 };
 
@@ -243,7 +244,8 @@ INLINE bool is_one_run(const Axes *axes) { return axes->count == 1 && axes->stri
    block of b. */
 static void plan_ahead(const Product *p, const Block *block, const Block *next, Size row, Ahead *ahead) {
     const Argument *a = &p->given->a, *b = &p->given->b;
-    ahead->next = ahead->count = 0;
+    ahead->next = ahead->count = ahead->pairs = 0;
+    if (a->size + b->size <= SMALL_FACTORS) return;
     Size rows = smaller(GROUP_ROWS, block->end_row - row), left = block->end_row - row;
     const Block *of_a = rows < left ? block : next;
     Size first = rows < left ? row + rows : next->first_row, count = smaller(GROUP_ROWS, of_a->end_row - first);

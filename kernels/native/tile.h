@@ -147,6 +147,14 @@ typedef void Tile(const Strip *strip, Size column, const float *b, float *const 
 EACH_TILE(DEFINE_TILE)
 static Tile *const TILES[] = {EACH_TILE(NAME_TILE)};
 
+INLINE void copy_row(float *to, const Vector *from, Size count) {
+#ifdef STORE_FIRST
+    for (Size j = 0; j < count; j += LANES) STORE_FIRST(to + j, *from++, count - j);
+#else
+    memcpy(to, from, count * sizeof(float));
+#endif
+}
+
 /* Compute a strip, tile by tile. What a tile has beyond the strip's rows and columns goes to a spare place. */
 static void multiply_strip(Strip *strip) {
     Vector spare[TILE_ROWS][TILE_VECTORS];
@@ -156,6 +164,10 @@ static void multiply_strip(Strip *strip) {
                                                                                       : (rows - 1) / 2);
     for (int i = rows; i < TILE_ROWS; i++) strip->a[i] = strip->a[0];
     const float *b = strip->b;
+    if (rows == TILE_ROWS && strip->columns && strip->columns <= TILE_COLUMNS && strip->columns % LANES == 0) {
+        tiles[strip->columns / LANES - 1](strip, 0, b, strip->c); /* a narrow layer would feel the loops below */
+        return;
+    }
     for (Size column = 0; column < strip->columns; column += TILE_COLUMNS, b += strip->panel_step) {
         Size columns = smaller(TILE_COLUMNS, strip->columns - column);
         bool ragged = columns % LANES;
@@ -167,7 +179,7 @@ static void multiply_strip(Strip *strip) {
             if (i < rows) memcpy(spare[i], strip->c[i] + column, columns * sizeof(float));
         }
         tiles[(columns - 1) / LANES](strip, column, b, c);
-        for (int i = 0; ragged && i < rows; i++) memcpy(strip->c[i] + column, spare[i], columns * sizeof(float));
+        for (int i = 0; ragged && i < rows; i++) copy_row(strip->c[i] + column, spare[i], columns);
     }
 }
 

@@ -4,7 +4,6 @@ A capture looks into modules, and into the layers that declare `captures`. Each 
 the record, so its code runs in every replay, and may do what it likes with the numbers.
 """
 
-from collections.abc import Mapping
 from typing import Any
 
 from mpitrain.nn.declaration import declaration_of
@@ -68,6 +67,6 @@ def for_capture(layer: Layer) -> Any:
     return layer if CAPTURE.get() is None or is_transparent(layer) else OpaqueLayer(layer)
 
 
-def all_for_capture(layers: Mapping[str, Layer]) -> Mapping[str, Layer]:
+def all_for_capture(layers: dict[str, Layer]) -> dict[str, Layer]:
     """Return `for_capture` of each of a container's layers."""
     return layers if CAPTURE.get() is None else {name: for_capture(layer) for name, layer in layers.items()}

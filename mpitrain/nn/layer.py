@@ -27,6 +27,7 @@ from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
+from mpitrain.replay import tracked
 from mpitrain.tape.tape import OPEN
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -430,7 +431,7 @@ class Layer:
             gradient: The sum over the samples of this backward, in the parameter's shape.
             accumulate: The argument of `backward_weights`.
         """
-        stored = self.gradients[name]
+        stored = tracked(self.gradients[name])
         if gradient.shape != stored.shape:
             raise ValueError(
                 f"{self.path or type(self).__name__}: the gradient of {name} has shape {gradient.shape}, expected "

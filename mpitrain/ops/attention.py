@@ -34,6 +34,7 @@ from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import LEVELS, WeightDropout
 from mpitrain.ops.launch import NULL, launch, type_name
+from mpitrain.replay import one_call
 
 
 class Bounds(NamedTuple):
@@ -403,7 +404,7 @@ def _for_kernels(band: Band, variant: Variant) -> tuple[Any, ...]:
 
 
 def _contiguous(array: Array | None) -> Array | None:
-    return None if array is None else np.ascontiguousarray(array)
+    return None if array is None else one_call(np.ascontiguousarray, array)
 
 
 def _check(xp: ModuleType, q: Array, k: Array, v: Array, causal: bool, mask: Array | None, variant: Variant) -> None:

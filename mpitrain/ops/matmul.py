@@ -30,7 +30,7 @@ from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
 from mpitrain.ops.product_precision import stacked_product, takes_integers
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.replay import one_call
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -79,12 +79,10 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
         cublas.product(a, b, out, accumulate)
     elif b.ndim == 2 and is_half(b.dtype) and not is_half(out.dtype):
         _times_half(a, b, out, accumulate, reproducible)
-    elif CAPTURE.get() is not None and _depends_on_numbers(a, b):
-        one_call(matmul, a, b, out, accumulate, reproducible, writes=[out])
-    elif not reproducible and _is_sparse(a, b) and (kernels := _compiled_for(a, b, out)):
-        kernels.sparse_matmul(a, b, out, bool(accumulate))
+    elif not reproducible and _may_be_sparse(a, b) and _compiled_for(a, b, out):
+        one_call(_sparse_or_dense, _sample_of(a), *_as_stacks(a, b, out), accumulate, writes=[out])
     elif not accumulate and _has_few_rows(a, b):
-        out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
+        _transposed_product(a, b, out, reproducible)
     elif kernels := _compiled_for(a, b, out):
         if _has_one_row_or_column(a, b) and not reproducible:
             out[...] = _times_vector(kernels, a, b) + out if accumulate else _times_vector(kernels, a, b)
@@ -95,7 +93,7 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     elif is_half(out.dtype):
         copy_rounded(matmul(widened(a), widened(b), empty(out.shape, np.float32)), out)
     elif not reproducible and _is_for_integers(a, b):
-        _on_integers(a, b, out)
+        one_call(_on_integers, a, b, out, writes=[out])
     else:
         np.matmul(a, b, out=out)
     return out
@@ -169,12 +167,14 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    if CAPTURE.get() is not None and _depends_on_numbers(x, weight):
-        one_call(linear, x, weight, bias, activation, out, slope, writes=[out, slope])
-        return out
-    has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
+    is_wide = not is_half(weight.dtype)
+    has_own_kernel = is_wide and _has_one_row_or_column(x, weight)
     if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
-        stacked_product(kernels, *_as_stacks(x, for_kernel(weight), out), bias, slope, activation_number(activation))
+        stacks = _as_stacks(x, for_kernel(weight), out)
+        if is_wide and _may_be_sparse(x, weight):
+            one_call(_sparse_or_dense_linear, _sample_of(x), *stacks, bias, activation, slope, writes=[out, slope])
+        else:
+            stacked_product(kernels, *stacks, bias, slope, activation_number(activation))
         return out
     matmul(x, weight, out)
     if bias is not None or activation != "identity":
@@ -182,24 +182,52 @@ def linear(
     return out
 
 
-def _depends_on_numbers(a: Array, b: Array) -> bool:
-    """Return whether the way to a product may depend on its numbers, so that each replay must choose it anew."""
-    return _may_be_sparse(a, b) or _is_for_integers(a, b)
+# A product that may skip zeros chooses its kernel by the numbers, and so does each replay of it. Its matrices come as
+# stacks of one, since a replay has such views for free.
 
 
 def _may_be_sparse(a: Array, b: Array) -> bool:
-    return bool(a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE)
+    """Return whether the product is large enough to gain by skipping the zeros of `a`."""
+    if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
+        return False
+    return isinstance(a, np.ndarray) and a.flags.forc and not takes_integers(len(a), len(b), b.shape[1])
 
 
-def _is_sparse(a: Array, b: Array) -> bool:
-    """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
-    if not _may_be_sparse(a, b):
-        return False
-    if not (isinstance(a, np.ndarray) and a.flags.forc) or takes_integers(len(a), len(b), b.shape[1]):
-        return False
-    sample = a.ravel("K")[::SAMPLE_STEP]
+def _sample_of(a: Array) -> Array:
+    return a.ravel("K")[::SAMPLE_STEP]
+
+
+def _is_sparse(sample: Array) -> bool:
+    """Return whether so much of a matrix is zero, by a `sample` of it, that it is faster to skip the zeros."""
     most = MOST_NONZERO_AVX512 if kernel_path().name == "avx512" else MOST_NONZERO
-    return bool(np.count_nonzero(sample) <= most * len(sample))
+    return int(np.count_nonzero(sample)) <= most * len(sample)
+
+
+def _sparse_or_dense(sample: Array, a: Array, b: Array, out: Array, accumulate: bool) -> None:
+    kernels: Any = kernel_path().kernels
+    if _is_sparse(sample):
+        kernels.sparse_matmul(a[0], b[0], out[0], bool(accumulate))
+    elif not accumulate and a.shape[1] <= FEW_ROWS and _has_few_rows(a[0], b[0]):
+        _transposed_product(a[0], b[0], out[0], False)
+    else:
+        stacked_product(kernels, a, b, out, None, None, 0, bool(accumulate))
+
+
+def _sparse_or_dense_linear(
+    sample: Array, x: Array, weight: Array, out: Array, bias: Array | None, activation: str, slope: Array | None
+) -> None:
+    kernels: Any = kernel_path().kernels
+    if not _is_sparse(sample):
+        stacked_product(kernels, x, weight, out, bias, slope, activation_number(activation))
+        return
+    kernels.sparse_matmul(x[0], weight[0], y := out[0], False)
+    if bias is not None or activation != "identity":
+        bias_activation(y, bias, activation, y, slope)
+
+
+def _transposed_product(a: Array, b: Array, out: Array, reproducible: bool) -> None:
+    """Set out = (b.T @ a.T).T, which packs the few rows of `a` instead of a large `b`."""
+    out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
 
 
 def _has_few_rows(a: Array, b: Array) -> bool:

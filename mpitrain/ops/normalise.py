@@ -95,10 +95,12 @@ def normalise_backward(
     wide = rstd.dtype
     dx = empty(x.shape, x.dtype) if of_input else None
     if kernels := compiled(x, mean, rstd, gain, dy):
-        sums = np.empty((2, width))
+        sums = empty((2, width), np.float64)
         kernels.layer_norm_backward(x, mean, rstd, gain, dy, dx, sums)
         return Slopes(dx, *sums.astype(wide)) if of_weights else Slopes(dx, None, None)
-    dgain, dbias = (np.zeros(width, wide) if of_weights else None for _ in range(2))
+    sums = empty((2, width), wide)
+    sums[...] = 0
+    dgain, dbias = sums if of_weights else (None, None)
     gain, average = gain.astype(wide, copy=False), np.full(width, 1 / width, wide)
     height = min(rows, max(1, TILE // width))
     normal, ones = empty((height, width), wide), np.ones(height, wide)

@@ -103,8 +103,11 @@ def stacked_product(
 
 def _shortest_side(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> int:
     """Return the shortest side of a large product, else 0. Windows of images count only if they need no copy."""
+    if a.ndim == 3:
+        side = min(b.shape[1], *out.shape[1:])
+        return side if side >= LEAST_SIDE else 0
     side = min(math.prod(out.shape[1:-1]), math.prod(b.shape[1:-1]), out.shape[-1])
-    return side if side >= LEAST_SIDE and (a.ndim == 3 or _has_runs(a, out.ndim - 2)) else 0
+    return side if side >= LEAST_SIDE and _has_runs(a, out.ndim - 2) else 0
 
 
 def _has_runs(factor: np.ndarray, outer_axes: int) -> bool:

@@ -72,7 +72,7 @@ class Operation(NamedTuple):
         arguments: Symbols and constants.
         options: Constant keywords.
         result: The symbol of what it returns, if that is used.
-        writes: The arguments that it changes.
+        writes: The bases of the arguments that it changes.
         overwritable: The positions of the arguments whose memory the written array may have.
         line: The user's line, if each replay must check the form of the result.
     """
@@ -167,7 +167,7 @@ class Capture:
         out = self._allocated(y) if out is None else out
         operation = self._operation(ufunc, (*operands, out), {})
         overwritable = range(ufunc.nin if y.dtype.kind == "f" else 0)
-        self.operations.append(operation._replace(kind="write", writes=(out.symbol,), overwritable=overwritable))
+        self.operations.append(operation._replace(kind="write", writes=(out.symbol.base,), overwritable=overwritable))
         return out
 
     def compute(
@@ -196,7 +196,7 @@ class Capture:
         operation = self._operation(function, arguments, options)
         if not writes:
             return self._listed(y, operation._replace(line=users_line() if checked else ""), leaves)
-        symbols = tuple(x.symbol for x in writes)
+        symbols = tuple(x.symbol.base for x in writes)  # the function may be given other views of them
         self.operations.append(operation._replace(kind="write", writes=symbols, overwritable=overwritable))
         return None if y is None else writes[0] if len(writes) == 1 else tuple(writes)
 

@@ -132,7 +132,7 @@ def _function_of(operation: Operation) -> Callable[..., Any]:
     """Return the function of an operation, as one that takes all its arguments by position."""
     function, result = operation.function, operation.result
     if operation.kind == "empty" and result is not None and result.nbytes < SMALLEST:
-        return partial(np.ndarray, strides=result.form[2]) if result.nbytes else np.empty
+        return np.empty
     if function is np.maximum or function is np.minimum:  # NumPy deprecates their `out` by position
         return lambda a, b, out: function(a, b, out=out)
     bound = partial(function, **operation.options) if operation.options else function

@@ -374,6 +374,7 @@ class Attention(Layer):
             self._define,
             mixes="sequence" if all(one.mixes in ("nothing", "channels", "unknown") for one in parts) else "unknown",
             packs=all(one.packs for one in parts),
+            captures=all(one.captures for one in parts) and not self.dropout and self.rotary is None,
             cut="" if custom else "heads",
             role="attention",
             reads_mask=True,

@@ -19,6 +19,7 @@ from mpitrain.ops.normalise import (
     normalise_on_device,
     partial_sums_on_device,
 )
+from mpitrain.replay import tracked
 
 
 class ParameterGradients(NamedTuple):
@@ -64,14 +65,14 @@ class LayerNorm(Layer):
 
     def _gain(self, like: Array) -> Array:
         """Return the factor of each feature."""
-        gain = self.values["gain"]
+        gain = tracked(self.values["gain"])
         return (widened(gain) + self.offset).astype(like.dtype, copy=False) if self.offset else gain
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if x.shape[-1] != self.width:
             raise ValueError(f"expected rows of {self.width} numbers, found an input of shape {x.shape}")
         rows = as_rows(x)
-        bias = self.values["bias"] if self.with_bias else None
+        bias = tracked(self.values["bias"]) if self.with_bias else None
         y, mean, rstd = normalise(rows, self._gain(x), bias, self.eps, self.centred)
         return y.reshape(x.shape), (rows, mean, rstd)
 
@@ -117,7 +118,7 @@ class LayerNorm(Layer):
 
     def _declare(self) -> Declaration:
         return Declaration(
-            self._define, is_differentiable=True, mixes="channels", packs=True, torch_names=GAIN_AND_BIAS
+            self._define, is_differentiable=True, mixes="channels", packs=True, captures=True, torch_names=GAIN_AND_BIAS
         )
 
     def _define(self, x: Any, scope: Scope) -> Any:

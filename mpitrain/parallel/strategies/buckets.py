@@ -105,8 +105,23 @@ class BucketBuffers:
         return self.rooms[place.room][place.span][span.start - start : span.stop - start]
 
 
+class _Summed(Work):
+    """The allreduce of a process that trains alone: there is nothing to do."""
+
+    def test(self) -> bool:
+        return True
+
+    def wait(self) -> None:
+        pass
+
+
+SUMMED = _Summed()
+
+
 class BucketedStrategy(Strategy):
     """Gradient bucketing: sum the gradients over all ranks, bucket by bucket, while the backward still runs."""
+
+    _is_alone = False  # its plans would do nothing, in a tenth of a small step's time
 
     def exchange_by(self, buckets: Sequence[Bucket], algorithm: str, dtype: np.dtype, gradients: Any = None) -> None:
         """Make the plans, and memory for gradients unless they have some: then the header travels by itself."""
@@ -162,10 +177,14 @@ class BucketedStrategy(Strategy):
 
     def finished(self, unit: str) -> None:
         """A bucket goes out if it is complete, and earlier ones move on."""
+        waiting = len(self._under_way)
+        is_full = waiting < len(self.buckets) and self.buckets[waiting].last_unit == unit
+        if self._is_alone:
+            self._under_way += [SUMMED] * is_full
+            return
         entered = self.world.now()
         self.world.move_on()
-        waiting = len(self._under_way)
-        if waiting < len(self.buckets) and self.buckets[waiting].last_unit == unit:
+        if is_full:
             self._under_way.append(self.plans[waiting].start())
         self.overlapped += self.world.now() - entered
 

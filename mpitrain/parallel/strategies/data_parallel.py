@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import namespace
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.buckets import BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -52,6 +53,7 @@ class DataParallel(BucketedStrategy):
         if world.size == 1 and namespace(world.empty(0, dtype)) is not np:
             bucket_bytes = sys.maxsize  # nothing travels, and each bucket would cost the host some events
         self.exchange_by(cut_buckets(layout.units, bucket_bytes, dtype.itemsize), algorithm, dtype)
+        self._is_alone = type(self) is DataParallel and type(world) is SoloWorld
         self.hold(updating, seed, dtype)
 
     def _sum_gradients(self) -> Exchanged:

@@ -42,7 +42,7 @@ CHECK_EVERY = 200
 PLAIN_FIRST = 8
 """Plain passes of a shape before it is recorded unasked. A capture takes about as long as these."""
 
-MOST_FLOPS = 5e7
+MOST_FLOPS = 2e8
 """Of a microbatch's forward, for each layer. Above it, Python's share of the time is too small to replay unasked."""
 
 SPARE_BYTES = 1 << 20
