@@ -4,6 +4,7 @@ A capture looks into modules, and into the layers that declare `captures`. Each 
 the record, so its code runs in every replay, and may do what it likes with the numbers.
 """
 
+from inspect import isfunction
 from typing import Any
 
 from mpitrain.nn.declaration import declaration_of
@@ -53,8 +54,11 @@ class OpaqueLayer:
 
 
 def has_own_method(layer: Layer) -> bool:
-    """Return whether a program has replaced a method on this one object."""
-    return any(callable(getattr(type(layer), name, None)) for name in vars(layer))
+    """Return whether a program has replaced a method: on this one object, or in one of our classes."""
+    ours = (kind for kind in type(layer).__mro__ if kind.__module__.startswith("mpitrain."))
+    modules = (one.__globals__.get("__name__", "") for kind in ours for one in vars(kind).values() if isfunction(one))
+    is_patched = not all(module.startswith(("mpitrain.", "contextlib")) for module in modules)
+    return is_patched or any(callable(getattr(type(layer), name, None)) for name in vars(layer))
 
 
 def is_transparent(layer: Layer) -> bool:

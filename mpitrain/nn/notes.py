@@ -98,7 +98,7 @@ class ShapeOnly(NamedTuple):
 
 def is_built_in(layer: HasValues) -> bool:
     """Return whether the layer's own class is one of mpitrain's. What holds for that need not hold for a subclass."""
-    return type(layer).__module__.startswith("mpitrain.")
+    return str(type(layer).__module__).startswith("mpitrain.")
 
 
 def kept_for_weight(layer: HasValues, x: Array) -> Any:

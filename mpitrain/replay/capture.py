@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from mpitrain import native
+from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.replay import CAPTURE
 from mpitrain.replay.proxy import ArrayProxy, FunctionProxy, Proxy, real
@@ -29,6 +30,9 @@ NUMBERS = (np.ndarray, np.generic, int, float, complex)
 
 IN_PLACE = {"add": (0, 1), "activation_backward": (0, 1), "bias_activation": (0,)}
 """The arguments that the result of a kernel may overwrite."""
+
+COPIED_BYTES = 1 << 16
+"""The largest constant of which a record keeps a copy. The code may go on to change that array, as in `t += dt`."""
 
 CHANGED = "a plain array is changed after this use of it"
 
@@ -63,6 +67,17 @@ def form_of(value: Any) -> Any:
     return (value.shape, value.dtype, value.strides) if isinstance(value, np.ndarray) else None
 
 
+def outline_of(value: Any) -> Any:
+    """Return all of a nested result on which a record relies: where its arrays are, their forms, and what is None."""
+    if isinstance(value, np.ndarray):
+        return value.shape, value.dtype, value.strides
+    if isinstance(value, tuple | list):
+        return list(map(outline_of, value))
+    if isinstance(value, dict):
+        return {key: outline_of(part) for key, part in value.items()}
+    return None if value is None else "no array"
+
+
 class Operation(NamedTuple):
     """One call of a record.
 
@@ -74,7 +89,8 @@ class Operation(NamedTuple):
         result: The symbol of what it returns, if that is used.
         writes: The bases of the arguments that it changes.
         overwritable: The positions of the arguments whose memory the written array may have.
-        line: The user's line, if each replay must check the form of the result.
+        line: The user's line, if each replay must check the result.
+        expected: Then the `outline_of` that result.
     """
 
     kind: Literal["empty", "view", "new", "write", "effect"]
@@ -85,6 +101,7 @@ class Operation(NamedTuple):
     writes: tuple[Symbol, ...] = ()
     overwritable: Sequence[int] = ()
     line: str = ""
+    expected: Any = None
 
     @property
     def symbols(self) -> list[Symbol]:
@@ -100,7 +117,7 @@ class Capture:
         state: By their ids, the proxies of the arrays that outlive the pass, such as weights and their gradients.
         constants: By their content, the other arrays that operations read, each with its first line of use.
         fault: The user's line and the reason, if no replay would be right. Else empty.
-        kernels: Stand for the compiled ones, if there are any.
+        kernels: Functions that run a compiled kernel and list its call; None without compiled kernels.
     """
 
     def __init__(self) -> None:
@@ -110,6 +127,7 @@ class Capture:
         self.constants: dict[Any, tuple[np.ndarray, str]] = {}
         self.fault = ""
         self._errors = np.geterr()
+        self._raised_at = ""
         self.kernels = None
         if (kernels := native.kernel_path().kernels) is not None:
             self.kernels = SimpleNamespace(**{name: partial(self._kernel, name) for name in vars(kernels)})
@@ -120,8 +138,14 @@ class Capture:
         token = CAPTURE.set(self)
         try:
             yield
+        except Exception as error:
+            if self.fault:  # which has probably caused it
+                raise UsageError(f"{self.fault}; omit graphs") from error
+            raise
         finally:
             CAPTURE.reset(token)
+        if self._raised_at:
+            self.spoil("an exception from here is caught, which is a branch on the numbers", self._raised_at)
         for key, (array, line) in self.constants.items():
             if _fingerprint(array) != key:
                 self.spoil(CHANGED, line)
@@ -195,13 +219,16 @@ class Capture:
             return y
         operation = self._operation(function, arguments, options)
         if not writes:
-            return self._listed(y, operation._replace(line=users_line() if checked else ""), leaves)
+            return self._listed(
+                y, operation._replace(line=users_line() if checked else "", expected=outline_of(y)), leaves
+            )
         symbols = tuple(x.symbol.base for x in writes)  # the function may be given other views of them
         self.operations.append(operation._replace(kind="write", writes=symbols, overwritable=overwritable))
         return None if y is None else writes[0] if len(writes) == 1 else tuple(writes)
 
     def effect(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Call a function that may do anything. Return its nested results as proxies."""
+        arguments = mapped(self._constant, arguments)  # so that a write into one spoils the capture
         operation = self._operation(function, arguments, {})
         return self._listed_effect(self._run(function, arguments, {}), operation)
 
@@ -215,6 +242,9 @@ class Capture:
         token = CAPTURE.set(None)
         try:
             return function(*mapped(real, arguments), **mapped(real, options))
+        except (ArithmeticError, LookupError, RuntimeError, ValueError):
+            self._raised_at = users_line()
+            raise
         finally:
             CAPTURE.reset(token)
 
@@ -247,8 +277,11 @@ class Capture:
         """Return what the record keeps for an argument: of equal arrays the first, since loops build many such."""
         if not isinstance(x, np.ndarray) or isinstance(x, Proxy):
             return x
-        first, line = self.constants.setdefault(key := _fingerprint(x), (x, users_line()))
-        if first is not x and _fingerprint(first) != key:
+        kept = x.copy() if x.nbytes <= COPIED_BYTES and x.flags.c_contiguous else x
+        if kept is not x:
+            kept.flags.writeable = x.flags.writeable
+        first, line = self.constants.setdefault(key := _fingerprint(kept), (kept, users_line()))
+        if first is not kept and _fingerprint(first) != key:
             self.spoil(CHANGED, line)
         return first
 
@@ -271,12 +304,12 @@ class Capture:
     def _listed_effect(self, y: Any, operation: Operation) -> Any:
         for symbol in operation.symbols:
             symbol.base.is_private = False
-        return self._unpacked(y, operation._replace(kind="effect"))
+        return self._unpacked(y, operation._replace(kind="effect", line=users_line(), expected=outline_of(y)))
 
     def _unpacked(self, y: Any, operation: Operation) -> Any:
         """List an operation, and one for each part of its nested result `y`. Return the same with proxies."""
         proxy = self._proxy(y)
-        self.operations.append(operation._replace(result=proxy.symbol, line=users_line() if form_of(y) else ""))
+        self.operations.append(operation._replace(result=proxy.symbol))
         if not isinstance(y, tuple | list | dict):
             return None if y is None else proxy
         keys = list(y) if isinstance(y, dict) else range(len(y))

@@ -3,98 +3,140 @@
 import dis
 import inspect
 import operator
+import pickle
 import random
 import sys
+import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
+from io import IOBase
+from itertools import compress, count
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.notes import is_built_in
+from mpitrain.replay import CAPTURE
+from mpitrain.replay.proxy import Proxy
 from mpitrain.tape.refusals import is_users, refusal
+from mpitrain.tape.traced import Traced, flattened
 
-MOST_ITEMS = 256
-"""Of a longer list or dict only the length is watched, and of a larger array only that it is the same object."""
+MOST_ITEMS, SMALL_BYTES = 256, 4 << 10
+"""The contents of larger lists, dicts and arrays are watched only if a line of the pass names them."""
 
 DEPTH = 5
-"""How many references the watch follows from a layer or a loss."""
+"""How many references the watch follows from a layer, a loss or a name."""
 
-BOUND = ("values", "gradients", "running", "_Module__outline")
+BOUND = ("values", "gradients", "running")
+PASSES = ("forward", "backward", "prepare_backward", "backward_input", "backward_weights")
+PROGRESS = ("done", "step", "epoch")  # of a trainer and of its run
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 DRAWS = "this draws from a generator that a replay cannot follow, expected self.random in a module; or omit graphs"
 
-
-def is_ours(thing: Any) -> bool:
-    """Return whether a function, a class or an object's class is a part of mpitrain."""
-    return str(getattr(thing, "__module__", "")).partition(".")[0] == "mpitrain"
+Reader = Callable[[], Any]
 
 
 class Settings:
-    """The present attributes of some layers, and the variables that their code or a function names.
+    """What some `roots`, layers and functions with their names, can reach now. It is cheap to compare in every step.
 
-    They are cheap enough to compare in every step. What lies deeper is left to the comparison with a plain pass.
+    Attributes:
+        reached: All objects that it has found, by their ids.
     """
 
     def __init__(self, roots: list[tuple[str, Any]]):
         self._names: list[str] = []
-        self._readers: list[Callable[[], Any]] = []
-        self._seen: dict[int, Any] = {}
+        self._readers: list[Reader] = []
+        self._values: list[Any] = []
+        self._are_named = False
+        self.reached: dict[int, Any] = {id(root): root for _, root in roots}  # so that each keeps its name
         for name, root in roots:
+            del self.reached[id(root)]
             self._enter(name, root, DEPTH)
-        self._values = list(map(operator.call, self._readers))
+
+    def add(self, named: Iterable[tuple[str, Reader, int]]) -> None:
+        """Also watch what the lines of a pass have `named`: see `watching_lines`."""
+        self._are_named = True
+        layers = {key: one for key, one in self.reached.items() if isinstance(one, Layer | type | FunctionType)}
+        earlier, self.reached = self.reached, layers
+        for name, read, depth in named:
+            self._watch(name, read, 0 if inspect.isroutine(_read(read)) else depth)  # code has lines of its own
+        self.reached |= earlier
 
     def changed(self) -> str:
         """Return the name of a setting that has another value now; "" if there is none."""
-        if _are_equal(map(operator.call, self._readers), self._values):
-            return ""
-        rows = zip(self._names, self._readers, self._values, strict=True)
-        return next((name for name, read, value in rows if not _are_equal(map(operator.call, [read]), [value])), "")
-
-    def _watch(self, name: str, read: Callable[[], Any], depth: int = 0) -> None:
         try:
-            value = read()
-        except ValueError:  # a variable that has no value yet
-            return
+            found = list(map(operator.call, self._readers))
+        except (LookupError, AttributeError, ValueError):
+            found = list(map(_read, self._readers))
+        for at in compress(count(), map(operator.is_not, found, self._values)):
+            new, old = found[at], self._values[at]
+            if not (type(new) is type(old) and isinstance(new, int | float | str | bytes | np.generic) and new == old):
+                return self._names[at]
+        return ""
+
+    def _watch(self, name: str, read: Reader, depth: int = 0) -> None:
         self._names.append(name)
         self._readers.append(read)
-        if depth and not isinstance(value, Layer):  # which is a root
+        self._values.append(value := _read(read))
+        if depth:
             self._enter(name, value, depth - 1)
 
     def _enter(self, name: str, thing: Any, depth: int) -> None:
         """Watch what a `thing` holds."""
-        if id(thing) in self._seen:
+        if id(thing) in self.reached or isinstance(thing, Proxy):
             return
-        self._seen[id(thing)] = thing
+        self.reached[id(thing)] = thing
         if isinstance(thing, np.ndarray):
-            if thing.size <= MOST_ITEMS and thing.flags.owndata:  # a view may be one of the weights
+            self.reached[id(thing.base)] = thing.base
+            if thing.nbytes <= SMALL_BYTES:
                 self._watch(name, thing.tobytes)
-        elif isinstance(thing, np.random.Generator):
-            self._watch(name, lambda: repr(thing.bit_generator.state))
+            elif self._are_named and thing.flags.writeable:
+                self._watch(name, lambda: zlib.crc32(thing.tobytes("A")))
+        elif isinstance(thing, GENERATORS) and not isinstance(thing, random.SystemRandom):
+            self._watch(name, partial(pickle.dumps, thing))
+        elif isinstance(thing, set):
+            self._watch(name, partial(operator.eq, thing, set(thing)))
         elif isinstance(thing, list | tuple | dict | deque):
             self._enter_items(name, thing, depth)
         elif isinstance(thing, partial):
             self._enter(name, (thing.func, *thing.args, thing.keywords), depth + 1)
         elif isinstance(thing, MethodType):
             self._enter(name, (thing.__func__, thing.__self__), depth + 1)
+        elif isinstance(thing, property | staticmethod | classmethod):
+            self._enter(name, thing.fget if isinstance(thing, property) else thing.__func__, depth)
         elif isinstance(thing, FunctionType):
             self._enter_code(inspect.unwrap(thing), depth)
         elif isinstance(thing, Layer) or _has_settings(thing):
-            for key in [key for key in vars(thing) if key not in BOUND and (key[:2] != "__" or key == "__call__")]:
-                is_internal = key[0] == "_" and (is_ours(thing) or key.startswith(("_Module__", "_conditions")))
-                self._watch(f"{name}.{key}", partial(vars(thing).get, key), 0 if is_internal else depth)
-            self._watch(f"the attributes of {name}", vars(thing).__len__)
-            for kind in type(thing).__mro__:
-                self._enter(kind.__name__, kind, depth)
+            self._enter_attributes(name, thing, depth)
+        elif isinstance(thing, type) and issubclass(thing, Layer):  # a program may patch one of ours
+            for method in PASSES:
+                self._watch(f"{name}.{method}", partial(vars(thing).get, method))
+        elif self._are_named and is_built_in(thing):
+            for key in PROGRESS:
+                self._watch(f"{name}.{key}", _attribute(thing, key))
+
+    def _enter_attributes(self, name: str, thing: Any, depth: int) -> None:
+        own, is_layer = vars(thing), isinstance(thing, Layer)
+        for key in [key for key in own if key == "__call__" or not key.startswith(("__", "_Module__outline"))]:
+            is_internal = key[:1] == "_" and (is_built_in(thing) or key.startswith(("_Module__", "_conditions")))
+            is_bound = is_layer and key in BOUND  # the record reads their numbers anew
+            if not is_bound or (key == "values" and own[key]):
+                self._watch(f"{name}.{key}", partial(own.get, key), 0 if is_internal or is_bound else depth)
+        if is_layer and isinstance(own.get("values"), dict):
+            self._enter_items(f"{name}.values", own["values"], 0)
+        self._watch(f"the set of attributes of {name}", own.__len__)
+        for kind in type(thing).__mro__:
+            self._enter(kind.__name__, kind, depth)
 
     def _enter_items(self, name: str, items: Any, depth: int) -> None:
         self._watch(name, items.__len__)
-        if len(items) <= MOST_ITEMS:
+        if len(items) <= MOST_ITEMS or self._are_named:
+            take = items.get if isinstance(items, dict) else items.__getitem__
             for key in list(items) if isinstance(items, dict) else range(len(items)):
-                take = items.get if isinstance(items, dict) else items.__getitem__
                 self._watch(f"{name}[{key!r}]", partial(take, key), depth)
 
     def _enter_code(self, function: Any, depth: int) -> None:
@@ -104,13 +146,23 @@ class Settings:
             self._watch(name, partial(getattr, cell, "cell_contents"), depth)
         for name in _globals_of(function.__code__):
             self._watch(name, partial(function.__globals__.get, name), depth)
+        for defaults in filter(None, (function.__defaults__, function.__kwdefaults__)):
+            self._enter(f"the defaults of {function.__name__}", defaults, depth)
+
+
+def _read(read: Reader) -> Any:
+    try:
+        return read()
+    except (LookupError, AttributeError, ValueError):  # an item, an attribute or a variable that is not there
+        return ...
 
 
 def _has_settings(thing: Any) -> bool:
     """Return whether an object, a class or a function belongs to the program, or is a namespace that it has filled."""
     if type(thing).__name__ in ("SimpleNamespace", "Namespace"):
         return True
-    package = str(getattr(thing, "__module__", "builtins")).partition(".")[0]
+    package = str(inspect.getattr_static(thing, "__module__", "builtins"))
+    package = (str(thing.__module__) if isinstance(thing, FunctionType | type) else package).partition(".")[0]
     is_library = package in sys.stdlib_module_names or package in ("mpitrain", "numpy", "scipy", "torch")
     return not is_library and not isinstance(thing, ModuleType) and hasattr(thing, "__dict__")
 
@@ -121,18 +173,13 @@ def _globals_of(code: CodeType) -> list[str]:
     return sorted({*own, *inner})
 
 
-def _are_equal(found: Iterator[Any], expected: list[Any]) -> bool:
-    try:
-        return list(found) == expected  # which takes an object for equal to itself, also an array or NaN
-    except (ValueError, LookupError, TypeError, RuntimeError):  # two arrays, or an item that is gone
-        return False
-
-
 @contextmanager
-def refusing(is_world: Callable[[Any], bool]) -> Iterator[None]:
-    """Raise `UsageError` at a line of the user's that uses a lasting or unseeded generator, or a method of a world.
+def watching_lines(named: dict[Any, tuple[str, Reader, int]], is_world: Callable[[Any], bool]) -> Iterator[None]:
+    """Look at the dotted names on each line of the user's that runs. Add to `named` those that a record would keep.
 
-    It goes by the names on the line. The generators' states would also show the draws of a thread that reads data.
+    Raises:
+        UsageError: A line uses a lasting or unseeded generator, or a method of a world. The generators' states could
+            not show that, since a thread that reads data may draw, too.
     """
 
     def on_call(frame: FrameType, event: str, argument: Any) -> Any:
@@ -141,15 +188,8 @@ def refusing(is_world: Callable[[Any], bool]) -> Iterator[None]:
         return on_line if is_users(frame) else None
 
     def on_line(frame: FrameType, event: str, argument: Any) -> Any:
-        for first, *attributes in _names_by_line(frame.f_code).get(frame.f_lineno, ()) if event == "line" else ():
-            found = [frame.f_locals.get(first, frame.f_globals.get(first))]
-            for name in attributes:
-                found.append(inspect.getattr_static(found[-1], name, None))
-                if is_world(found[-2]) and callable(found[-1]):
-                    raise refusal(f"graphs: this calls {name} of a world, expected no exchange in a pass; omit graphs")
-            is_local = first in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars)  # it may be seeded here
-            if any(map(_draws, found[is_local:])):
-                raise refusal(f"graphs: {DRAWS}")
+        for names in _names_by_line(frame.f_code).get(frame.f_lineno, ()) if event == "line" else ():
+            _follow(frame, names, named, is_world)
         return on_line
 
     earlier = sys.gettrace()
@@ -158,6 +198,43 @@ def refusing(is_world: Callable[[Any], bool]) -> Iterator[None]:
         yield
     finally:
         sys.settrace(earlier)
+
+
+def _follow(frame: FrameType, names: list[str], named: dict[Any, Any], is_world: Callable[[Any], bool]) -> None:
+    """Do the work of `watching_lines` for one dotted name in a `frame`."""
+    owner = None
+    for at, name in enumerate(names):
+        read = _attribute(owner, name) if at else partial(frame.f_globals.get, name)
+        is_local = not at and name in frame.f_locals
+        found = frame.f_locals[name] if is_local else _read(read)
+        if is_world(owner) and callable(found):
+            raise refusal(f"graphs: this calls {name} of a world, expected no exchange in a pass; omit graphs")
+        is_outer = is_local and name in frame.f_code.co_freevars
+        if _draws(found) and (not is_local or is_outer):  # else it may be seeded here
+            raise refusal(f"graphs: {DRAWS}")
+        if isinstance(found, Iterator) and not isinstance(found, IOBase) and (not is_local or is_outer):
+            raise refusal(f"graphs: {name} is an iterator, which no replay advances: expected a sequence")
+        if isinstance(found, Proxy | Traced) or (isinstance(owner, Layer) and name in BOUND[:2]):
+            break
+        is_last = at == len(names) - 1 or isinstance(found, np.ndarray | list | tuple | dict | set | deque)
+        if not is_local and CAPTURE.get() is not None:
+            key = id(owner if at else frame.f_globals), name, is_last
+            named[key] = ".".join(names[: at + 1]), read, DEPTH * is_last
+        elif is_outer and is_last and not any(isinstance(x, Proxy | Traced) for x in flattened(found)[0]):
+            named[id(found)] = name, partial(operator.getitem, (found,), 0), DEPTH
+        if is_last:
+            break
+        owner = found
+
+
+def _attribute(owner: Any, name: str) -> Reader:
+    """Return a function that reads an attribute without running code of the user's. That has lines of its own."""
+    declared = inspect.getattr_static(type(owner), name, None)
+    is_ours = isinstance(declared, property) and name in PROGRESS and is_built_in(owner)
+    if is_ours or inspect.ismemberdescriptor(declared):
+        return partial(getattr, owner, name)
+    own = getattr(owner, "__dict__", {})
+    return partial(own.get, name, inspect.getattr_static(owner, name, None))
 
 
 def _draws(thing: Any) -> bool:

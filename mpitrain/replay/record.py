@@ -18,17 +18,17 @@ import numpy as np
 
 from mpitrain.errors import UsageError
 from mpitrain.memory import ALIGNMENT, SMALLEST, Loan, Pool, PoolLoan, Segment
-from mpitrain.replay.capture import Capture, Operation, Symbol, form_of
+from mpitrain.replay.capture import Capture, Operation, Symbol, outline_of
 from mpitrain.replay.optimise import last_uses, optimised, peak_bytes
 
 SHARED_BYTES = 1 << 20
-"""Of the arena that small records share. To borrow one would take a tenth of their time."""
+"""The size of the arena that small records share. To borrow one would take a tenth of their time."""
 
 MOST_MEMORY = 1.1
 """The most that a replay may need, as a multiple of a plain pass. Above it, large arrays stay out of the arena."""
 
 ADDRESSES = 4
-"""Of borrowed arenas, for which a record keeps its views."""
+"""The number of borrowed arenas for which a record keeps its views."""
 
 
 class Offsets(Segment):
@@ -136,26 +136,28 @@ def _function_of(operation: Operation) -> Callable[..., Any]:
     if function is np.maximum or function is np.minimum:  # NumPy deprecates their `out` by position
         return lambda a, b, out: function(a, b, out=out)
     bound = partial(function, **operation.options) if operation.options else function
-    if operation.line and result is not None and result.form:
-        return partial(_checked, bound, result.form, operation.line)
-    return bound
+    return partial(_checked, bound, operation.expected, operation.line) if operation.line else bound
 
 
-def _checked(function: Callable[..., Any], form: Any, line: str, *arguments: Any) -> Any:
-    """Call a function. Raise `UsageError` unless its result has the `form` on which the later calls rely."""
+def _checked(function: Callable[..., Any], expected: Any, line: str, *arguments: Any) -> Any:
+    """Call a function. Raise `UsageError` unless its result has the `expected` outline, on which later calls rely."""
     y = function(*arguments)
-    if (found := form_of(y)) != form and _described(found) != _described(form):
+    if y is not expected and (found := outline_of(y)) != expected and _described(found) != _described(expected):
         raise UsageError(
-            f"{line}: graphs: a result is {_described(found)}, expected {_described(form)}, as in the pass that was "
-            f"recorded; keep the shapes independent of the numbers, or omit graphs"
+            f"{line}: graphs: a result is {_described(found)}, expected {_described(expected)}, as in the pass that "
+            f"was recorded; return contiguous arrays of one shape, and zeros in the place of None, or omit graphs"
         )
     return y
 
 
-def _described(form: Any) -> str:
-    """Return a form in words, without the strides that do not matter."""
-    if form is None:
-        return "no array"
-    shape, dtype, strides = form
+def _described(outline: Any) -> str:
+    """Return an outline in words, without the strides that do not matter."""
+    if isinstance(outline, list):
+        return f"({', '.join(map(_described, outline))})"
+    if isinstance(outline, dict):
+        return str({key: _described(part) for key, part in outline.items()})
+    if not isinstance(outline, tuple):
+        return str(outline)
+    shape, dtype, strides = outline
     steps = tuple(stride for side, stride in zip(shape, strides, strict=True) if side > 1 and all(shape))
     return f"{dtype} of shape {shape} with strides {steps}"

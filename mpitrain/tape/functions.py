@@ -14,7 +14,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.indices import Site, checked_indices
-from mpitrain.replay import one_call, with_effects
+from mpitrain.replay import CAPTURE, one_call, with_effects
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract
@@ -208,7 +208,10 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         given, named = mapped(partial(_lent, is_kept=bool(tapes)), (arguments, options))
         token = OPEN.set(())
         try:
-            returned = with_effects(_call_with, function, given, named)
+            if CAPTURE.get() is None or not any(isinstance(x, Operand) for x in arguments):
+                returned = function(*given, **named)
+            else:
+                returned = with_effects(_call_with, function, given, named)
         finally:
             OPEN.reset(token)
         if not (isinstance(returned, tuple) and len(returned) == 2 and callable(returned[1])):
@@ -230,7 +233,15 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _call_with(function: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    return function(*arguments, **options)
+    """Call the function of a `custom_gradient`. Its results get one layout, on which a replay can rely."""
+    returned = function(*arguments, **options)
+    if not (isinstance(returned, tuple) and len(returned) == 2 and callable(returned[1])):
+        return returned
+    return mapped(_contiguous, returned[0]), lambda dy: mapped(_contiguous, returned[1](dy))
+
+
+def _contiguous(x: Any) -> Any:
+    return x.copy() if isinstance(x, np.ndarray) and not x.flags.c_contiguous else x
 
 
 def _pull_of_totals(tape: Tape, pull: Callable[..., Any], gradients: list[Array]) -> Any:

@@ -5,7 +5,7 @@ import random
 import re
 import tracemalloc
 from functools import partial
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +13,7 @@ from every_layer import IDS, LAYERS
 
 import mpitrain
 from mpitrain import UsageError, grad, memory, nn, optim, parallel, virtual
+from mpitrain.callbacks import Callback
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NUMBERS, Task, mlp
 from mpitrain.training.trainer import replay
@@ -177,10 +178,17 @@ def test_large_products_choose_their_kernel_in_each_replay(precision):
 
 
 def overwritten(self, x):
-    scratch = np.ones(4, np.float32)
+    scratch = np.ones((9999, 1, 4), np.float32)
     x = x + scratch
     scratch *= 2
-    return x
+    return x[0]
+
+
+def retried(self, x):
+    try:
+        return x @ np.linalg.cholesky(-x.T @ x)
+    except np.linalg.LinAlgError:
+        return x
 
 
 REFUSED = [
@@ -197,6 +205,7 @@ REFUSED = [
     (lambda self, x: x + np.random.default_rng().normal(size=4), "this draws from a generator"),
     (lambda self, x: x + self.random.shared().normal(), "a replay cannot follow random.shared"),
     (lambda self, x: x + self.world.allreduce(np.ones(4)), "this calls allreduce of a world"),
+    (retried, "an exception from here is caught"),
     (overwritten, "a plain array is changed after this use"),
 ]
 
@@ -204,7 +213,7 @@ REFUSED = [
 @pytest.mark.parametrize(("code", "words"), REFUSED, ids=range(len(REFUSED)))
 def test_code_that_no_replay_could_follow_is_refused_with_its_line(code, words):
     trainer = trainer_of(Around(code, generator=GENERATOR, world=SoloWorld()), NUMBERS)
-    line = code.__code__.co_firstlineno + 2 * (code is overwritten)
+    line = code.__code__.co_firstlineno + 2 * (code in (overwritten, retried))
     with pytest.raises(UsageError, match=rf"^{re.escape(__file__)}:{line}: graphs: {words}.*omit graphs$"):
         outcome(trainer, 2)
 
@@ -215,11 +224,58 @@ def test_a_pass_with_side_effects_is_refused(code):
         outcome(trainer_of(Around(lambda self, x: code(self, x) or x, seen=[]), NUMBERS), 2)
 
 
+def test_a_warm_up_that_reads_the_trainers_step_is_never_stale(caplog):
+    def trained(graphs):
+        box = []
+        box.append(trainer_of(Around(lambda self, x: x * (box[0].done // 5 + 1 if box else 1)), graphs=graphs))
+        return outcome(box[0], 18)
+
+    assert trained(True) == trained(False)
+    assert len(caplog.messages) == 1 and "box[0].done" in caplog.text
+
+
+def test_a_layer_of_the_users_may_seed_a_generator_by_its_call():
+    class Noisy(nn.Identity):
+        def forward(self, x, call):
+            return x + np.random.default_rng([call.seed, call.step]).random(x.shape, np.float32), None
+
+    assert_same_bits(lambda: nn.Sequential(nn.Linear(4, 3), Noisy()), steps=6)
+
+
 def test_a_generator_that_the_pass_seeds_is_a_constant():
     assert_same_bits(lambda: Around(lambda self, x: x + np.random.default_rng(3).normal(size=4)), steps=6)
 
 
+def test_a_loop_may_change_its_constants_and_index_rows_by_data():
+    def code(self, x):
+        time = np.zeros((len(x), 1), np.float32)
+        for _ in range(3):
+            x = x + self.message(x[x.argsort(axis=0).ravel()])[: len(x)] / 9 + time
+            time += 0.5
+        return x
+
+    assert_same_bits(lambda: Around(code, message=nn.Linear(4, 4)), steps=6)
+
+
+def test_a_custom_gradient_may_change_its_strides_but_not_between_none_and_an_array():
+    @nn.custom_gradient
+    def mirrored(x):
+        return x[:, ::-1] if x[0, 0] > 0 else x, lambda dy: dy
+
+    @nn.custom_gradient
+    def hinge(x):
+        return x, lambda dy: dy if x.max() > 50 else None
+
+    assert_same_bits(lambda: Around(lambda self, x: mirrored(x)), steps=12)
+    trainer = trainer_of(Around(lambda self, x: x + hinge(x)), NUMBERS)
+    with pytest.raises(UsageError, match=r"a result is float32 of shape .*, expected None"):
+        outcome(trainer, 6, lambda one: one.done == 5 and one.model.first.values["bias"].fill(99))
+
+
+CONFIG = ModuleType("config")
 CHANGES = {
+    "CONFIG.beta": lambda model: setattr(CONFIG, "beta", 2),
+    "CONFIG.table": lambda model: CONFIG.table.fill(2),
     "Around.factor": lambda model: setattr(model, "factor", 2.0),
     "Around.weights": lambda model: model.weights.fill(2),
     "Around.config.betas[0]": lambda model: model.config.betas.reverse(),
@@ -229,21 +285,33 @@ CHANGES = {
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_changed_attribute_ends_the_replays_before_a_stale_step(name, caplog):
+    def code(self, x):
+        return x * self.factor * self.weights / self.config.betas[0] + CONFIG.beta * CONFIG.table.mean()
+
     def trained(graphs):
         settings = {"factor": 1.0, "weights": np.ones(4), "config": SimpleNamespace(betas=[1, 2])}
-        model = Around(lambda self, x: x * self.factor * self.weights / self.config.betas[0], **settings)
+        vars(CONFIG).update(beta=1, table=np.linspace(0, 1, 9999))
+        model = Around(code, **settings)
         return outcome(trainer_of(model, NUMBERS, graphs=graphs), 7, lambda one: one.done == 5 and CHANGES[name](model))
 
     assert trained(True) == trained(False)
     assert caplog.messages == [f"graphs: {name} has changed, so from step 6 on the passes are not replayed"]
 
 
-@pytest.mark.parametrize(("every", "steps", "found"), [(4, 12, 7), (200, 10, 10)])
-def test_a_change_that_no_attribute_shows_is_found_by_a_plain_pass(every, steps, found, caplog, monkeypatch):
+@pytest.mark.thorough(except_for=["99"])
+@pytest.mark.parametrize(("every", "steps", "found"), [(4, 12, 7), (200, 10, 10), (200, 99, 11)])
+def test_a_change_that_no_attribute_shows_is_found_by_a_plain_pass(every, steps, found, caplog, monkeypatch, tmp_path):
     monkeypatch.setattr(replay, "CHECK_EVERY", every)
-    table = np.ones(1000)
-    trainer = trainer_of(Around(lambda self, x: x * table.mean()), NUMBERS, steps=steps)
-    outcome(trainer, steps, lambda one: one.done == 5 and table.fill(2))
+    (file := tmp_path / "factor").write_text("1")
+
+    class Editing(Callback):
+        def after_step(self, run, done):
+            file.write_text(str(1 + (done.step >= 5)))
+            if done.step == 11:
+                run.stop()
+
+    trainer = trainer_of(Around(lambda self, x: x * int(file.read_text())), NUMBERS, steps=steps)
+    mpitrain.fit(trainer, tmp_path / "run", callbacks=[Editing()], progress="none")
     (warning,) = caplog.records
     assert warning.levelno == logging.WARNING and f"in step {found} on rank 0 the replay differs" in warning.message
     assert not trainer.passes.replay.is_on
@@ -271,6 +339,28 @@ def test_unasked_only_built_in_passes_are_replayed_and_they_follow_changes(caplo
     before = layer.calls
     outcome(trainer, 16)
     assert layer.calls - before == 16 and not trainer.passes.replay.replayed
+
+
+def test_unasked_a_patched_class_is_called_in_every_step(monkeypatch):
+    calls, forward = [], nn.ReLU.forward
+    trainer = trainer_of(mlp(4, 3, (5,)), NUMBERS, Rows(count=32), graphs=None)
+    outcome(trainer, 11)
+    monkeypatch.setattr(nn.ReLU, "forward", lambda *given: calls.append(1) or forward(*given))
+    outcome(trainer, 14)
+    assert len(calls) == 14 and trainer.passes.replay.replayed == 1
+
+
+def test_a_layer_may_have_no_name_as_in_the_rollout_of_a_forecast():
+    class Unnamed(nn.Module):
+        static = True
+
+        def __init__(self):
+            setattr(self, "", nn.Linear(4, 3))
+
+        def __call__(self, x):
+            return getattr(self, "")(x)
+
+    assert_same_bits(Unnamed, steps=6)
 
 
 @pytest.mark.thorough

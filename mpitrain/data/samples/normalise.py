@@ -30,6 +30,9 @@ HUGE = 10_000
 """Deviations from the mean. Of n numbers none is more than sqrt(n) away, so the measured floats stay below."""
 
 
+KEPT_FACTORS = 1 << 13
+"""The longest row of factors that is kept. For a small batch, to compute them takes longer than to apply them."""
+
 SHORT_ROW = 64
 """Channels, below which a row is too short for NumPy's loops."""
 
@@ -51,7 +54,8 @@ class Statistics(NamedTuple):
         """
         mean, deviation = self
         repeats = rows.shape[-2] if 1 < len(mean) < SHORT_ROW and rows.ndim > 1 else 1
-        factors = _factors((mean.tobytes(), mean.dtype), (deviation.tobytes(), deviation.dtype), repeats)
+        compute = _factors if repeats * len(mean) <= KEPT_FACTORS else _factors.__wrapped__
+        factors = compute((mean.tobytes(), mean.dtype), (deviation.tobytes(), deviation.dtype), repeats)
         normalised = self._scaled(rows, factors)
         if factors.may_be_constant:
             warn_of_constants(self, normalised)
@@ -94,7 +98,7 @@ class Factors(NamedTuple):
 
 @lru_cache(8)
 def _factors(means: tuple[bytes, Any], deviations: tuple[bytes, Any], repeats: int) -> Factors:
-    """Return the factors of some statistics, given as bytes and their type: for a small batch they take longest."""
+    """Return the factors of some statistics, given as bytes and their type, each so many times."""
     mean, deviation = np.frombuffer(*means), np.frombuffer(*deviations)
     with np.errstate(over="ignore", divide="ignore"):
         shift, scale = (np.tile(one, repeats).astype(np.float32) for one in (mean, 1 / deviation))

@@ -20,7 +20,8 @@ from mpitrain.nn.modules.exchanges import ALONE, Exchanges
 from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
-from mpitrain.replay import one_call
+from mpitrain.nn.notes import is_built_in
+from mpitrain.replay import CAPTURE, one_call
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import fitted, record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
@@ -197,6 +198,8 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
         if numbers is None and drops and recording.conditions.warns:
             warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_GRAPHS}", stacklevel=1)
         call = call._replace(samples=_samples_of_rows(call.samples, shape[0], None) if numbers is None else numbers)
+    elif CAPTURE.get() is not None and not drops and is_built_in(layer) and not layer.children():
+        pass  # it never reads its samples, whose order may depend on the numbers of an index
     elif call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
         order = None if recording.orders is None else recording.orders.of(shape[0])
         if drops and order is None and recording.orders is not None and recording.conditions.warns:

@@ -25,7 +25,7 @@ SCHEDULE_WORTH_A_HINT = 1.05
 """How many times as fast the steps must promise to be, for the summary to name an option."""
 
 BEST_SCHEDULE = "zero_bubble"
-"""Of those that cut the model in the same way. It keeps no more microbatches than 1F1B."""
+"""The fastest schedule of those that cut the model in the same way. It keeps no more microbatches than 1F1B."""
 
 
 def about_speed(trainer: BaseTrainer, step_seconds: Sequence[float]) -> dict[str, Any]:

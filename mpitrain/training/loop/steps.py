@@ -240,7 +240,11 @@ class TrainingLoop(Run):
         self._checks.check_at_start()
         self._life.start()
         try:
-            if not self._steps_until_asked():
+            has_ended = self._steps_until_asked()
+            if self.trainer.passes.replay is not None and self.step < self.trainer.batches.last:
+                with self.trainer._products:
+                    self.trainer.passes.replay.check_last()
+            if not has_ended:
                 self._leave()
                 return False
             self._evaluate_at_the_end()

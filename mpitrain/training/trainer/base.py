@@ -275,6 +275,8 @@ class BaseTrainer(ABC):
         """
         for learner in self._learners.values():
             learner.batches.close()
+        if self.passes.replay is not None:
+            self.passes.replay.forget()
         self.resources.close()
 
     def __enter__(self) -> Self:

@@ -10,7 +10,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -22,11 +22,13 @@ from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
+from mpitrain.nn.notes import is_built_in
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.replay import with_effects
 from mpitrain.replay.capture import Capture
-from mpitrain.replay.guards import Settings, is_ours, refusing
+from mpitrain.replay.guards import Settings, watching_lines
 from mpitrain.replay.record import SHARED_BYTES, Record
+from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
@@ -43,10 +45,28 @@ PLAIN_FIRST = 8
 """Plain passes of a shape before it is recorded unasked. A capture takes about as long as these."""
 
 MOST_FLOPS = 2e8
-"""Of a microbatch's forward, for each layer. Above it, Python's share of the time is too small to replay unasked."""
+"""The most operations in a microbatch's forward, for each layer, up to which Python's time is worth a replay."""
 
 SPARE_BYTES = 1 << 20
-"""What the constants of further records may take beside a twentieth of the memory of a pass."""
+"""What the constants of all records may take beside a twentieth of the memory of a pass."""
+
+
+MOST_RENEWALS = 5
+"""How often in a row the records may be dropped for a changed setting before any has been replayed."""
+
+STALE = (
+    "graphs: in step %d on rank %d the replay differs from a plain pass: something that the model or the loss reads "
+    "has changed, and up to %d steps have used its old value; the next are not replayed"
+)
+
+
+@dataclass
+class Kept:
+    """A `record`, the step in which it was last `used`, and that from which its next check is `due`."""
+
+    record: Record
+    used: int
+    due: int
 
 
 def allows_graphs(run: Description) -> bool:
@@ -115,19 +135,19 @@ class Replay:
 
     def __init__(self, replica: Replica, gradients: np.ndarray, rank: int, is_asked: bool):
         self._replica, self._gradients, self._rank, self._is_asked = replica, gradients, rank, is_asked
-        self.replayed = 0
+        self.replayed = self._renewals = 0
         self.is_on = True
         self._reports = Reports()
         self.forget()
 
     def forget(self) -> None:
         """Drop all records, and free their memory."""
-        self.records: dict[Any, Record] = {}
-        self._due: dict[Any, int] = {}  # the step from which each record is to be checked again
-        self._used: dict[Any, int] = {}  # the step in which it has last run
+        self.records: dict[Any, Kept] = {}
+        self._named: dict[Any, Any] = {}  # by the lines of the user's, in all captures
         self._seen = Counter[Any]()
         self._arena: np.ndarray | None = None
         self._settings: Settings | None = None
+        self._last: tuple[Any, ...] = ()  # the latest microbatch that had a record, and the arguments of its check
 
     def run(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
@@ -142,15 +162,30 @@ class Replay:
                 reports.forward_done = forward_done
             self._run_one(microbatch, step, scale, changed)
             if changed:
-                changed = ""
                 self.forget()
+                self._renewals += 1
+                if self.is_on and self._renewals >= MOST_RENEWALS:
+                    self._stop(f"{changed} keeps changing", step)
+                changed = ""
         del reports.microbatch  # with its batch
         reports.forward_done = None
         return reports.sums
 
     def check_soon(self) -> None:
         """Compare each record with a plain pass when it runs next."""
-        self._due = dict.fromkeys(self._due, 0)
+        for kept in self.records.values():
+            kept.due = 0
+
+    def check_last(self) -> None:
+        """Check the latest replay afterwards, since a run has ended early. This changes nothing of the training."""
+        if not self._last or self._settings is None or self._settings.changed():
+            return
+        replica = self._replica
+        (self._reports.microbatch, record, inputs, plain, step), self._last = self._last, ()
+        saved = self._gradients.copy(), replica.buffers.copy(), list(replica.terms.summands)
+        self._check(record, inputs, plain, step, "")
+        self._gradients[...], replica.buffers[...], replica.terms.summands = saved
+        del self._reports.microbatch
 
     def _run_one(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
         x, call, is_taped = microbatch.inputs(), microbatch.call, self._replica.objective.is_taped
@@ -165,17 +200,22 @@ class Replay:
             return self._pass(x, targets, call)
         forms = [(one.shape, one.dtype, one.strides) for one in arrays]
         kind = (microbatch.accumulate, call.sample_weight, is_taped and scale, *forms)
-        if (record := self.records.get(kind)) is None or (changed and not self._is_asked):
+        if (kept := self.records.get(kind)) is None or (changed and not self._is_asked):
             if changed or not self._is_worth_recording(kind, microbatch.samples, step):
                 return self._pass(x, targets, call)
             return self._capture(kind, step, x, targets, call)
         inputs = [*arrays, step, call.samples]
-        self._used[kind] = step
-        if changed or (step >= self._due[kind] and not microbatch.accumulate):
-            self._due[kind] = step + CHECK_EVERY
-            return self._check(partial(record.replay, inputs), partial(self._pass, x, targets, call), step, changed)
+        kept.used = step
+        if self._is_asked and not microbatch.accumulate:
+            self._last = microbatch, kept.record, inputs, partial(self._pass, x, targets, call), step
+        if changed or (step >= kept.due and not microbatch.accumulate):
+            kept.due = step + CHECK_EVERY
+            for report in self._check(kept.record, inputs, partial(self._pass, x, targets, call), step, changed):
+                report()
+            return None
         self.replayed += 1
-        return record.replay(inputs)
+        self._renewals = 0
+        return kept.record.replay(inputs)
 
     def _pass(self, x: Any, targets: Any, call: Call) -> None:
         """Run the forward, the loss and the backward of the present microbatch, in a capture or plainly."""
@@ -203,10 +243,10 @@ class Replay:
             if not self.is_on or self._replica.flops(0, back=False) * samples > MOST_FLOPS * len(layers):
                 return False
         if len(self.records) >= KEPT:
-            oldest = min(self._used, key=self._used.__getitem__)
-            if step - self._used[oldest] < CHECK_EVERY:
+            oldest = min(self.records, key=lambda one: self.records[one].used)
+            if step - self.records[oldest].used < CHECK_EVERY:
                 return False
-            del self.records[oldest], self._due[oldest], self._used[oldest]
+            del self.records[oldest]
         return True
 
     def _capture(self, kind: Any, step: int, x: Any, targets: Any, call: Call) -> None:
@@ -216,31 +256,40 @@ class Replay:
         capture, settings = Capture(), Settings(_roots_of(self._replica))
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
-        with (
-            self._reports.held() as reports,
-            capture.opened(),
-            refusing(_is_world) if self._is_asked else nullcontext(),
-        ):
+        named: dict[Any, Any] = {}
+        watching = watching_lines(named, _is_world) if self._is_asked else nullcontext()
+        with self._reports.held() as reports, capture.opened(), watching:
             self._pass(x, targets, call)
         if capture.fault:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
         elif changed := settings.changed():
-            self.refuse(f"graphs: each pass changes {changed}, which a replay would not do: expected no side effects")
-        elif self._has_memory_for(record := Record(capture, self._arena)):
-            self.records[kind], self._due[kind], self._used[kind] = record, step + 1, step
-            self._settings = settings
+            self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
         else:
-            self._seen[kind] = -CHECK_EVERY
+            self._named |= named
+            settings.add(self._named.values())
+            self._keep(kind, Record(capture, self._arena), settings, step)
         capture.close()
         for report in reports:
             report()
 
-    def _has_memory_for(self, new: Record) -> bool:
-        """Return whether the constants of one more record, such as masks that the code builds, are few enough."""
-        records = [*self.records.values(), new]
-        every = {key: nbytes for record in records for key, nbytes in record.constants.items()}
-        largest = max(sum(record.constants.values()) for record in records)
-        return sum(every.values()) - largest <= SPARE_BYTES + max(record.peak_bytes for record in records) / 20
+    def _keep(self, kind: Any, new: Record, settings: Settings, step: int) -> None:
+        """Keep a record, unless all together would keep too many constants that the code has built, such as masks."""
+        records = [*(one.record for one in self.records.values()), new]
+        built = {key: size for one in records for key, size in one.constants.items() if key not in settings.reached}
+        if sum(built.values()) <= SPARE_BYTES + max(one.peak_bytes for one in records) / 20:
+            self.records[kind], self._settings = Kept(new, used=step, due=step + 1), settings
+        elif self.records:
+            self._seen[kind] = -CHECK_EVERY
+        else:
+            size = format_size(sum(built.values()))
+            self._stop(f"a record would keep {size} of arrays that are better built once, in the model's type", step)
+
+    def _stop(self, reason: str, step: int) -> None:
+        """Stop replaying before any step was stale. If replays were asked for, say why."""
+        self.is_on = False
+        self.forget()
+        if self._is_asked and self._rank == 0:
+            logger.warning("graphs: %s, so from step %d on the passes are not replayed", reason, step + 1)
 
     def refuse(self, reason: str) -> None:
         """Stop replaying. If that was asked for, raise `UsageError` with the `reason` instead."""
@@ -249,23 +298,26 @@ class Replay:
         self.is_on = False
         self.forget()
 
-    def _check(self, replay: partial[None], plain: Callable[[], None], step: int, changed: str) -> None:
-        """Run a replay and undo it, and then the plain pass. If they differ, warn, and stop replaying."""
+    def _check(
+        self, record: Record, inputs: list[Any], plain: Callable[[], None], step: int, changed: str
+    ) -> list[partial[None]]:
+        """Run a replay and undo it, and then the plain pass, whose reports it returns. Stop if the two differ."""
         replica = self._replica
-        given = [*replay.args[0], self._reports.microbatch.batch().targets, replica.buffers]
-        saved = [(one, one.copy()) for one in given if isinstance(one, np.ndarray) and one.flags.writeable]
+        given = [*inputs, self._reports.microbatch.batch().targets, replica.buffers]
+        saved = [(one, one.copy()) for one in given if isinstance(one, np.ndarray) and _is_writeable(one)]
         summands = list(replica.terms.summands)
-        replayed, _ = self._outcome(replay)
+        replayed, _ = self._outcome(partial(record.replay, inputs))
         replica.terms.summands = summands
         while saved:
             np.copyto(*saved.pop())
         expected, reports = self._outcome(plain)
-        if replayed != expected:
+        if replayed != expected and (changed or not self.replayed):
+            self._stop(f"{changed or 'something that the pass reads'} has changed", step)
+        elif replayed != expected:
             self.is_on = False
             self.forget()
-            self._warn(step, changed)
-        for report in reports:
-            report()
+            logger.warning(STALE, step + 1, self._rank, min(CHECK_EVERY, self.replayed))
+        return reports
 
     def _outcome(self, work: Callable[[], None]) -> tuple[Any, list[partial[None]]]:
         """Run a pass. Return a fingerprint of all that it has computed, and the reports that it would have made."""
@@ -273,19 +325,6 @@ class Replay:
             work()
         checksums = [zlib.crc32(one.view(np.uint8).data) for one in (self._gradients, self._replica.buffers)]
         return (checksums, repr([one.args for one in reports]), repr(self._replica.terms.summands)), reports
-
-    def _warn(self, step: int, changed: str) -> None:
-        rank = self._rank
-        if changed and rank == 0:
-            logger.warning("graphs: %s has changed, so from step %d on the passes are not replayed", changed, step + 1)
-        elif not changed:
-            logger.warning(
-                "graphs: in step %d on rank %d the replay differs from a plain pass: something that the model or the "
-                "loss reads has changed, and up to %d steps have used its old value; the next are not replayed",
-                step + 1,
-                rank,
-                min(CHECK_EVERY, self.replayed),
-            )
 
 
 def layers_in(layer: Layer) -> Iterator[Layer]:
@@ -300,15 +339,20 @@ def layers_in(layer: Layer) -> Iterator[Layer]:
 def has_users_code(replica: Replica) -> bool:
     """Return whether a pass may call anything that is not a part of mpitrain."""
     layers = layers_in(replica.partition.stage.parts[0])
-    return not replica.objective.is_built_in or any(not is_ours(one) or has_own_method(one) for one in layers)
+    return not replica.objective.is_built_in or any(not is_built_in(one) or has_own_method(one) for one in layers)
 
 
 def _roots_of(replica: Replica) -> list[tuple[str, Any]]:
     """Return the layers and the functions on whose settings a record depends, each with a name."""
     layers = layers_in(replica.partition.stage.parts[0])
-    loss = vars(replica.objective.function).items() if replica.objective.is_taped else ()
+    function = replica.objective.function
+    loss = vars(function).items() if replica.objective.is_taped else [("function", function)]
     return [*((one.path or type(one).__name__, one) for one in layers), *((f"the loss's {n}", one) for n, one in loss)]
 
 
+def _is_writeable(array: np.ndarray) -> bool:
+    return (array.flags.forc or 0 not in array.strides) and array.flags.writeable  # a broadcast one would warn
+
+
 def _is_world(thing: Any) -> bool:
-    return isinstance(thing, World) or type(thing).__module__.startswith(("mpi4py", "mpitrain.communicator"))
+    return isinstance(thing, World) or str(type(thing).__module__).startswith(("mpi4py", "mpitrain.communicator"))
