@@ -66,7 +66,7 @@ def check_rule(case, sides, dtype):
         assert bits(recorded(*others)) == bits(derivatives(*others))
 
 
-@pytest.mark.thorough(except_for=["einsum", "where"])
+@pytest.mark.thorough(except_for=["select"])
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_every_rule_replays_with_its_first_and_second_derivatives(case):
     check_rule(case, (3, 4, 5), np.float32)
@@ -80,6 +80,7 @@ def test_every_rule_replays_in_float64_and_on_arrays_of_the_pool(case):
     check_rule(case, LARGE, np.float32)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("side", [3, 200])
 def test_random_programs_with_views_and_writes_give_numpys_bits(side):
     def program(seed, *given):
