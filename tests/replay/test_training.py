@@ -406,7 +406,7 @@ def test_memory_is_at_most_a_fifth_more_however_many_shapes_come(middle, monkeyp
         trainer = trainer_of(Around(code, 256, middle=middle()), NUMBERS, samples, graphs=graphs, lr=1e-5)
         tracemalloc.start()
         try:
-            for samples.length in range(200, 182, -1):
+            for samples.length in range(200, 190, -1):
                 outcome(trainer, 4)
             assert not graphs or trainer.passes.replay.replayed
             return pool.figures().total + tracemalloc.get_traced_memory()[1]

@@ -35,7 +35,7 @@ from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 
-KEPT = 16
+KEPT = 8
 """Records at most. Usual are those of the first and of later microbatches, in an epoch's last step and in others."""
 
 CHECK_EVERY = 200
@@ -47,8 +47,8 @@ PLAIN_FIRST = 8
 MOST_FLOPS = 2e8
 """The most operations in a microbatch's forward, for each layer, up to which Python's time is worth a replay."""
 
-SPARE_BYTES = 1 << 20
-"""What the constants of all records may take beside a twentieth of the memory of a pass."""
+SPARE_BYTES = 1 << 19
+"""What the constants of all records may take beside a fiftieth of the memory of a pass."""
 
 
 MOST_RENEWALS = 5
@@ -276,7 +276,7 @@ class Replay:
         """Keep a record, unless all together would keep too many constants that the code has built, such as masks."""
         records = [*(one.record for one in self.records.values()), new]
         built = {key: size for one in records for key, size in one.constants.items() if key not in settings.reached}
-        if sum(built.values()) <= SPARE_BYTES + max(one.peak_bytes for one in records) / 20:
+        if sum(built.values()) <= SPARE_BYTES + max(one.peak_bytes for one in records) / 50:
             self.records[kind], self._settings = Kept(new, used=step, due=step + 1), settings
         elif self.records:
             self._seen[kind] = -CHECK_EVERY
