@@ -1,6 +1,7 @@
 """What a user's code reads beside its arrays, which a record would keep as it was: settings, and random numbers."""
 
 import dis
+import gc
 import inspect
 import operator
 import pickle
@@ -192,12 +193,15 @@ def watching_lines(named: dict[Any, tuple[str, Reader, int]], is_world: Callable
             _follow(frame, names, named, is_world)
         return on_line
 
-    earlier = sys.gettrace()
+    earlier, collects = sys.gettrace(), gc.isenabled()
+    gc.disable()  # its callbacks and finalisers would count as lines of the pass
     sys.settrace(on_call)
     try:
         yield
     finally:
         sys.settrace(earlier)
+        if collects:
+            gc.enable()
 
 
 def _follow(frame: FrameType, names: list[str], named: dict[Any, Any], is_world: Callable[[Any], bool]) -> None:

@@ -1,5 +1,6 @@
 """A training with replays has the bits of one without, or says why it cannot replay."""
 
+import gc
 import logging
 import random
 import re
@@ -240,6 +241,16 @@ def test_a_layer_of_the_users_may_seed_a_generator_by_its_call():
             return x + np.random.default_rng([call.seed, call.step]).random(x.shape, np.float32), None
 
     assert_same_bits(lambda: nn.Sequential(nn.Linear(4, 3), Noisy()), steps=6)
+
+
+def test_what_a_callback_of_the_collector_changes_is_no_setting():
+    phases = []
+    gc.callbacks.append(note := lambda phase, _: phases.append(phase))
+    try:
+        outcome(trainer := trainer_of(layers(), NUMBERS), 6, lambda _: gc.collect(0))
+    finally:
+        gc.callbacks.remove(note)
+    assert trainer.passes.replay.replayed == 2 and gc.isenabled()
 
 
 def test_a_generator_that_the_pass_seeds_is_a_constant():
