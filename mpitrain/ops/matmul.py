@@ -204,7 +204,7 @@ def _is_sparse(sample: Array) -> bool:
 
 
 def _sparse_or_dense(sample: Array, a: Array, b: Array, out: Array, accumulate: bool) -> None:
-    kernels: Any = kernel_path().kernels
+    kernels = compiled()
     if _is_sparse(sample):
         kernels.sparse_matmul(a[0], b[0], out[0], bool(accumulate))
     elif not accumulate and a.shape[1] <= FEW_ROWS and _has_few_rows(a[0], b[0]):
@@ -216,7 +216,7 @@ def _sparse_or_dense(sample: Array, a: Array, b: Array, out: Array, accumulate: 
 def _sparse_or_dense_linear(
     sample: Array, x: Array, weight: Array, out: Array, bias: Array | None, activation: str, slope: Array | None
 ) -> None:
-    kernels: Any = kernel_path().kernels
+    kernels = compiled()
     if not _is_sparse(sample):
         stacked_product(kernels, x, weight, out, bias, slope, activation_number(activation))
         return
