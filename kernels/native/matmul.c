@@ -26,11 +26,12 @@ enum {
 
 /* A block of b has PACKED_B elements, and a group of rows runs along CACHED_B of them at a time. The wider a block is,
    the fewer times a is packed. But processors with AVX-512 have a second-level cache of 1 MiB or more: there it is
-   faster to keep a whole block in it, and to read the rows of a where they are. */
+   faster to keep a whole block in it, and to read the rows of a where they are. For the rows of a microbatch, that
+   cache holds the prefetched next block most of the time, too: blocks have BRIEF_B elements then. */
 #if LANES == 16
-enum { PACKED_B = 128 << 10, CACHED_B = PACKED_B, PACKS_ROWS = false };
+enum { PACKED_B = 128 << 10, BRIEF_B = 72 << 10, CACHED_B = PACKED_B, PACKS_ROWS = false };
 #else
-enum { PACKED_B = 288 << 10, CACHED_B = SMALL_B, PACKS_ROWS = true };
+enum { PACKED_B = 288 << 10, BRIEF_B = PACKED_B, CACHED_B = SMALL_B, PACKS_ROWS = true };
 #endif
 
 /* Some axes of an array, counted through as one. */
@@ -367,7 +368,8 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->part_depth = divide_up(depth_blocks, parts) * p->block_depth;
     p->parts = divide_up(p->depth, p->part_depth);
 
-    Size widest = larger((few ? (Size)SMALL_B : PACKED_B) / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
+    Size packed = few ? (Size)SMALL_B : p->rows < 2 * FEW_ROWS ? BRIEF_B : PACKED_B;
+    Size widest = larger(packed / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
     Size across = divide_up(p->columns, widest), down = divide_up(p->rows, MOST_ROWS), threads = thread_count();
     Size wanted = threads == 1 ? 1 : smaller(4 * threads, (double)result * p->depth / LEAST_TASK);
     while (stacks * p->parts * across * down < wanted) {
