@@ -113,8 +113,10 @@ def hosts(by_title: Mapping[str, Sequence[Result]]) -> Column:
 
 
 def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> Column:
-    """Return the time of a call on each type."""
-    return Column(("type",), {(name,): f"{medians(jobs)[0]['median_us']:,.1f} us" for name, jobs in by_dtype.items()})
+    """Return the time of a call on each half type over that on float32."""
+    times = {name: medians(jobs)[0]["median_us"] for name, jobs in by_dtype.items()}
+    single = times.pop("float32")
+    return Column(("type",), {(name,): f"{time / single:.2f}" for name, time in times.items()})
 
 
 def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
@@ -152,12 +154,12 @@ def versus(by_model: Mapping[str, Sequence[Result]]) -> Column:
 
 
 def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> Column:
-    """Return the time of each compiled step, and NumPy's time over it."""
+    """Return the time of each step on NumPy over that of the compiled step."""
     (jobs,) = by_title.values()
     cells: Cells = {}
     for name in jobs[0]:
         found = [job[name] for job in jobs]
-        cells[name,] = f"{_milliseconds(found, 'compiled')}; {_median(found, 'ratio'):.2f}"
+        cells[name,] = f"{_median(found, 'ratio'):.2f}"
     return Column(("job",), cells)
 
 

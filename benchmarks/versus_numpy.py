@@ -33,7 +33,7 @@ JOBS = {
     "dlrm": Config(model="dlrm"),
     "drive": Config(model="drive"),
 }
-ROUNDS, TURN = 9, 2
+ROUNDS, TURN = 13, 2
 
 
 def step_on(path: str, trainer: Trainer) -> None:
@@ -50,8 +50,8 @@ def main(*, json: Path | None = None) -> None:
         limit_threads(1)
         for name, job in JOBS.items():
             config = lasting(job, 2 * (1 + ROUNDS) * (1 + TURN))
-            trainer = build(world, config, config.load())
-            ways = [partial(step_on, path, trainer) for path in ("auto", "numpy")]
+            # A trainer for each path, since a replay keeps the kernels with which it was recorded.
+            ways = [partial(step_on, path, build(world, config, config.load())) for path in ("auto", "numpy")]
             ours, numpy = np.median(take_turns(world, ways, ROUNDS, TURN, uncounted=1), axis=0).tolist()
             measured[name] = {"compiled": ours, "numpy": numpy, "ratio": numpy / ours}
             print(f"{name:40}{1e3 * ours:9.2f} ms, NumPy {1e3 * numpy:9.2f} ms, ratio {numpy / ours:.2f}")

@@ -26,6 +26,7 @@ import tempfile
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -45,7 +46,7 @@ from mpitrain.data import load
 from mpitrain.engines.cores import limit_threads
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
-from mpitrain.native import kernel_path
+from mpitrain.native import kernel_path, set_kernel_threads
 from mpitrain.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, in_torch
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
@@ -189,6 +190,13 @@ def peak_loop() -> tuple[Callable[[], object], float]:
     return lambda: loop(PEAK_TURNS), loop(PEAK_TURNS)
 
 
+def step_on_one_thread(trainer: Trainer, threads: int) -> None:
+    """Take a step with one thread in the kernels, and then give them all `threads` again."""
+    set_kernel_threads(1)
+    trainer.step()
+    set_kernel_threads(threads)
+
+
 def main(
     *,
     model: JobName = "mlp",
@@ -204,14 +212,14 @@ def main(
     Parameters
     ----------
     threads
-        Of each rank, on both sides.
+        Of each rank, on both sides. With several, our step on one thread is a further row.
     compile
         Add torch.compile as a further row; it does not count for the ratio.
     """
     warnings.filterwarnings("ignore", "Grad strides do not match")  # of a filter with one channel, channels last
     job = JOBS[model]
     rounds = math.ceil((steps or job.steps) / job.turn)
-    config = lasting(job.config, CHECKED_STEPS + 1 + (1 + rounds) * (1 + job.turn), algorithm=algorithm, engine=engine)
+    config = lasting(job.config, CHECKED_STEPS + 2 * (1 + rounds) * (1 + job.turn), algorithm=algorithm, engine=engine)
     with mpitrain.init(engine) as world:
         if len(os.sched_getaffinity(0)) < threads:
             raise SystemExit(f"--threads {threads}: this rank has fewer cores; start it with mpirun --bind-to none")
@@ -231,9 +239,12 @@ def main(
         theirs = {name: Twin(ours, config, variant) for name, variant in variants.items()}
         check(world, ours, theirs)
         flops = ours.flops / CHECKED_STEPS
-        sides = {"mpitrain": ours} | theirs
+        sides: dict[str, Callable[[], object]] = {"mpitrain": ours.step}
+        sides |= {name: twin.step for name, twin in theirs.items()}
+        if threads > 1:
+            sides["one thread"] = partial(step_on_one_thread, ours, threads)
         peak, peak_flops = peak_loop()
-        ways = [*(side.step for side in sides.values()), peak]
+        ways = [*sides.values(), peak]
         samples = take_turns(world, ways, rounds, job.turn, uncounted=int(job.turn > 1))
         if world.size > 1:
             distributed.destroy_process_group()
