@@ -100,7 +100,7 @@ def sections() -> dict[str, Section]:
     found["memory"] = on_two(f"{bench} memory --model {{}}", networks, tables.memory, ranks=1)
     if importlib.util.find_spec("torch") is not None:
         versus, models = "benchmarks/versus_torch.py --model {}", ("mlp", "cnn", "resnet20", "gpt", "gpt-small")
-        found["versus_torch"] = on_two(f"{versus} --compile", ("mlp-small", *models), tables.versus, ranks=1)
+        found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
         found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
         found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
     return found | (sections_of_hosts() if os.geteuid() == 0 else {})
