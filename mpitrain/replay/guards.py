@@ -4,16 +4,20 @@ import dis
 import gc
 import inspect
 import operator
+import os
 import pickle
 import random
 import sys
+import time
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from datetime import date, datetime
 from functools import lru_cache, partial
 from io import IOBase
 from itertools import compress, count
+from pathlib import Path
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -37,6 +41,11 @@ PASSES = ("forward", "backward", "prepare_backward", "backward_input", "backward
 PROGRESS = ("done", "step", "epoch")  # of a trainer and of its run
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 DRAWS = "this draws from a generator that a replay cannot follow, expected self.random in a module; or omit graphs"
+
+CLOCKS = (date, datetime, *filter(inspect.isbuiltin, vars(time).values()))
+FILES = (open, Path, np.load, np.loadtxt, np.genfromtxt, np.fromfile, os.path, os.path.exists, os.stat, os.listdir)
+OUTSIDE = frozenset(map(id, (*CLOCKS, *FILES, os.environ, os.getenv)))
+"""The usual ways to read what may change without any change in the program's objects."""
 
 Reader = Callable[[], Any]
 
@@ -179,8 +188,8 @@ def watching_lines(named: dict[Any, tuple[str, Reader, int]], is_world: Callable
     """Look at the dotted names on each line of the user's that runs. Add to `named` those that a record would keep.
 
     Raises:
-        UsageError: A line uses a lasting or unseeded generator, or a method of a world. The generators' states could
-            not show that, since a thread that reads data may draw, too.
+        UsageError: A line uses a file, a clock, a lasting or unseeded generator, or a method of a world. The
+            generators' states could not show that, since a thread that reads data may draw, too.
     """
 
     def on_call(frame: FrameType, event: str, argument: Any) -> Any:
@@ -218,6 +227,12 @@ def _follow(frame: FrameType, names: list[str], named: dict[Any, Any], is_world:
             raise refusal(f"graphs: {DRAWS}")
         if isinstance(found, Iterator) and not isinstance(found, IOBase) and (not is_local or is_outer):
             raise refusal(f"graphs: {name} is an iterator, which no replay advances: expected a sequence")
+        is_open = name == "open" and found is None and not (at or is_local)
+        if (is_open or id(found) in OUTSIDE or isinstance(found, Path)) and CAPTURE.get() is not None:
+            raise refusal(
+                f"graphs: {name} stands for a file, a clock or the environment, which no replay reads again: expected "
+                "an input or a frozen nn.Weight, which a callback may set; or omit graphs"
+            )
         if isinstance(found, Proxy | Traced) or (isinstance(owner, Layer) and name in BOUND[:2]):
             break
         is_last = at == len(names) - 1 or isinstance(found, np.ndarray | list | tuple | dict | set | deque)

@@ -1,9 +1,12 @@
 """A training with replays has the bits of one without, or says why it cannot replay."""
 
+import ctypes
 import gc
 import logging
+import os
 import random
 import re
+import time
 import tracemalloc
 from functools import partial
 from types import ModuleType, SimpleNamespace
@@ -206,6 +209,9 @@ REFUSED = [
     (lambda self, x: x + np.random.default_rng().normal(size=4), "this draws from a generator"),
     (lambda self, x: x + self.random.shared().normal(), "a replay cannot follow random.shared"),
     (lambda self, x: x + self.world.allreduce(np.ones(4)), "this calls allreduce of a world"),
+    (lambda self, x: x * time.time(), "time stands for a file, a clock or the environment"),
+    (lambda self, x: x * float(os.environ.get("BETA", 1)), "environ stands for a file"),
+    (lambda self, x: x * len(open(__file__).read()), "open stands for a file"),  # noqa: SIM115
     (retried, "an exception from here is caught"),
     (overwritten, "a plain array is changed after this use"),
 ]
@@ -313,15 +319,16 @@ def test_a_changed_attribute_ends_the_replays_before_a_stale_step(name, caplog):
 @pytest.mark.parametrize(("every", "steps", "found"), [(4, 12, 7), (200, 10, 10), (200, 99, 11)])
 def test_a_change_that_no_attribute_shows_is_found_by_a_plain_pass(every, steps, found, caplog, monkeypatch, tmp_path):
     monkeypatch.setattr(replay, "CHECK_EVERY", every)
-    (file := tmp_path / "factor").write_text("1")
+    factor = ctypes.create_string_buffer(b"1")  # as the state of a compiled library
+    address = ctypes.addressof(factor)
 
     class Editing(Callback):
         def after_step(self, run, done):
-            file.write_text(str(1 + (done.step >= 5)))
+            factor.value = b"2" if done.step >= 5 else b"1"
             if done.step == 11:
                 run.stop()
 
-    trainer = trainer_of(Around(lambda self, x: x * int(file.read_text())), NUMBERS, steps=steps)
+    trainer = trainer_of(Around(lambda self, x: x * int(ctypes.string_at(address))), NUMBERS, steps=steps)
     mpitrain.fit(trainer, tmp_path / "run", callbacks=[Editing()], progress="none")
     (warning,) = caplog.records
     assert warning.levelno == logging.WARNING and f"in step {found} on rank 0 the replay differs" in warning.message
@@ -383,6 +390,26 @@ def test_a_resume_may_switch_it(tmp_path):
         switched = trained("switched", steps, graphs)
     assert switched["resumed_at"] == 11 and switched["replayed_microbatches"]
     assert switched["parameters_sha256"] == trained("plain", 20, False)["parameters_sha256"]
+
+
+def test_an_observer_of_a_lone_process_hears_an_allreduce_in_each_step():
+    trainer, events = trainer_of(layers()), []
+    outcome(trainer, 3)
+    trainer.world.observe(events.append)
+    for _ in range(4):
+        trainer.step()
+    assert [event.operation.collective for event in events] == ["allreduce"] * 4
+
+
+@pytest.mark.thorough
+def test_a_profile_has_the_layers_of_plain_steps(tmp_path):
+    with_replays, plain = (
+        mpitrain.fit(trainer_of(layers(), steps=40, graphs=on), tmp_path / str(on), profile=True, progress="none")
+        for on in (True, False)
+    )
+    assert with_replays["parameters_sha256"] == plain["parameters_sha256"]
+    names = [sorted(re.findall("'.*?'", str(one["profile"]))) for one in (with_replays, plain)]
+    assert names[0] == names[1] != []
 
 
 def test_the_search_for_a_nan_names_the_same_place():

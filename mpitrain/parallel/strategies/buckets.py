@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, to_host
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy, wide
 from mpitrain.parallel.wide_sums import WidenedSum, sum_type
@@ -121,7 +122,7 @@ SUMMED = _Summed()
 class BucketedStrategy(Strategy):
     """Gradient bucketing: sum the gradients over all ranks, bucket by bucket, while the backward still runs."""
 
-    _is_alone = False  # its plans would do nothing, in a tenth of a small step's time
+    _solo: SoloWorld | None = None  # there plans would only call the observers, in a tenth of a small step's time
 
     def exchange_by(self, buckets: Sequence[Bucket], algorithm: str, dtype: np.dtype, gradients: Any = None) -> None:
         """Make the plans, and memory for gradients unless they have some: then the header travels by itself."""
@@ -179,7 +180,7 @@ class BucketedStrategy(Strategy):
         """A bucket goes out if it is complete, and earlier ones move on."""
         waiting = len(self._under_way)
         is_full = waiting < len(self.buckets) and self.buckets[waiting].last_unit == unit
-        if self._is_alone:
+        if self._solo is not None and not self._solo.progress.observers:
             self._under_way += [SUMMED] * is_full
             return
         entered = self.world.now()

@@ -53,7 +53,8 @@ class DataParallel(BucketedStrategy):
         if world.size == 1 and namespace(world.empty(0, dtype)) is not np:
             bucket_bytes = sys.maxsize  # nothing travels, and each bucket would cost the host some events
         self.exchange_by(cut_buckets(layout.units, bucket_bytes, dtype.itemsize), algorithm, dtype)
-        self._is_alone = type(self) is DataParallel and type(world) is SoloWorld
+        if type(self) is DataParallel and type(world) is SoloWorld:
+            self._solo = world
         self.hold(updating, seed, dtype)
 
     def _sum_gradients(self) -> Exchanged:

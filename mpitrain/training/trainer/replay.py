@@ -230,7 +230,7 @@ class Replay:
         model.backward(kept.pop(), kept.pop(), microbatch.accumulate, partial(with_effects, reports.finished), False)
 
     def _is_worth_recording(self, kind: Any, samples: int, step: int) -> bool:
-        """Count a microbatch without a record, and return whether to record it. Make room for that."""
+        """Count a microbatch without a record, and return whether to record it. If so, an old record may be dropped."""
         if len(self._seen) > KEPT * KEPT:
             self._seen.clear()
         self._seen[kind] += 1
