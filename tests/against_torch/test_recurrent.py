@@ -34,11 +34,12 @@ def named_as_ours(kind, weight_ih, weight_hh, bias_ih, bias_hh, hidden):
     return ours
 
 
+@pytest.mark.parametrize("padding", [0, 3])
 @given(
     kind=st.sampled_from([GRU, LSTM]), batch=sides, length=sides, inputs=sides, hidden=sides, seed=st.integers(0, 99)
 )
 @settings(max_examples=40, deadline=None)
-def test_recurrent(kind, batch, length, inputs, hidden, seed):
+def test_recurrent(padding, kind, batch, length, inputs, hidden, seed):
     generator = np.random.default_rng(seed)
     x, dy = generator.standard_normal((batch, length, inputs)), generator.standard_normal((batch, length, hidden))
     theirs = {GRU: torch.nn.GRU, LSTM: torch.nn.LSTM}[kind](inputs, hidden, batch_first=True, dtype=torch.float64)
@@ -52,8 +53,12 @@ def test_recurrent(kind, batch, length, inputs, hidden, seed):
     layout.bind(layer, values, gradients)
     for name, value in named_as_ours(kind, *(getattr(theirs, name).detach().numpy() for name in names), hidden).items():
         layout.named(values)[name][...] = value
-    y, context = layer.forward(x, Call(True))
-    dx = layer.backward(context, dy)
+    # PyTorch gets the real positions alone. Ours have padding in random places.
+    mask = np.array([generator.permutation(length + padding) < length for _ in range(batch)])
+    padded_x, padded_dy = np.full((*mask.shape, inputs), 9.0), np.zeros((*mask.shape, hidden))
+    padded_x[mask], padded_dy[mask] = x.reshape(-1, inputs), dy.reshape(-1, hidden)
+    y, context = layer.forward(padded_x, Call(True, mask=mask if padding else None))
+    y, dx = y[mask].reshape(dy.shape), layer.backward(context, padded_dy)[mask].reshape(x.shape)
 
     their_x = torch.tensor(x, requires_grad=True)
     result, _ = theirs(their_x)

@@ -1,4 +1,4 @@
-"""Layers that reduce a sequence to one row: with a padding mask, each sample gives what it gives without padding."""
+"""Pooling and recurrent layers: with a padding mask, each sample gives what it gives without padding."""
 
 import ml_dtypes
 import numpy as np
@@ -16,6 +16,8 @@ REDUCING = {
     "LSTM": lambda: nn.LSTM(3, 3, last=True),
     "GRU": lambda: nn.GRU(3, 3, last=True),
 }
+RECURRENT = {"LSTM, all states": lambda: nn.LSTM(3, 3), "GRU, all states": lambda: nn.GRU(3, 3)}
+ANYWHERE = np.array([[0, 0, 1, 1, 1], [1, 0, 0, 1, 0], [0, 1, 0, 1, 1], [1, 1, 0, 0, 0]], bool)
 EVERY = pytest.mark.parametrize("name", REDUCING)
 MODULES = pytest.mark.parametrize("module", [np, pytest.param(xp, marks=pytest.mark.kernels)], ids=["cpu", "device"])
 
@@ -26,7 +28,7 @@ def numbers(*shape):
 
 
 def bound(name, dtype, module):
-    layer = REDUCING[name]()
+    layer = (REDUCING | RECURRENT)[name]()
     layout = nn.Layout.of(layer)
     gradients = module.zeros(layout.count, dtype)
     layout.bind(layer, module.asarray(numbers(layout.count).astype(dtype)), gradients)
@@ -82,3 +84,61 @@ def test_a_mask_does_not_make_the_host_wait_for_a_device(name):
     before = xp.synchronisations()
     layer.backward(layer.forward(x, call)[1], dy)
     assert xp.synchronisations() == before
+
+
+@MODULES
+@pytest.mark.parametrize("name", REDUCING | RECURRENT)
+@pytest.mark.parametrize("dtype", [np.float64, np.float32, ml_dtypes.bfloat16])
+def test_left_padding_and_holes_change_nothing(name, module, dtype):
+    x = np.where(ANYWHERE[..., None], numbers(4, 5, 3), 9)
+    dy = numbers(4, 3) if name in REDUCING else numbers(4, 5, 3)[::-1] * ANYWHERE[..., None]
+    y, dx, gradients = passes(name, x, dy, ANYWHERE, dtype, module)
+    tolerance, total = 32 * float(ml_dtypes.finfo(dtype).eps), 0
+    for row, real in enumerate(ANYWHERE):
+        results = row if name in REDUCING else (row, real)
+        alone = passes(name, x[row, real][None], dy[results][None])
+        np.testing.assert_allclose(y[results], alone[0][0], rtol=0, atol=tolerance)
+        np.testing.assert_allclose(dx[row, real], alone[1][0], rtol=0, atol=tolerance)
+        total = total + alone[2]
+    np.testing.assert_allclose(gradients, total, rtol=0, atol=tolerance)
+    assert not dx[~ANYWHERE].any()
+
+
+@MODULES
+@pytest.mark.parametrize("name", RECURRENT)
+def test_padding_at_the_end_changes_no_bit(name, module):
+    x = numbers(4, 5, 3)
+    np.testing.assert_equal(*(passes(name, x, x, mask, np.float32, module) for mask in (MASK, None)))
+
+
+class Bidirectional(nn.Module):
+    def __init__(self, kind, reverses_mask=True):
+        self.ahead, self.back, self.reverses_mask = kind(3, 2), kind(3, 2), reverses_mask
+
+    def __call__(self, x):
+        options = {"mask": self.mask[:, ::-1]} if self.reverses_mask and self.mask is not None else {}
+        return np.concatenate([self.ahead(x), self.back(x[:, ::-1], **options)[:, ::-1]], axis=-1)
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
+def test_a_bidirectional_module_skips_the_padding_both_ways(kind):
+    model, x = Bidirectional(kind), numbers(4, 5, 3)
+    nn.init_weights(model)
+    for y, sample, real in zip(model.predict(x, mask=ANYWHERE), x, ANYWHERE, strict=True):
+        np.testing.assert_allclose(y[real], model.predict(sample[real][None])[0], atol=1e-6)
+    check_gradients(Bidirectional(kind), x, mask=ANYWHERE)
+
+
+def test_a_reversed_input_without_its_mask_gets_a_warning():
+    model = Bidirectional(nn.GRU, reverses_mask=False)
+    nn.init_weights(model)
+    model.predict(numbers(4, 5, 3), mask=np.ones((4, 5), bool))
+    with pytest.warns(UserWarning, match=r"gets a reversed sequence .* give it mask=self\.mask\[:, ::-1\]"):
+        model.predict(numbers(4, 5, 3), mask=MASK)
+
+
+def test_left_padding_of_another_length_gets_a_warning():
+    x = numbers(4, 2, 3)
+    passes("GRU, all states", x, x, MASK)
+    with pytest.warns(UserWarning, match="cannot skip the padding before real positions: .* pad at the end"):
+        passes("GRU, all states", x, x, ANYWHERE)

@@ -6,19 +6,29 @@ on the state is done for all steps at once: the inputs' products before the loop
 the input after it. A step is one product of the state with all gates' weights, and one tanh over the gates:
 sigmoid(a) = (1 + tanh(a / 2)) / 2, so the columns of sigmoid gates are halved before it and mended after it.
 
+Padding before a real position is skipped: its gates are saturated so that they keep the state, and have no gradient.
+
 Half types: products in their own way, states and gates in float32.
 """
 
 import math
+import warnings
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
-from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, named, take_product, take_row_sum
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
+
+OTHER_POSITIONS = (
+    "cannot skip the padding before real positions: expected an input with the positions of the mask; pad at the end, "
+    "or call it in a module with the mask of its input, or with mask=None"
+)
 
 
 class GateGradients(NamedTuple):
@@ -33,13 +43,14 @@ class GateGradients(NamedTuple):
 class Recurrent(Layer):
     """(batch, length, inputs) to (batch, length, hidden), or with `last` to (batch, hidden), the state at the end.
 
-    With a padding mask, the end is each sample's last real position.
+    With a padding mask, only real positions affect later real ones, and the end is each sample's last real position.
     The state starts from zeros. `gates` matrices lie side by side in `input_weight` (inputs, gates hidden) and
     `state_weight` (hidden, gates hidden); `bias` is (gates hidden,). All start uniform up to 1 / sqrt(hidden) either
     way, as PyTorch's do. The context is x and, for each step, the state, the gates and what `_run` keeps.
     """
 
     gates: int
+    _keeping: tuple[float, ...]  # for each gate, the input with which a step keeps the state
 
     def __init__(self, inputs: int, hidden: int, last: bool = False):
         self.inputs, self.hidden, self.last = inputs, hidden, last
@@ -62,16 +73,34 @@ class Recurrent(Layer):
         matmul(as_rows(steps), self.values["input_weight"], out=as_rows(gates))
         gates = widened(gates)
         gates += self.values["bias"]
+        skipped = None if call.mask is None else self._skipped(xp.asarray(call.mask), (batch, length))
+        if skipped is not None:
+            for gate, value in zip(_columns(gates, self.hidden), self._keeping, strict=True):
+                gate[...] = xp.where(skipped, value, gate)
         states = empty((length + 1, batch, self.hidden), gates.dtype, xp)
         states[0] = 0
-        kept = self._run(gates, states, widened(self.values["state_weight"]))
+        kept = self._run(gates, states, widened(self.values["state_weight"]), skipped)
         y, ends = states[-1] if self.last else states[1:].swapaxes(0, 1), None
         if self.last and call.mask is not None and call.mask.shape == (batch, length):
             ends = _last_positions(xp.asarray(call.mask)).astype(states.dtype)
             y = (states[1:] * ends).sum(axis=0)
-        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept, ends)
+        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept, skipped, ends)
 
-    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+    def _skipped(self, mask: Array, shape: tuple[int, int]) -> Array | None:
+        """Return (length, batch, 1): True at the padding before a real position. None if it is known to have none."""
+        if mask.ndim != 2:
+            return None
+        xp, real = namespace(mask), mask != 0
+        skipped = ~real & (xp.cumsum(real, axis=1) < real.sum(axis=1, keepdims=True))
+        if xp is np and not skipped.any():  # the host does not wait for a device to learn this
+            return None
+        if mask.shape == shape:
+            return time_first(skipped[:, :, None])
+        if xp is np:  # no error: the input may be another sequence, which has no padding
+            warnings.warn(f"{named(self)} {OTHER_POSITIONS}", stacklevel=1)
+        return None
+
+    def _run(self, gates: Array, states: Array, weight: Array, skipped: Array | None) -> Array:
         """Fill states[1:], and turn `gates` from the inputs' part into the gates. Return what else to keep."""
         raise NotImplementedError
 
@@ -127,12 +156,13 @@ class LSTM(Recurrent):
         inputs: Features at each position.
         hidden: The length of the state, which starts from zeros.
         last: Return only the last state, (batch, hidden). With a padding mask this is the state at each sample's last
-            real position. Pad at the end: the state also passes through any padding before that position.
+            real position. The state skips padding before that position, also without `last`.
     """
 
     gates = 4
+    _keeping = (-math.inf, math.inf, -math.inf, 0.0)
 
-    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+    def _run(self, gates: Array, states: Array, weight: Array, skipped: Array | None) -> Array:
         xp, hidden = namespace(gates), self.hidden
         cells = empty(states.shape, states.dtype, xp)
         cells[0] = 0
@@ -146,10 +176,12 @@ class LSTM(Recurrent):
             cell += i * g
             xp.tanh(cell, out=state)
             state *= o
+            if skipped is not None:  # the gates have kept the cell, and made the state 0
+                state += skipped[t] * states[t]
         return cells
 
     def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
-        _, states, gates, cells = context
+        _, states, gates, cells, skipped = context
         xp, hidden = namespace(gates), self.hidden
         gradients = empty(gates.shape, gates.dtype, xp)
         of_state, of_cell = (xp.zeros(states.shape[1:], states.dtype) for _ in range(2))
@@ -167,7 +199,10 @@ class LSTM(Recurrent):
             sigmoids = gates[t, :, : 3 * hidden]
             gradients[t, :, : 3 * hidden] *= sigmoids * (1 - sigmoids)
             dg *= 1 - g * g
+            passed_on = None if skipped is None else skipped[t] * of_state
             matmul(gradients[t], weight, out=of_state)
+            if passed_on is not None:
+                of_state += passed_on
         return gradients, gradients
 
     def _declare(self) -> Declaration:
@@ -191,16 +226,17 @@ class GRU(Recurrent):
         inputs: Features at each position.
         hidden: The length of the state, which starts from zeros.
         last: Return only the last state, (batch, hidden). With a padding mask this is the state at each sample's last
-            real position. Pad at the end: the state also passes through any padding before that position.
+            real position. The state skips padding before that position, also without `last`.
     """
 
     gates = 3
+    _keeping = (-math.inf, math.inf, 0.0)
 
     def parameters(self) -> tuple[Parameter, ...]:
         start = uniform(1 / math.sqrt(self.hidden))
         return (*super().parameters(), Parameter("state_bias", (self.hidden,), start))
 
-    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+    def _run(self, gates: Array, states: Array, weight: Array, skipped: Array | None) -> Array:
         xp, hidden = namespace(gates), self.hidden
         offers = empty(states[1:].shape, states.dtype, xp)  # U h + d, before the gate r lets it in
         product = empty(gates.shape[1:], gates.dtype, xp)
@@ -218,7 +254,7 @@ class GRU(Recurrent):
         return offers
 
     def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
-        _, states, gates, offers = context
+        _, states, gates, offers, _ = context
         xp, hidden = namespace(gates), self.hidden
         of_inputs, of_states = (empty(gates.shape, gates.dtype, xp) for _ in range(2))
         of_state = xp.zeros(states.shape[1:], states.dtype)
@@ -265,7 +301,7 @@ def _squash(gates: Array, sigmoids: int) -> None:
 
 def _columns(gates: Array, hidden: int) -> list[Array]:
     """Each gate's."""
-    return [gates[:, start : start + hidden] for start in range(0, gates.shape[1], hidden)]
+    return [gates[..., start : start + hidden] for start in range(0, gates.shape[-1], hidden)]
 
 
 def time_first(array: Array) -> Array:

@@ -8,24 +8,32 @@
 Each of these may be a block that is recomputed (recompute.py). Outside any module a layer runs as in an evaluation.
 """
 
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace
-from mpitrain.nn.declaration import Scope
+from mpitrain.array import Array, namespace
+from mpitrain.nn.container import descendants
+from mpitrain.nn.declaration import Scope, declaration_of
 from mpitrain.nn.layer import RECORDING, Layer, named
 from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
 from mpitrain.tape.primitive import fitted, tapes_in
+from mpitrain.tape.refusals import users_line
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
 
 Code = Callable[[Any], Any]
+
+REVERSED = (
+    "gets a reversed sequence with the batch's padding mask, expected the mask of that input; give it "
+    "mask=self.mask[:, ::-1], or mask=self.mask if the input has the batch's order"
+)
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -34,6 +42,8 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
     if recording is None:
         return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
     if mask is ...:
+        if recording.call.mask is not None:
+            _warn_if_reversed(layer, plain(x), recording.call.mask)
         return _call(recording, layer, x, False)
     call = recording.call
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
@@ -41,6 +51,15 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
         return _call(recording, layer, x, False)
     finally:
         recording.call = call
+
+
+def _warn_if_reversed(layer: Layer, x: Any, mask: Array) -> None:
+    """Warn if a recurrent layer gets `x[:, ::-1]` without its mask. It is no error: x may have been reversed twice."""
+    strides = getattr(x, "strides", ())
+    if len(strides) < 2 or strides[1] >= 0 or (namespace(mask) is np and mask.all()):
+        return
+    if any(declaration_of(one).operator in ("LSTM", "GRU") for _, one in descendants(layer)):
+        warnings.warn(f"{users_line()}: {named(layer)} {REVERSED}", stacklevel=1)
 
 
 def call_module(module: Layer, code: Code, arguments: Any) -> Any:
