@@ -37,6 +37,11 @@ MATTERS = 1.25
 IMPLAUSIBLE = 8
 """No MPI library is so many times slower on average, unless its ranks spin on cores that they share."""
 
+MEASURE_AGAIN = "give each rank a core of its own, and measure again"
+
+LEAST_LATENCY = 5e-8
+"""Seconds. No message is faster, and a shorter time would be shown as 0.0 us."""
+
 MOST_CALIBRATED = 8
 """Ranks. The fit follows the programs of all of them."""
 
@@ -87,17 +92,26 @@ def _sizes(occasion: Occasion) -> list[int]:
     return [size for size in SIZES if size <= most]
 
 
+def _mean_ratio(records: Sequence[Record]) -> float:
+    """Return the time of the MPI library over ours, as a mean in which all collectives count equally."""
+    ratios = ([one["ratio"] for one in records if one["collective"] == name] for name in BENCHED)
+    return geometric_mean(geometric_mean(found) for found in ratios if found)
+
+
+def are_plausible(records: Sequence[Record]) -> bool:
+    """Return whether the times of these collectives can be those of ranks with a core each."""
+    return _mean_ratio(records) <= IMPLAUSIBLE
+
+
 def judge_collectives(records: Sequence[Record]) -> Judgement:
     """Say how much faster we are than the MPI library, and where it wins."""
-    ratios = {name: [one["ratio"] for one in records if one["collective"] == name] for name in BENCHED}
-    means = {name: geometric_mean(found) for name, found in ratios.items() if found}
-    mean, largest = geometric_mean(means.values()), format_size(max(one["nbytes"] for one in records))
+    mean, largest = _mean_ratio(records), format_size(max(one["nbytes"] for one in records))
     text = (
         f"ours and the MPI library's give the same, right results on {records[0]['ranks']:,} ranks, in "
         f"{counted(len(records), 'case')} up to {largest}; on average ours are {mean:.2f} times as fast"
     )
-    if mean > IMPLAUSIBLE:
-        return NOTE, f"{text}, which is not plausible", "give each rank a core of its own, and measure again"
+    if not are_plausible(records):
+        return NOTE, f"{text}, which is not plausible", MEASURE_AGAIN
     losses = sorted((one for one in records if one["ratio"] * MATTERS < 1), key=lambda one: one["ratio"])
     if not losses:
         return OK, text
@@ -132,6 +146,8 @@ def judge_calibration(records: Sequence[Record]) -> Judgement:
     (fit,) = records
     rate = f", and carries {1e-6 / fit['beta']:,.0f} MB/s" if fit["beta"] else ""
     text = f"a message between {fit['between']} takes {1e6 * fit['alpha']:,.1f} us{rate}"
+    if fit["alpha"] <= LEAST_LATENCY:
+        return NOTE, f"{text}, which is not plausible", f"do not plan with {fit['file']}; {MEASURE_AGAIN}"
     return OK, text, f"to plan with these costs, give {fit['file']}, beside the report, to mpitrain mesh --network"
 
 

@@ -43,14 +43,28 @@ RANKS, NODES = "2 or more ranks", "2 or more nodes"
 PARTS = (
     Part("nodes", 10, trainings.nodes, trainings.judge_nodes),
     Part(
-        "within a node", 40, communication.within_nodes, communication.judge_collectives, f"{RANKS} on the first node"
+        "within a node",
+        40,
+        communication.within_nodes,
+        communication.judge_collectives,
+        f"{RANKS} on the first node",
+        communication.are_plausible,
     ),
-    Part("between nodes", 60, communication.between_nodes, communication.judge_collectives, NODES),
+    Part(
+        "between nodes",
+        60,
+        communication.between_nodes,
+        communication.judge_collectives,
+        NODES,
+        communication.are_plausible,
+    ),
     Part("meshes", 40, trainings.meshes, trainings.judge_meshes, RANKS),
     Part("scaling", 40, trainings.scaling, trainings.judge_scaling, RANKS),
     Part("GPUs", 40, trainings.gpus, trainings.judge_gpus, "a GPU on the first node, and CuPy"),
-    Part("calibration", 20, communication.calibrate, communication.judge_calibration, RANKS),
-    Part("tuning", 50, communication.tune, communication.judge_tuning, RANKS),
+    Part(
+        "calibration", 20, communication.calibrate, communication.judge_calibration, RANKS, needs_plausible_times=True
+    ),
+    Part("tuning", 50, communication.tune, communication.judge_tuning, RANKS, needs_plausible_times=True),
 )
 """Their budgets add up to five minutes. The last tries algorithms that are hopeless on many ranks."""
 
@@ -83,6 +97,7 @@ class Evidence:
         self._checks: Sequence[Finding] = ()
         self._parts: dict[str, Record] = {}
         self._abandoned: list[BaseException] = []  # with their frames: other ranks may still read that memory
+        self._implausible = ""  # the name of a part with such times; only rank 0 knows it
         for name in (START, LINKS, *(part.name for part in PARTS)):
             self._note(name, NOT_RUN)
         self._refusal = ""  # which the other ranks hear of when MPI has started
@@ -151,6 +166,8 @@ class Evidence:
 
     def _run(self, job: World, part: Part, here: Facts) -> Finding:
         """Run one part, whatever becomes of it. Collective."""
+        if part.needs_plausible_times and (where := first_text(job, self._implausible)):
+            return self._note(part.name, (NOTE, f"not run: the times {where} are not plausible"))
         world, began, records = job.split(0), time.monotonic(), list[Record]()
         assert world is not None
         occasion, fault, overdue = Occasion(world, here, self._page, began + part.seconds), "", ""
@@ -166,7 +183,10 @@ class Evidence:
             fault = _describe(error, job.rank)
         judgement: Judgement = (NOTE, f"not run: it needs {part.needs}")
         try:
-            judgement = part.judge(records) if records and job.rank == 0 else judgement
+            if records and job.rank == 0:
+                judgement = part.judge(records)
+                if part.are_plausible is not None and not part.are_plausible(records):
+                    self._implausible = part.name
         except Exception as error:
             fault = fault or _describe(error, job.rank)
         if failure := first_text(job, fault) or first_text(job, overdue):

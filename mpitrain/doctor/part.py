@@ -51,7 +51,8 @@ class Part(NamedTuple):
     """A measurement that should take at most so many `seconds`.
 
     All ranks run `measure`, which yields each record as soon as it has it. Rank 0 keeps its records, and gives them to
-    `judge`. If there are none, the report says what the part `needs`.
+    `judge`. If there are none, the report says what the part `needs`. A part that `needs_plausible_times` does
+    not run once the records of an earlier one have failed its `are_plausible`.
     """
 
     name: str
@@ -59,3 +60,5 @@ class Part(NamedTuple):
     measure: Callable[[Occasion], Iterable[Record]]
     judge: Callable[[Sequence[Record]], Judgement]
     needs: str = ""
+    are_plausible: Callable[[Sequence[Record]], bool] | None = None
+    needs_plausible_times: bool = False

@@ -93,6 +93,17 @@ def test_where_the_library_wins_is_said():
     assert communication.judge_collectives([records[0] | {"ratio": 120}])[1].endswith("which is not plausible")
 
 
+@pytest.mark.parametrize("alpha", [0.0, 4e-8])
+def test_a_message_that_takes_no_time_is_not_ok(alpha):
+    fit = {"file": "x.network.toml", "between": "nodes", "alpha": alpha, "beta": 1e-9}
+    assert communication.judge_calibration([fit]) == (
+        "note",
+        "a message between nodes takes 0.0 us, and carries 1,000 MB/s, which is not plausible",
+        "do not plan with x.network.toml; give each rank a core of its own, and measure again",
+    )
+    assert communication.judge_calibration([fit | {"alpha": 3e-7}])[0] == "OK"
+
+
 def test_a_table_is_advised_only_if_it_gains():
     record = {"file": "x.tuning.json", "collective": "allreduce", "nbytes": 1024, "auto": "mpi ring", "best": "library"}
     assert len(communication.judge_tuning([record | {"gain": 1.1}, record | {"gain": None}])) == 2
