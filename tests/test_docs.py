@@ -3,6 +3,8 @@
 import doctest
 import re
 import runpy
+from configparser import ConfigParser
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -48,3 +50,25 @@ def test_the_table_of_variables_has_them_all():
 def test_the_links_of_the_manual_show_titles():
     pages = {path: path.read_text(encoding="utf-8") for path in DOCS.glob("**/*.md")}
     assert [path.name for path, text in pages.items() if re.search(r"\[[\w/.-]*\.md\]\(|\[\]\(", text)] == []
+
+
+def test_the_map_has_every_package_in_the_order_of_the_import_contracts():
+    lines = (DOCS / "architecture.md").read_text(encoding="utf-8").split("```")[1].splitlines()
+    rows = {Path(name).stem: row for row, line in enumerate(lines) for name in line[13:52].split()}
+    packages = {path.parent.name for path in DOCS.parent.glob("mpitrain/*/__init__.py")}
+    assert packages - {"course"} <= rows.keys()
+    setup = ConfigParser()
+    setup.read(DOCS.parent / "setup.cfg", encoding="utf-8")
+    contracts = [one["layers"] for one in setup.values() if "layers" in one and "containers" not in one]
+    assert contracts
+    for contract in contracts:
+        levels = [re.findall(r"mpitrain\.(\w+)", line) for line in contract.strip().splitlines()]
+        for upper, lower in pairwise(levels):
+            assert max(rows[name] for name in upper) < min(rows[name] for name in lower), (upper, lower)
+
+
+def test_the_files_to_open_exist():
+    page = (DOCS / "architecture.md").read_text(encoding="utf-8")
+    table = page.partition("| to change | open |\n")[2].partition("\n\n")[0]
+    paths = [path for row in table.splitlines() for path in re.findall(r"`(.*?)`", row.split("|")[2])]
+    assert paths and [path for path in paths if not (DOCS.parent / "mpitrain" / path).exists()] == []
