@@ -117,7 +117,7 @@ class Bidirectional(nn.Module):
 
     def __call__(self, x):
         options = {"mask": self.mask[:, ::-1]} if self.reverses_mask and self.mask is not None else {}
-        return np.concatenate([self.ahead(x), self.back(x[:, ::-1], **options)[:, ::-1]], axis=-1)
+        return np.concatenate([self.ahead(x, mask=self.mask), self.back(x[:, ::-1], **options)[:, ::-1]], axis=-1)
 
 
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
@@ -135,6 +135,17 @@ def test_a_reversed_input_without_its_mask_gets_a_warning():
     model.predict(numbers(4, 5, 3), mask=np.ones((4, 5), bool))
     with pytest.warns(UserWarning, match=r"gets a reversed sequence .* give it mask=self\.mask\[:, ::-1\]"):
         model.predict(numbers(4, 5, 3), mask=MASK)
+
+
+def test_a_module_that_leaves_left_padding_to_the_batchs_mask_gets_a_warning():
+    class Implied(Bidirectional):
+        def __call__(self, x):
+            return self.ahead(x)
+
+    nn.init_weights(model := Implied(nn.GRU))
+    model.predict(numbers(4, 5, 3), mask=MASK)
+    with pytest.warns(UserWarning, match="skips the padding before real positions by the batch's mask"):
+        model.predict(numbers(4, 5, 3), mask=ANYWHERE)
 
 
 def test_left_padding_of_another_length_gets_a_warning():

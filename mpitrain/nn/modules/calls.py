@@ -34,6 +34,10 @@ REVERSED = (
     "gets a reversed sequence with the batch's padding mask, expected the mask of that input; give it "
     "mask=self.mask[:, ::-1], or mask=self.mask if the input has the batch's order"
 )
+SKIPS = (
+    "skips the padding before real positions by the batch's mask, expected the mask of its input; give it "
+    "mask=self.mask if that is the same, else the input's own mask, or mask=None"
+)
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -43,7 +47,7 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
         return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
     if mask is ...:
         if recording.call.mask is not None:
-            _warn_if_reversed(layer, plain(x), recording.call.mask)
+            _warn_of_implied_mask(layer, plain(x), recording.call.mask)
         return _call(recording, layer, x, False)
     call = recording.call
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
@@ -53,13 +57,18 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
         recording.call = call
 
 
-def _warn_if_reversed(layer: Layer, x: Any, mask: Array) -> None:
-    """Warn if a recurrent layer gets `x[:, ::-1]` without its mask. It is no error: x may have been reversed twice."""
-    strides = getattr(x, "strides", ())
-    if len(strides) < 2 or strides[1] >= 0 or (namespace(mask) is np and mask.all()):
+def _warn_of_implied_mask(layer: Layer, x: Any, mask: Array) -> None:
+    """Warn if a recurrent layer would skip the wrong positions, unless its input has the order of the batch's mask.
+
+    It is no error, since the code does not show that order: x may have been reversed twice.
+    """
+    on_host, strides = namespace(mask) is np, getattr(x, "strides", ())
+    is_reversed = len(strides) >= 2 and strides[1] < 0 and not (on_host and mask.all())
+    has_gaps = on_host and mask.ndim == 2 and (mask[:, 1:] > mask[:, :-1]).any()
+    if not (is_reversed or has_gaps):
         return
     if any(declaration_of(one).operator in ("LSTM", "GRU") for _, one in descendants(layer)):
-        warnings.warn(f"{users_line()}: {named(layer)} {REVERSED}", stacklevel=1)
+        warnings.warn(f"{users_line()}: {named(layer)} {REVERSED if is_reversed else SKIPS}", stacklevel=1)
 
 
 def call_module(module: Layer, code: Code, arguments: Any) -> Any:
