@@ -24,6 +24,9 @@ def draw(
     microbatches: Whole = 8,
     html: Annotated[Path | None, Parameter(negative="")] = None,
     network: str | None = None,
+    alpha: float | None = None,
+    beta: float | None = None,
+    gamma: float | None = None,
     code: bool = True,
 ) -> None:
     """Draw an algorithm: what each rank sends to which other rank, round by round. Or a pipeline: what each stage does.
@@ -50,11 +53,19 @@ def draw(
     network
         For the page, on which interconnect: a TOML file, or one that is included, such as cluster. Default: flat.
         On a torus the page shows each link's load.
+    alpha
+        For the page, on a flat interconnect: seconds for each message (default: 1.5e-6).
+    beta
+        Seconds for each byte sent (default: 8e-11, which is 100 Gb/s).
+    gamma
+        Seconds for each byte summed (default: 5e-11).
     code
         Show the code on the page. Use --no-code for students who will write it.
     """
-    if network is not None and (html is None or collective == "pipeline"):
-        raise UsageError("draw --network: expected --html too, and no pipeline: it sets the times that a page shows")
+    costs = {"alpha": alpha, "beta": beta, "gamma": gamma}
+    given = next((name for name, value in {"network": network, **costs}.items() if value is not None), None)
+    if given and (html is None or collective == "pipeline"):
+        raise UsageError(f"draw --{given}: expected --html too, and no pipeline: it sets the times that a page shows")
     check_outputs({"--html": html}, [network, *algorithm_files(algorithm)])
     if collective == "pipeline":
         draw_pipelines(algorithm, ranks_for([], ranks, 4), microbatches, html, code)
@@ -86,7 +97,7 @@ def draw(
             missing.append(error)
     if not known:
         raise missing[0]
-    faults = as_text(known, ranks, root) if html is None else as_page(known, ranks, root, network, html, code)
+    faults = as_text(known, ranks, root) if html is None else as_page(known, ranks, root, network, costs, html, code)
     for refusal in missing:
         print(f"left out: {refusal}", flush=True)
     if faults:
@@ -110,14 +121,20 @@ def as_text(found: list[Algorithm], ranks: int, root: int) -> list[ScheduleError
 
 
 def as_page(
-    found: list[Algorithm], ranks: int, root: int, network: str | None, path: Path, code: bool
+    found: list[Algorithm],
+    ranks: int,
+    root: int,
+    network: str | None,
+    costs: dict[str, float | None],
+    path: Path,
+    code: bool,
 ) -> list[ScheduleError]:
-    """The same as a page."""
+    """Write a page of the algorithms, and return the errors of the wrong ones."""
     from mpitrain.cli.price import network_of
     from mpitrain.pages.film import film
     from mpitrain.pages.page import films
 
-    on = network_of(network)
+    on = network_of(network, **costs)
     made = [film(one, ranks, on, root) for one in found]
     write_page(path, films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made], code))
     return [fault for _, fault in made if fault]

@@ -2,7 +2,7 @@
 //
 // {x, y: {title, log, unit, zero}, series: [{name, points: [[x, y], ...], main, colour, dashes}]}; `main` lines are drawn
 // bold, and lines with one number for `colour` look alike. `unit`: how values are written, one of UNITS. `zero`: the axis
-// begins there. With `switches`, each line can be switched off.
+// begins there. With `switches`, each line can be switched off. `marks`: [[x, words], ...] are vertical lines.
 
 const LINE_COLOURS = ["#0072b2", "#d55e00", "#009e73", "#a8548a", "#b07800", "#2b88b8", "#5c5c5c"]; // on white
 const DASHES = ["", "7 3", "2 3", "9 3 2 3"];
@@ -51,7 +51,7 @@ function chart(root, figure) {
     root.append(element("p", { class: "keys switches" }, ...series.map((line) => element("label", {}, element("input", { type: "checkbox", checked: "", change: toggle(line) }), line.name))));
 }
 
-function plot(root, { title, x, y, series }) {
+function plot(root, { title, x, y, series, marks = [] }) {
   const width = Math.max(420, Math.min(root.closest(".report") ? Infinity : 860, root.clientWidth)), height = Math.min(380, 0.2 * width + 200);
   const longest = Math.max(...series.map(({ name }) => name.length));
   const [left, right, top, bottom] = [76, width - 30 - 8 * longest, 30, height - 46];
@@ -65,6 +65,10 @@ function plot(root, { title, x, y, series }) {
   for (const value of up.ticks) picture.append(svg("line", { x1: left, x2: right, y1: up.at(value), y2: up.at(value), stroke: "#e3e7eb" }), text(tellY(value), [left - 8, up.at(value) + 4], { "text-anchor": "end" }));
   for (const value of across.ticks) picture.append(text(tellX(value), [across.at(value), bottom + 18], { "text-anchor": "middle" }));
   picture.append(text(title, [left, 16], { fill: "#1d232b", "font-weight": 600, "font-size": 15 }), text(x.title, [right, bottom + 36], { "text-anchor": "end" }), text(y.title, [left - 70, 16], {}));
+  marks.forEach(([value, words], number) => {
+    const [at, from] = [across.at(value), top + 20 * number];
+    picture.append(svg("line", { x1: at, x2: at, y1: from + 20, y2: bottom, stroke: FAINT }), text(words, [at, from + 16], { "text-anchor": "middle", stroke: "white", "stroke-width": 4, "paint-order": "stroke" }));
+  });
   const bold = drawn.some(({ main }) => main);
   const labels = [];
   drawn.forEach(({ name, points, main, ...look }) => {

@@ -29,6 +29,7 @@ class Player {
     this.status = element("p", { id: "status", "aria-live": "polite" });
     this.fault = element("p", { class: "fault", role: "alert", id: "fault" });
     this.panels = element("div", { class: "panels" });
+    this.curves = element("section", { id: "curves" });
     const pickers = films.length > 1 ? [this.first, element("label", {}, "beside", this.second)] : [];
     const picture = element("button", { id: "picture", title: "Save what is shown as a picture", click: () => this.save() }, "Save picture");
     this.whole = element("button", { id: "fullscreen", title: "Show the picture alone, as large as the screen (F)", click: (event) => (event.detail && this.whole.blur(), this.project(!this.projecting)) }, "Full screen");
@@ -37,7 +38,7 @@ class Player {
     this.legend = element("span");
     this.hint = element("span", {}, `Click a ${films[0].kind === "pipeline" ? "stage" : "rank"} to see its program.`);
     const keys = element("p", { class: "keys" }, this.legend, " Keys: space plays, ← and → step, Home and End jump, F fills the screen. ", this.hint);
-    root.append(tools, this.head, controls, this.status, this.figures, this.fault, keys, this.panels);
+    root.append(tools, this.head, controls, this.status, this.figures, this.fault, keys, this.curves, this.panels);
     new ResizeObserver(() => this.draw()).observe(this.figures);
     if (frameElement) {
       document.body.classList.add("framed");
@@ -100,16 +101,18 @@ class Player {
   /** Give a scene its size for a canvas of this width; returns by how much it is to be magnified. */
   fit(scene, width) {
     const stacked = this.racing && !this.beside;
+    const scenes = this.canvases.map((view) => view.scene), racers = scenes.every((one) => one instanceof ChunksScene) ? scenes : [scene];
+    const [margins, wish, rows] = ["margins", "wish", "rows"].map((name) => Math.max(...racers.map((one) => one[name] ?? 0)));
     if (!this.projecting) {
-      const room = (screenHeight() - this.figures.offsetTop) / (stacked ? 2 : 1) - (this.racing ? 34 : 4) - scene.margins;
-      scene.fit(Math.min(scene.wish, Math.max(stacked ? 130 : 260, room)));
+      const room = (screenHeight() - this.figures.offsetTop) / (stacked ? 2 : 1) - (this.racing ? 34 : 4) - margins;
+      scene.fit(Math.min(wish, Math.max(stacked ? 130 : 260, room)), undefined, racers);
       scene.layout?.(width);
       return 1;
     }
     const height = this.figures.clientHeight / (stacked ? 2 : 1) - (this.racing ? 44 : 10);
-    const least = scene.rows ? scene.margins + 24 * scene.rows : (scene.wish ?? scene.height) + (scene.margins ?? 0);
+    const least = margins + (rows ? 24 * rows : wish || scene.height);
     const zoom = Math.max(1, Math.min(width / (scene.narrowest ?? NARROWEST), height / least));
-    scene.fit(height / zoom - (scene.margins ?? 0), 120);
+    scene.fit(height / zoom - margins, 120, racers);
     scene.layout?.(width / zoom);
     return Math.max(0.1, Math.min(zoom, height / scene.height));
   }
@@ -121,6 +124,9 @@ class Player {
     for (const scene of [...this.scenes, ...this.tori]) scene?.of(nbytes);
     const stops = [...new Set(this.canvases.flatMap(({ scene }) => scene.stops(this.by.value)))].sort((a, b) => a - b);
     this.fill();
+    this.curves.replaceChildren();
+    const films = this.shown.map((at) => this.films[at]);
+    if (this.racing && !this.sizeLabel.hidden && films.every((film) => film.times.length)) raceCurves(this.curves, films, nbytes);
     this.clock.reset(stops, this.by.value === "rounds" ? 1 : stops.at(-1) / 10);
   }
 
@@ -177,7 +183,8 @@ class Player {
       const ends = scene.film.fault ? `wrong: ${scene.film.fault.text}` : ended ? `done after ${when}` : `takes ${when}`;
       caption.textContent = this.racing ? `${scene.film.name}: ${ends}` : "";
     }
-    const { legend } = this.canvases[0].scene;
+    const { scene } = this.canvases[0], toScale = this.racing && scene instanceof ChunksScene;
+    const legend = toScale ? `${scene.legend} Chunks and messages are to scale: twice the height, twice the bytes.` : scene.legend;
     if (this.legend.textContent !== legend) this.legend.textContent = legend;
     this.tell(now, by);
   }
@@ -216,6 +223,30 @@ class Player {
     const name = this.canvases.map(({ scene }) => scene.film.name).join("-");
     element("a", { href: sheet.toDataURL("image/png"), download: `${name}.png` }).click();
   }
+}
+
+/** Draw the time of two films against the size of the data, with the sizes at which they cross, and the present one. */
+function raceCurves(root, films, nbytes) {
+  const times = films.map((film) => film.times.flat()).map((lines) => (size) => ends(lines.map(([a, b]) => a + b * size)).most);
+  const lead = (size) => Math.sign(Math.round(1e9 * (times[1](size) / times[0](size) - 1))); // 1: the first is faster
+  const sizes = Array.from({ length: 121 }, (_, at) => 2 ** (at / 4)), decided = sizes.filter(lead);
+  const crossings = decided.flatMap((high, at) => {
+    let low = decided[at - 1];
+    if (!at || lead(low) === lead(high)) return [];
+    for (let turn = 0; turn < 40; turn++) {
+      const middle = Math.sqrt(low * high);
+      if (lead(middle) === lead(low)) low = middle;
+      else high = middle;
+    }
+    return [low];
+  });
+  const faster = (size) => films[lead(size) > 0 ? 0 : 1].name, winners = crossings.map((size) => `${faster(size)} below ${bytes(size)}, then `).join("");
+  root.append(element("h2", {}, decided.length ? `Faster: ${winners}${faster(decided.at(-1))}${winners ? "" : ", from 1 B to 1 GiB"}` : "Both take the same time"));
+  chart(root, {
+    title: `Predicted for ${films[0].network}`, x: { title: "data", log: true, unit: "bytes" }, y: { title: "time", log: true, unit: "microseconds" },
+    series: films.map(({ name }, at) => ({ name, dashes: at, points: sizes.map((size) => [size, times[at](size)]) })),
+    marks: [[nbytes, "this race"], ...crossings.map((size) => [size, `equal at ${bytes(size)}`])],
+  });
 }
 
 /** Mark one of some elements, and bring it into view inside its own box. */

@@ -108,6 +108,7 @@ class Scene {
 
 const MOST_ARROWS = 600, GAP = 24, TOP = 54; // messages that are drawn at one time; pixels between the spaces, and above them
 const PART = "#a9d3ee", COMPLETE = "#003f63"; // of a sum: some ranks' data, and those of all
+const HIGHEST = 700; // pixels up to which a scene grows, so that the chunks of its rival stay visible
 const IN_FLIGHT = 0.6; // of its size, a chunk on its way
 
 /** Every rank a column of chunks, which show whose data they hold. */
@@ -144,9 +145,11 @@ class ChunksScene extends Scene {
     return "The number in a chunk says how many ranks' data it holds. Point at it to read whose.";
   }
 
-  /** Fit the rows into so many pixels, if the chunks stay visible; none gets higher than `most`. */
-  fit(height, most = 40) {
-    this.rowHeight = Math.max(5, Math.min(most, height / this.rows));
+  /** Fit the rows into so many pixels, if the chunks stay visible. A byte has one height in all of the `racers`, whose smallest chunk gets no higher than `most`. */
+  fit(height, most = 40, racers = [this]) {
+    const chunks = Math.max(...racers.map(({ film }) => film.chunks)), copies = Math.max(...racers.map(({ rows, film }) => rows / film.chunks));
+    const least = Math.min(5 * chunks, Math.max(HIGHEST, ...racers.map(({ rows }) => 5 * rows)) / copies);
+    this.rowHeight = Math.max(least, Math.min(most * chunks, height / copies)) / this.film.chunks;
   }
 
   held(rank, row, steps) {

@@ -295,6 +295,23 @@ def test_two_algorithms_race_on_one_clock(page, gallery):
     assert captions[0].startswith("ring.allreduce: done after") and captions[1].startswith("linear.allreduce: done")
 
 
+def test_a_race_is_to_scale_and_its_curves_cross_where_the_formulas_do(page, tmp_path):
+    """6 (alpha + beta n) = 14 (alpha + beta n / 8) on 8 ranks; and a message of the ring has an eighth of the data."""
+    costs = ("--alpha", "1e-5", "--beta", "1e-9", "--gamma", "0")
+    mpitrain("draw", "--algorithm", "ring,binomial_tree", "-n", "8", *costs, "--html", "race.html", cwd=tmp_path)
+    page.goto(f"file://{tmp_path}/race.html")
+    expected = f"Faster: binomial_tree.allreduce below {8e-5 / 4.25e-9 / 1024:.1f} KiB, then ring.allreduce"
+    expect(page.locator("#curves h2")).to_have_text(expected)
+    page.evaluate("""() => {
+      window.heights = {};
+      ChunksScene.prototype.chunk = function (pen) { heights[this.film.name] = this.rowHeight * pen.getTransform().d; };
+    }""")
+    for key in ("End", "f"):
+        page.keyboard.press(key)
+        heights = page.evaluate("heights")
+        assert heights["binomial_tree.allreduce"] == pytest.approx(8 * heights["ring.allreduce"])
+
+
 def test_a_gallery_without_code_holds_none(tmp_path, gallery):
     mpitrain("gallery", "site", "-n", "3", "--no-code", cwd=tmp_path)
     assert "yield Step(" in (gallery / "allreduce-ring.html").read_text()
