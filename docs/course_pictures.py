@@ -1,17 +1,19 @@
 """The pictures of the lessons, for slides: python docs/course_pictures.py
 
-It opens pages of mpitrain in a browser, steps to a round, and presses "Save picture". Needs the extra [test-pages], and
-chromium.
+It opens pages of mpitrain in a browser, steps to a round, and presses "Save picture". The plots come from the
+notebooks' own cells. It also makes the README's picture. Needs the extra [test-pages], and chromium.
 """
 
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
 
 import numpy as np
 from mpi4py import MPI
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import Page, sync_playwright
 
 import mpitrain
 from mpitrain.collectives import (
@@ -70,7 +72,29 @@ TIMELINES = {"1_messages/running_sum.png": running_sum, "6_sgd/two_steps.png": t
 """The file, and what four ranks do."""
 
 
+def save_plots() -> None:
+    """Run each notebook that has plots, and copy these beside it."""
+    for notebook in HERE.resolve().glob("*/lesson.ipynb"):
+        if "plt.show()" in notebook.read_text("utf-8"):
+            with tempfile.TemporaryDirectory() as folder:
+                command = [sys.executable, notebook.parents[2] / "site/lesson_pages.py", notebook]
+                subprocess.run(command, cwd=folder, stdout=subprocess.DEVNULL, check=True)
+                for picture in Path(folder).glob("*.png"):
+                    print(shutil.copy(picture, notebook.parent))
+
+
+def save_race(page: Page) -> None:
+    """Save a moment of the race between ring and tree, with their curves."""
+    page.set_viewport_size({"width": 940, "height": 700})
+    page.goto("about:blank")
+    page.set_content(mpitrain.play(ring.allreduce, binomial_tree.allreduce, ranks=8))
+    page.locator("#scrub").fill("66")
+    page.add_style_tag(content=".tools, header, nav.controls, #status, .keys { display: none } main { padding: 12px }")
+    page.locator("#films").screenshot(path=HERE.parent / "race.png")
+
+
 def main() -> None:
+    save_plots()
     with sync_playwright() as playwright, tempfile.TemporaryDirectory() as folder:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1280, "height": 800}, device_scale_factor=1.5)
@@ -98,6 +122,7 @@ def main() -> None:
             page.goto(f"file://{path}")
             page.locator("canvas").last.screenshot(path=HERE / name)
             print(name)
+        save_race(page)
         browser.close()
 
 

@@ -4,6 +4,7 @@ It prints Markdown. The cells run as in Jupyter: the value of a last expression 
 """
 
 import ast
+import base64
 import io
 import json
 import linecache
@@ -11,6 +12,7 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from contextlib import redirect_stdout
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -55,7 +57,22 @@ def run_cells(notebook: Path) -> str:
             parts.append(f"```{{code-block}} text\n:class: output\n\n{text}\n```")
         if is_film:
             parts.append(framed(value))
+        parts += saved_plots()
     return "\n\n".join(parts)
+
+
+def saved_plots() -> list[str]:
+    """Save the open figures of Matplotlib here, under their labels, and close them. Return Markdown that shows them."""
+    if (pyplot := sys.modules.get("matplotlib.pyplot")) is None:
+        return []
+    parts = []
+    for figure in map(pyplot.figure, pyplot.get_fignums()):
+        path = Path(f"{figure.get_label()}.png")
+        figure.savefig(path, dpi=130, metadata={"Software": None})
+        source = f"data:image/png;base64,{base64.b64encode(path.read_bytes()).decode()}"
+        parts.append(f'```{{raw}} html\n<img alt="A plot: {path.stem.replace("_", " ")}" src="{source}">\n```')
+    pyplot.close("all")
+    return parts
 
 
 def framed(film: Any) -> str:
@@ -74,4 +91,6 @@ def run_cell(source: str, name: str, names: dict[str, Any]) -> Any:
 
 
 if __name__ == "__main__":
+    os.environ["MPLBACKEND"] = "agg"
+    warnings.filterwarnings("ignore", "FigureCanvasAgg is non-interactive")
     print(run_cells(Path(sys.argv[1])))

@@ -49,7 +49,7 @@ COMMANDS = {
         "synthesise": "Make an algorithm for one interconnect.",
         "export-schedule": "Write an algorithm as MSCCL's XML, or as GOAL.",
         "gallery": "Write a site with animations of all algorithms.",
-        "teach": "Take or teach a course of eleven lessons.",
+        "teach": "Take or teach a course of twelve lessons.",
     },
     "Check and measure your machine or cluster": {
         "doctor": "Check a job; --report FILE.html measures it, too.",

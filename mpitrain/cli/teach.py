@@ -27,7 +27,7 @@ def teach(
     json: Annotated[Path | None, Parameter(negative="")] = None,
     csv: Annotated[Path | None, Parameter(negative="")] = None,
 ) -> int:
-    """Learn how collectives and distributed training work, in eleven lessons: mpitrain teach start 3
+    """Learn how collectives and distributed training work, in twelve lessons: mpitrain teach start 3
 
     Exercises are Python files with functions to fill in. Schedules are proved; functions run on virtual ranks. No
     mpirun is needed.
@@ -38,7 +38,7 @@ def teach(
         start: write the exercise and the notebook of a lesson into this folder. check: mark a file, and show what is
         wrong. grade: mark all files in a folder and in its subfolders. gradescope: write autograder.zip for a lesson.
     what
-        The lesson, 1 to 11; or the file; or the folder.
+        The lesson, 1 to 12; or the file; or the folder.
     html
         check: draw the first wrong schedule as a page, too.
     json

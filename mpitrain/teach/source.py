@@ -37,6 +37,8 @@ def bracket_hint(path: Path, function: str) -> str:
 
 def _lacks_brackets(node: ast.BinOp, last: ast.BinOp) -> bool:
     """Return whether `node` adds or subtracts `last`, which is one number or name modulo the size."""
+    if isinstance(node.left, ast.Constant) and isinstance(last.right, ast.BinOp):  # 1 + k % (size - 1) skips rank 0
+        return False
     of_size = isinstance(last.op, ast.Mod) and "size" in ast.unparse(last.right)
     single = not isinstance(last.left, ast.BinOp) or isinstance(last.left.op, ast.Pow | ast.Mult)
     return isinstance(node.op, ast.Add | ast.Sub) and of_size and single and "size" not in ast.unparse(node.left)

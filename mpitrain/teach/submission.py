@@ -8,6 +8,7 @@ imported.
 import builtins
 import importlib
 import json
+import math
 import os
 import re
 import resource
@@ -16,8 +17,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout, suppress
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
 from fractions import Fraction
 from functools import partial
 from io import StringIO
@@ -42,10 +44,11 @@ Answer = dict[str, Any]
 
 
 class Limits(NamedTuple):
-    """Of the process: seconds, and MiB of memory."""
+    """What each function may take: `seconds` of CPU time, MiB of `memory`, and `wall_seconds` on a busy machine."""
 
     seconds: float = 30
     memory: int = 4096
+    wall_seconds: float = 300
 
 
 LIMITS = Limits()
@@ -84,23 +87,46 @@ def _run(path: Path, asked: Mapping[str, Any], limits: Limits) -> str:
         "OPENBLAS_NUM_THREADS": "1", "MPI4PY_RC_INITIALIZE": "0", "PYTHONPATH": str(Path(__file__).parents[2]),
         "MPITRAIN_PROGRESS": "auto",
     }  # fmt: skip
-    with tempfile.TemporaryFile() as said, subprocess.Popen(
-        command, env=environment, cwd=path.parent, start_new_session=True, stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL, stderr=said,  # no pipe: what the student has started may hold it open
-    ) as process:  # fmt: skip
-        try:
-            process.communicate(json.dumps(asked).encode(), limits.seconds)
-        except subprocess.TimeoutExpired:
-            process.terminate()  # it says where it is
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(LAST_WORDS)
-            where = re.search(r"\nstopped( at line \d+)\n", _read(said))
-            return f"it takes longer than {limits.seconds:g} s{where[1] if where else ''}: does a loop never end?"
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # with all that it has started
-        last = _read(said).strip().rpartition("\n")[2]
-    return last or f"the process ended with code {process.returncode}"
+    with tempfile.TemporaryFile() as questions, tempfile.TemporaryFile() as said:
+        questions.write(json.dumps(asked).encode())
+        questions.seek(0)
+        with subprocess.Popen(
+            command,
+            env=environment,
+            cwd=path.parent,
+            start_new_session=True,
+            stdin=questions,
+            stdout=subprocess.DEVNULL,
+            stderr=said,  # no pipe: what the student has started may hold it open
+        ) as process:
+            try:
+                is_overdue = _wait_for_answers(process, Path(asked["answers"]), limits.wall_seconds)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)  # with all that it has started
+        errors = _read(said)
+    stopped = re.search(r"\nstopped( at line \d+|)\n", errors)
+    where = stopped[1] if stopped else ""
+    if is_overdue:
+        return f"it has not ended after {limits.wall_seconds:g} s{where}: does it sleep, or wait for something?"
+    if stopped or process.returncode == -signal.SIGXCPU:
+        return f"it computes for more than {limits.seconds:g} s{where}: does a loop never end?"
+    return errors.strip().rpartition("\n")[2] or f"the process ended with code {process.returncode}"
+
+
+def _wait_for_answers(process: subprocess.Popen[bytes], answers: Path, seconds: float) -> bool:
+    """Wait for the end of the process. If no new answer comes for so many `seconds`, stop it and return True."""
+    size, since = 0, time.monotonic()
+    while time.monotonic() - since < seconds:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(0.25)
+            return False
+        if answers.exists() and answers.stat().st_size > size:
+            size, since = answers.stat().st_size, time.monotonic()
+    process.terminate()  # it says where it is
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(LAST_WORDS)
+    return True
 
 
 def _read(file: IO[bytes]) -> str:
@@ -115,23 +141,41 @@ def main() -> None:
     asked = json.loads(sys.stdin.buffer.read())
     limits = Limits(*asked["limits"])
     resource.setrlimit(resource.RLIMIT_AS, (limits.memory << 20,) * 2)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     path, out = sys.argv[1], Path(asked["answers"])
-    signal.signal(signal.SIGTERM, partial(say_where, path))
+    for number in (signal.SIGTERM, signal.SIGPROF):
+        signal.signal(number, partial(say_where, path))
     guard()
-    read = attempted(path, lambda: {"names": list(load(path))})  # what it does outside its functions
+    with _cpu_limit(limits.seconds):
+        read = attempted(path, lambda: {"names": list(load(path))})  # what it does outside its functions
     answers: list[Answer] = []
     for question in asked["questions"]:
         out.write_text(json.dumps(answers))  # what is there counts, should this one never end
-        made = attempted(path, partial(KINDS[question["kind"]], path, question)) if "names" in read else read
+        with _cpu_limit(limits.seconds):
+            made = attempted(path, partial(KINDS[question["kind"]], path, question)) if "names" in read else read
         answers.append(made)
     out.write_text(json.dumps(answers))
+
+
+@contextmanager
+def _cpu_limit(seconds: float) -> Iterator[None]:
+    """Send SIGPROF when the block has computed for so long. A loop in C runs no handler: there SIGXCPU follows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_CPU)
+    end = math.ceil(time.process_time() + seconds + LAST_WORDS)
+    resource.setrlimit(resource.RLIMIT_CPU, (end if hard == resource.RLIM_INFINITY else min(end, hard), hard))
+    signal.setitimer(signal.ITIMER_PROF, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        resource.setrlimit(resource.RLIMIT_CPU, (soft, hard))
 
 
 def say_where(path: str, number: int, frame: FrameType | None) -> None:
     """End the process, and name the line of the outermost function that it runs of the student's file."""
     own = frames_in(path, frame)
-    if own:
-        os.write(2, f"\nstopped at line {own[-1].f_lineno}\n".encode())
+    where = f" at line {own[-1].f_lineno}" if own else ""
+    os.write(2, f"\nstopped{where}\n".encode())
     os._exit(1)
 
 
@@ -172,6 +216,7 @@ def _told(error: Exception, path: str) -> str:
     if isinstance(error, SyntaxError):
         return f"{spot(path, error.lineno or 1)}: {error.msg}"
     fault = str(error) if type(error).__module__.startswith("mpitrain") else in_words(error).rstrip()
+    fault = re.sub(r"called at .*teach/watching\.py:\d+", "as the check's worker", fault)
     notes = [note for note in getattr(error, "__notes__", []) if not note.startswith("on virtual rank")]
     told = not where or re.match(rf"{re.escape(Path(path).name)}:\d+", fault)  # it says where by itself
     return ": ".join([*([] if told else [where]), fault, *notes])

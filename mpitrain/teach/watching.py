@@ -18,6 +18,9 @@ from mpitrain.errors import ScheduleError
 LAYER_SECONDS = 0.002
 """The virtual time that the backward of a layer takes."""
 
+WORKER_SECONDS = 10
+"""A virtual time within which every worker of a parameter server has its next gradient."""
+
 BYTES_PER_SECOND = 1_000_000
 """The rate of the network on which costs are measured."""
 
@@ -169,6 +172,24 @@ def during_backward(
     return watch.call(function, comm, backward(), each)
 
 
+def with_workers(watch: CallWatch, function: Callable[..., Any], comm: Any, w: np.ndarray, *others: Any) -> Any:
+    """Call the function on rank 0, as a parameter server. The other ranks are its workers, and return 0."""
+    if comm.rank == 0:
+        result = watch.call(function, comm, w, *others)
+        time.sleep(WORKER_SECONDS)
+        if comm.iprobe():
+            raise ScheduleError(f"{watch.lines[0]}: the server returns, but a worker has more gradients")
+        return result
+    target, durations = others
+    for seconds in durations:
+        time.sleep(seconds)
+        comm.send((comm.rank, w - target), dest=0)
+        w = comm.recv(source=0)
+        if not isinstance(w, np.ndarray) or w.shape != target.shape:
+            raise ScheduleError(f"worker {comm.rank} has received a {type(w).__name__} that is not the array w")
+    return 0
+
+
 @dataclass
 class Value:
     """What the operations of lesson 11 take."""
@@ -205,4 +226,5 @@ CALLERS: Mapping[str, Callable[..., Any]] = {
     "plain": CallWatch.call,
     "during_backward": during_backward,
     "on_tape": on_tape,
+    "with_workers": with_workers,
 }

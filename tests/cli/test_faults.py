@@ -48,7 +48,7 @@ FAULTS = {
     "report --tp": "Unknown option: --tp.",
     "report -x": "Unknown option: -x.",
     "prove allreduce ring": "unexpected 'ring': expected options there; see mpitrain prove --help",
-    "teach start": "teach start: expected a lesson, 1 to 11",
+    "teach start": "teach start: expected a lesson, 1 to 12",
     "prove allreduces": f"no collective 'allreduces': expected one of {', '.join(CATALOGUE)}",
     "prove bcast --algorithm library": (
         "library.bcast: the MPI library does not show its steps, so there is nothing to prove"

@@ -242,12 +242,12 @@ def test_missing_brackets_are_named(capsys, lesson, right, wrong, hint):
 def test_what_is_wrong_is_one_line():
     for arguments, told in (
         ((), "teach: expected start, check, grade or gradescope, as in teach start 3"),
-        (("start", "12"), "teach 12: expected a lesson, 1 to 11"),
+        (("start", "13"), "teach 13: expected a lesson, 1 to 12"),
         (("check", "my_ring.py"), "cannot read my_ring.py: No such file or directory"),
         (("grade", "."), r"\.: no exercises there: expected files such as \./NAME/my_ring.py"),
     ):
         with pytest.raises(UsageError, match=told):
             teach(*arguments)
     Path("other.py").write_text("")
-    with pytest.raises(UsageError, match=r'other\.py: expected "Lesson 1" to "Lesson 11" in its first line'):
+    with pytest.raises(UsageError, match=r'other\.py: expected "Lesson 1" to "Lesson 12" in its first line'):
         teach("check", "other.py")

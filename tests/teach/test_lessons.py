@@ -11,7 +11,7 @@ import pytest
 from mistakes import MISTAKES
 from wrong_lines import WRONG_LINES
 
-from mpitrain.teach.lessons import LESSONS, lesson_of, sharding, tape
+from mpitrain.teach.lessons import LESSONS, asynchronous, lesson_of, sharding, tape
 from mpitrain.teach.marking import mark
 from mpitrain.teach.submission import Limits
 
@@ -89,6 +89,8 @@ def test_each_function_with_a_budget_is_tried_with_five_mistakes():
         (10, "ring_attention", "    return theirs\n", "    return theirs\n\n\ndef passed_on(comm, block):\n"
          "    request = comm.Isend(block, (comm.rank - 1) % comm.size)\n    theirs = np.empty_like(block)\n"
          "    comm.Recv(theirs, (comm.rank + 1) % comm.size)\n    request.Wait()\n    return theirs\n"),
+        (12, "serve", "w = w - lr * gradient", "w -= lr * gradient"),
+        (12, "serve_bounded", "for worker in ready", "for worker in reversed(ready)"),
         (10, "route", "    came = comm.alltoall(", "    comm.alltoall([np.flatnonzero(chosen == expert) for expert in "
          "range(comm.size)])\n    came = comm.alltoall("),
     ],
@@ -134,6 +136,13 @@ def test_the_expected_gradients_on_the_tape_are_derivatives():
         assert tape.two_layers(given)[1][item][1, 2] - 1 == slope(error, given[1][item], (1, 2))
 
 
+def test_the_expected_server_with_bound_0_is_synchronous_sgd():
+    """For the gradients w - target of k workers, each step leaves 1 - k lr of the way to the mean target."""
+    given = asynchronous.with_workers(5)
+    (w, lr, steps), mean = given[0], np.mean([own[1] for own in given[1:]], axis=0)
+    assert np.allclose(asynchronous.served(given, bound=0)[0], mean + (1 - 4 * lr) ** steps * (w - mean))
+
+
 def test_a_weight_may_be_a_plain_number(tmp_path):
     lesson = LESSONS[8]
     path = tmp_path / lesson.file
@@ -173,7 +182,7 @@ def test_what_students_leave_in_a_file_does_no_harm(tmp_path):
 
 def test_a_file_that_never_ends_or_wants_too_much_is_stopped(tmp_path):
     told = marked(tmp_path, "while True: pass\n", seconds=2)
-    assert told == ["my_ring.py: it takes longer than 2 s at line 1: does a loop never end?"] * 3
+    assert told == ["my_ring.py: it computes for more than 2 s at line 1: does a loop never end?"] * 3
     too_much = marked(tmp_path, "import numpy\nnumpy.ones(1 << 40)\n")[0]
     assert too_much == "my_ring.py:2: it needs more memory than it may have"
     endless = """\
@@ -193,7 +202,21 @@ def test_a_function_that_never_ends_costs_its_own_points_only(tmp_path):
     code = (COURSE / "1_messages/solution.py").read_text() + "\n\ndef running_sum(comm, mine):\n    while True: pass\n"
     first, second, third = marked(tmp_path, code, 1, seconds=4)
     assert first.startswith("right") and third.startswith("right")
-    assert second == "my_messages.py in running_sum: it takes longer than 4 s at line 38: does a loop never end?"
+    assert second == "my_messages.py in running_sum: it computes for more than 4 s at line 38: does a loop never end?"
+
+
+@pytest.mark.parametrize("clock", ["process_time", "monotonic"])
+def test_each_function_has_its_own_limit_and_waiting_takes_no_cpu_time(tmp_path, clock):
+    idle, seconds = {"process_time": ("pass", 4), "monotonic": ("time.sleep(0.1)", 1.5)}[clock]
+    delay = f"import time\nend = time.{clock}() + 2.5\nwhile time.{clock}() < end: {idle}\n"  # before each function
+    assert all(text.startswith("right") for text in marked(tmp_path, delay + solution(3), seconds=seconds))
+
+
+def test_a_wait_and_a_loop_in_c_are_stopped(tmp_path):
+    waits = marked(tmp_path, "import time\ntime.sleep(999)\n", wall_seconds=8)[0]
+    assert waits == "my_ring.py: it has not ended after 8 s at line 2: does it sleep, or wait for something?"
+    loops = marked(tmp_path, "import itertools\nsum(itertools.repeat(0))\n", seconds=1)[0]
+    assert loops == "my_ring.py: it computes for more than 1 s: does a loop never end?"
 
 
 def test_only_data_come_back(tmp_path):

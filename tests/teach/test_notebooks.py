@@ -22,7 +22,9 @@ def test_a_notebook_runs(path, tmp_path):
     assert not [output for output in outputs if output.get("name") == "stderr"]
     pages = [output for output in outputs if "<iframe" in output.get("data", {}).get("text/html", "")]
     number = int(path.parent.name.partition("_")[0])
-    assert number in (1, 6) or pages  # lessons about schedules show them
+    assert number in (1, 6, 12) or pages  # lessons about schedules show them
+    plots = [output for output in outputs if "image/png" in output.get("data", {})]
+    assert len(plots) == sum("plt.show()" in cell.source for cell in notebook.cells)
     steps = [cell for cell in notebook.cells if cell.cell_type == "code" and "yield Step(" in cell.source]
     assert number not in (2, 3) or steps  # the first exercises that ask for them
 

@@ -460,27 +460,26 @@ Hint: More ranks must not need more memory on each. Use each block when it comes
     WrongLines(10, "route", "the order is lost", 0, {
         "return y": "return np.concatenate(back)",
     }, """\
-my_tokens.py:53, 3 ranks: rank 0 returns 11.24 at [0, 0], expected -5.205
+my_tokens.py:53, 3 ranks: rank 0 returns -10.62 at [0, 0], expected -5.087
 Hint: The results are right, but sorted by expert. Put each result into the row of its token: y[chosen == expert] = what that expert has sent.
 """),
     WrongLines(10, "route", "the results are not sent back", 0, {
         "comm.alltoall([tokens @ w for tokens in came])": "[tokens @ w for tokens in came]",
     }, """\
-my_tokens.py:52: ValueError: shape mismatch: value array of shape (8,32) could not be broadcast to indexing result of shape (12,32)
+my_tokens.py:52: ValueError: shape mismatch: value array of shape (4,40) could not be broadcast to indexing result of shape (6,40)
 Hint: What a rank receives belongs to other ranks. Send the results back first: a second alltoall, with one item for each rank, in the order in which they came.
 """),
     WrongLines(10, "route", "the rank's own expert", 0, {
-        "tokens @ w for": "tokens for",
-        "return y": "return y @ w",
+        "return y": "return x @ w",
     }, """\
-my_tokens.py:53, 3 ranks: rank 0 returns -5.004 at [0, 0], expected -5.205
+my_tokens.py:53, 3 ranks: rank 0 returns -8.701 at [0, 0], expected -5.087
 Hint: All tokens have gone through this rank's expert: send each to the rank that it has chosen, and multiply there.
 """),
     WrongLines(10, "route", "the weights travel", 2.8, {
         "came = comm.alltoall([x[chosen == expert] for expert in range(comm.size)])": "experts = comm.allgather(w)",
         "comm.alltoall([tokens @ w for tokens in came])": "[x[chosen == expert] @ experts[expert] for expert in range(comm.size)]",
     }, """\
-my_tokens.py:48, 3 ranks: right, but rank 0 sends 16,658 bytes, most in this allgather: 9,728 are enough
+my_tokens.py:48, 3 ranks: right, but rank 0 sends 20,754 bytes, most in this allgather: 11,136 are enough
 Hint: A token goes only to its own expert, and its result comes back: two alltoalls. The weights stay where they are.
 """),
     WrongLines(10, "route", "an expert without tokens is left out", 0, {
@@ -502,7 +501,7 @@ Hint: All ranks must make both calls, also a rank without tokens: its expert has
     WrongLines(10, "route", "no columns on a rank without tokens", 0, {
         "return y": "return np.array(list(y))",
     }, """\
-my_tokens.py:53, 5 ranks: rank 1 returns an array of shape 0, expected 0 x 32
+my_tokens.py:53, 5 ranks: rank 1 returns an array of shape 0, expected 0 x 40
 Hint: Rank 1 has no tokens here. Its result has no rows, but all columns, and np.array([]) has none: begin with y = np.empty((len(x), w.shape[1])).
 """),
     WrongLines(11, "all_gather", "a slice for a sum", 0, {
@@ -614,5 +613,92 @@ Hint: Do not gather the weights: each rank multiplies all rows of x by its own p
     }, """\
 my_tape.py:40, 3 ranks: right, but rank 0 sends 24,576 bytes, most in this Allgather: 12,288 are enough
 Hint: One all_gather before the first layer and one reduce_scatter after the second are enough: nothing is sent between the layers.
+"""),
+    WrongLines(10, "route", "a result in the shape of x", 0, {
+        "np.empty((len(x), w.shape[1]))": "np.empty_like(x)",
+    }, """\
+my_tokens.py:52: ValueError: shape mismatch: value array of shape (6,40) could not be broadcast to indexing result of shape (6,32)
+Hint: w is not square, so results and tokens differ in length: begin with y = np.empty((len(x), w.shape[1])).
+"""),
+    WrongLines(12, "serve", "the workers in turn", 0, {
+        "comm.recv()": "comm.recv(source=1 + _ % (comm.size - 1))",
+    }, """\
+my_async.py:12, 3 ranks: rank 0 returns [-8.2419 -6.8968 -4.1995], expected [-5.9398 -7.5902 -3.1392]; it was given [ 20. -26. 4.], 0.125, 6
+Hint: The server takes the workers in turn, so all wait for the slowest. comm.recv() takes whoever comes first.
+"""),
+    WrongLines(12, "serve", "the old w", 0, {
+        "comm.send(w,": "comm.send(w + lr * gradient,",
+    }, """\
+my_async.py:12, 3 ranks: rank 0 returns [-7.3603 -6.468 -3.4785], expected [-5.9398 -7.5902 -3.1392]; it was given [ 20. -26. 4.], 0.125, 6
+Hint: The worker gets the old w: take the step first, and then answer.
+"""),
+    WrongLines(12, "serve", "too few gradients", 0, {
+        "(comm.size - 1) * steps": "steps",
+    }, """\
+my_async.py:12: the server returns, but a worker has more gradients
+Hint: There are (comm.size - 1) * steps gradients, and each needs an answer, also a worker's last one.
+"""),
+    WrongLines(12, "serve", "too many gradients", 0, {
+        "(comm.size - 1)": "comm.size",
+    }, """\
+deadlock at 23.1 s: no rank can continue; nobody sends what a rank awaits from any rank
+  rank 0: waiting in recv from any rank, any tag, called at my_async.py:9
+  ranks 1, 2: ended
+Hint: The workers have ended. Rank 0 is no worker: there are (comm.size - 1) * steps gradients.
+"""),
+    WrongLines(12, "serve", "the message is not unpacked", 0, {
+        "worker, gradient =": "gradient =",
+    }, """\
+my_async.py:10: TypeError: can't multiply sequence by non-int of type 'float'
+Hint: A message has two items: worker, gradient = comm.recv().
+"""),
+    WrongLines(12, "staleness", "its own push counts", 0, {
+        "version + 1": "version",
+    }, """\
+my_async.py:21: staleness([1 2 2 1]) returns [0 1 1 3], expected [0 1 0 2]
+Hint: A worker's own last push is in the w that it has got: do not count it.
+"""),
+    WrongLines(12, "serve_bounded", "less than the bound", 0, {
+        "<= bound": "< bound",
+    }, """\
+my_async.py:37, 3 ranks: rank 0 returns [-7.1267 -7.5045 -3.8092], expected [-6.4841 -7.6327 -3.4836]; it was given [ 20. -26. 4.], 0.125, 6, 1
+Hint: Workers wait one push too early: a lead of exactly `bound` is allowed.
+"""),
+    WrongLines(12, "serve_bounded", "the server counts as a worker", 0, {
+        "range(1, comm.size)": "range(comm.size)",
+    }, """\
+deadlock at 6.02 s: no rank can continue; rank 1 waits for rank 0, which waits for no other rank
+  rank 0: waiting in recv from any rank, any tag, called at my_async.py:29
+  ranks 1, 2: waiting in recv from rank 0, any tag, as the check's worker
+Hint: Check three things. The slowest is one of the workers, not rank 0, which never pushes. After each push, look at ALL waiting workers; a loop that removes from its own list skips some. Each gets the newest w.
+"""),
+    WrongLines(12, "serve_bounded", "no bound", 0, {
+        "<= bound": "<= steps",
+    }, """\
+my_async.py:37, 3 ranks: rank 0 returns [-5.9398 -7.5902 -3.1392], expected [-6.4841 -7.6327 -3.4836]; it was given [ 20. -26. 4.], 0.125, 6, 1
+Hint: No worker has waited. Hold back the answer while a worker is too far ahead of the slowest.
+"""),
+    WrongLines(12, "serve_bounded", "answered twice", 0, {
+        "waiting.remove(worker)": "pass",
+    }, """\
+deadlock at 3.6 s: no rank can continue; rank 0 waits for rank 2, rank 2 waits for rank 0
+  rank 0: waiting in send of 151 bytes to rank 2, tag 0, called at my_async.py:35
+  rank 1: waiting in recv from rank 0, any tag, as the check's worker
+  rank 2: waiting in send of 155 bytes to rank 0, tag 0, as the check's worker
+Hint: Only a worker that has pushed waits for w. Answer it only once.
+"""),
+    WrongLines(12, "average_pairs", "only one takes the mean", 0, {
+        "/ 2": "/ 2 if comm.rank == a else w",
+    }, """\
+my_async.py:48, 3 ranks: rank 0 returns [ 1.75 -3.5 -8.75], expected [ 2.9375 -2.625 -8.1875]
+Hint: BOTH ranks of a pair take the mean of their present models. Else the mean of all models drifts.
+"""),
+    WrongLines(12, "average_pairs", "both send first", 0, {
+        "comm.Sendrecv(w, dest=partner, recvbuf=theirs, source=partner)": "comm.Send(w, partner); comm.Recv(theirs, partner)",
+    }, """\
+deadlock at 0 s: no rank can continue; rank 0 waits for rank 1, rank 1 waits for rank 0
+  rank 0: waiting in Send of 24 bytes to rank 1, tag 0, called at my_async.py:46
+  ranks 1, 2: waiting in Send of 24 bytes to rank 0, tag 0, called at my_async.py:46
+Hint: Both ranks of a pair send and receive at once, by Sendrecv. All others go on to the next pair.
 """),
 )  # fmt: skip

@@ -38,6 +38,6 @@ def route(comm, x, chosen, w):
     """Each rank has one expert, which computes x @ w. This rank's token x[i] has chosen the expert of rank chosen[i].
 
     Return an array whose row i is what that expert makes of x[i]. The tokens travel, and the weights stay. An expert
-    may get no tokens, and a rank may have none.
+    may get no tokens, and a rank may have none. w need not be square.
     """
     raise NotImplementedError

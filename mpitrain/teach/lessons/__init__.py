@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
+from mpitrain.teach.lessons.asynchronous import ASYNCHRONOUS
 from mpitrain.teach.lessons.messages import MESSAGES
 from mpitrain.teach.lessons.parallel import PARALLEL
 from mpitrain.teach.lessons.schedules import GOSSIP, NODES, PRICES, RINGS, TREES
@@ -50,6 +51,7 @@ LESSONS: Mapping[int, Lesson] = {
     9: Lesson("Sharding", "9_sharding", "my_sharding.py", SHARDING),
     10: Lesson("Long sequences and experts", "10_tokens", "my_tokens.py", TOKENS),
     11: Lesson("Gradients of collectives", "11_tape", "my_tape.py", TAPE),
+    12: Lesson("Asynchronous SGD", "12_async", "my_async.py", ASYNCHRONOUS),
 }
 
 

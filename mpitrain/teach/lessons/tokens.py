@@ -137,6 +137,9 @@ CAUSAL = ring_task(
 
 # Experts.
 
+OUTPUTS = 40
+"""The columns of an expert's weights. With square ones, a result in the shape of x would pass."""
+
 
 def with_choices(size: int) -> list[list[np.ndarray]]:
     """Return each rank's x, chosen and w. On 4 ranks no token chooses expert 3, and on 5 rank 1 has no tokens."""
@@ -146,7 +149,7 @@ def with_choices(size: int) -> list[list[np.ndarray]]:
         [
             drawn.normal(size=(count, WIDTH)).round(2),
             drawn.integers(3 if size == 4 else size, size=count),
-            drawn.normal(size=(WIDTH, WIDTH)).round(2),
+            drawn.normal(size=(WIDTH, OUTPUTS)).round(2),
         ]
         for count in counts
     ]
@@ -161,7 +164,7 @@ def route_bytes(given: Any) -> float:
     """Return the most that a rank sends: its tokens for other experts, and its results for other ranks."""
     counts = np.array([np.bincount(chosen, minlength=len(given)) for _, chosen, _ in given])
     np.fill_diagonal(counts, 0)
-    return 8 * WIDTH * (counts.sum(axis=0) + counts.sum(axis=1)).max()
+    return 8 * (OUTPUTS * counts.sum(axis=0) + WIDTH * counts.sum(axis=1)).max()
 
 
 def sorted_by_expert(given: Any, times: int) -> list[np.ndarray]:
@@ -190,6 +193,12 @@ ROUTE = RankFunction(
     {
         r"expecting \d+ items": "alltoall needs a list with one item for each rank, also for an expert that no token "
         "has chosen: use range(comm.size).",
+        rf",{OUTPUTS}\).*,{WIDTH}\)|shape \d+ x {WIDTH}, expected": "w is not square, so results and tokens differ "
+        "in length: begin with y = np.empty((len(x), w.shape[1])).",
+        rf",{WIDTH}\).*,{OUTPUTS}\)": "These are tokens, not results: the expert must compute x @ w before it sends "
+        "them back.",
+        rf"size \d+ is different from {OUTPUTS}|size {OUTPUTS} is different": "An expert computes tokens @ w, once, in "
+        "this order, and without a transpose.",
         "boolean array indexing|shape mismatch": "What a rank receives belongs to other ranks. Send the results back "
         "first: a second alltoall, with one item for each rank, in the order in which they came.",
         "which has ended|different calls": "All ranks must make both calls, also a rank without tokens: its expert "
