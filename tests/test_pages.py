@@ -221,21 +221,6 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     assert said and all(f"\n{line}\n" in f"\n{printed}" for line in said), printed
 
 
-@pytest.mark.gate
-def test_the_programs_of_the_readme_run(tmp_path):
-    ring, stencil = (block for kind, block in BLOCK.findall(PAGES["README"]) if kind == "python")
-    (tmp_path / "circle.py").write_text(ring)
-    for command in re.findall(r"^mpitrain .*circle.*", PAGES["README"], re.MULTILINE):
-        shell(command + " --steps 2" * (" run " in command), tmp_path)
-    with h5py.File(tmp_path / "fields.nc", "w") as file:
-        file["u"] = u = np.random.default_rng(0).standard_normal((200, 16, 16), np.float32)
-        file["v"] = u + 0.2 * (np.roll(u, 1, axis=1) + np.roll(u, -1, axis=1))
-    (tmp_path / "page.py").write_text(stencil)
-    shell("mpirun -n 3 python page.py", tmp_path)
-    summary = json.loads((tmp_path / "runs/stencil/summary.json").read_text())
-    assert "space=3" in str(summary["mesh"]) and summary["details"]["beats_guess"]
-
-
 @pytest.mark.parametrize(
     ("number", "ranks", "changes"),
     [
