@@ -174,6 +174,12 @@ def announce_mask(placed: Array, mask: np.ndarray) -> None:
         weakref.finalize(placed, _announced.pop, id(placed), None)
 
 
+def announced_holes(placed: Array) -> bool | None:
+    """Return whether a mask on a device has padding before a real position; None if it was not announced."""
+    padding = _announced.get(id(placed))
+    return None if padding is None else padding._has_holes
+
+
 class Packed(Wrapper):
     """Runs a layer that `is_packable` without the padding. Its result is zero there."""
 

@@ -133,7 +133,7 @@ def test_a_reversed_input_without_its_mask_gets_a_warning():
     model = Bidirectional(nn.GRU, reverses_mask=False)
     nn.init_weights(model)
     model.predict(numbers(4, 5, 3), mask=np.ones((4, 5), bool))
-    with pytest.warns(UserWarning, match=r"gets a reversed sequence .* give it mask=self\.mask\[:, ::-1\]"):
+    with pytest.warns(UserWarning, match=r"gets a reversed sequence .* else self\.mask\[:, ::-1\]"):
         model.predict(numbers(4, 5, 3), mask=MASK)
 
 
@@ -145,6 +145,18 @@ def test_a_module_that_leaves_left_padding_to_the_batchs_mask_gets_a_warning():
     nn.init_weights(model := Implied(nn.GRU))
     model.predict(numbers(4, 5, 3), mask=MASK)
     with pytest.warns(UserWarning, match="skips the padding before real positions by the batch's mask"):
+        model.predict(numbers(4, 5, 3), mask=ANYWHERE)
+
+
+@pytest.mark.parametrize("module", [np, xp])
+def test_left_padding_behind_custom_code_gets_a_warning_in_a_sequential_too(module):
+    class Flip(nn.Module):
+        def __call__(self, x):
+            return x[:, ::-1]
+
+    layout = nn.Layout.of(model := nn.Sequential(Flip(), nn.Linear(3, 3), nn.GRU(3, 2)))
+    layout.bind(model, module.ones(layout.count, np.float32), module.zeros(layout.count, np.float32))
+    with pytest.warns(UserWarning, match="wrong if your code has reordered them"):
         model.predict(numbers(4, 5, 3), mask=ANYWHERE)
 
 

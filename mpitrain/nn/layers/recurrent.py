@@ -12,23 +12,17 @@ Half types: products in their own way, states and gates in float32.
 """
 
 import math
-import warnings
 from typing import Any, NamedTuple
-
-import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
-from mpitrain.nn.layer import Call, Layer, Parameter, named, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.packing import announced_holes
+from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
-
-OTHER_POSITIONS = (
-    "cannot skip the padding before real positions: expected an input with the positions of the mask; pad at the end, "
-    "or call it in a module with the mask of its input, or with mask=None"
-)
 
 
 class GateGradients(NamedTuple):
@@ -51,6 +45,7 @@ class Recurrent(Layer):
 
     gates: int
     _keeping: tuple[float, ...]  # for each gate, the input with which a step keeps the state
+    _follows_custom_code = False
 
     def __init__(self, inputs: int, hidden: int, last: bool = False):
         self.inputs, self.hidden, self.last = inputs, hidden, last
@@ -73,8 +68,9 @@ class Recurrent(Layer):
         matmul(as_rows(steps), self.values["input_weight"], out=as_rows(gates))
         gates = widened(gates)
         gates += self.values["bias"]
-        skipped = None if call.mask is None else self._skipped(xp.asarray(call.mask), (batch, length))
+        skipped = None if call.mask is None else skipped_positions(self, x, call, announced_holes(call.mask))
         if skipped is not None:
+            skipped = time_first(skipped[:, :, None])
             for gate, value in zip(_columns(gates, self.hidden), self._keeping, strict=True):
                 gate[...] = xp.where(skipped, value, gate)
         states = empty((length + 1, batch, self.hidden), gates.dtype, xp)
@@ -85,20 +81,6 @@ class Recurrent(Layer):
             ends = _last_positions(xp.asarray(call.mask)).astype(states.dtype)
             y = (states[1:] * ends).sum(axis=0)
         return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept, skipped, ends)
-
-    def _skipped(self, mask: Array, shape: tuple[int, int]) -> Array | None:
-        """Return (length, batch, 1): True at the padding before a real position. None if it is known to have none."""
-        if mask.ndim != 2:
-            return None
-        xp, real = namespace(mask), mask != 0
-        skipped = ~real & (xp.cumsum(real, axis=1) < real.sum(axis=1, keepdims=True))
-        if xp is np and not skipped.any():  # the host does not wait for a device to learn this
-            return None
-        if mask.shape == shape:
-            return time_first(skipped[:, :, None])
-        if xp is np:  # no error: the input may be another sequence, which has no padding
-            warnings.warn(f"{named(self)} {OTHER_POSITIONS}", stacklevel=1)
-        return None
 
     def _run(self, gates: Array, states: Array, weight: Array, skipped: Array | None) -> Array:
         """Fill states[1:], and turn `gates` from the inputs' part into the gates. Return what else to keep."""

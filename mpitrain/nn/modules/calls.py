@@ -8,36 +8,25 @@
 Each of these may be a block that is recomputed (recompute.py). Outside any module a layer runs as in an evaluation.
 """
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.nn.container import descendants
-from mpitrain.nn.declaration import Scope, declaration_of
+from mpitrain.array import namespace
+from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, named
 from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
+from mpitrain.nn.recurrent_padding import MASK_IS_STATED, warn_if_reversed
 from mpitrain.tape.primitive import fitted, tapes_in
-from mpitrain.tape.refusals import users_line
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
 
 Code = Callable[[Any], Any]
-
-REVERSED = (
-    "gets a reversed sequence with the batch's padding mask, expected the mask of that input; give it "
-    "mask=self.mask[:, ::-1], or mask=self.mask if the input has the batch's order"
-)
-SKIPS = (
-    "skips the padding before real positions by the batch's mask, expected the mask of its input; give it "
-    "mask=self.mask if that is the same, else the input's own mask, or mask=None"
-)
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -47,28 +36,16 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
         return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
     if mask is ...:
         if recording.call.mask is not None:
-            _warn_of_implied_mask(layer, plain(x), recording.call.mask)
+            warn_if_reversed(layer, plain(x), recording.call.mask)
         return _call(recording, layer, x, False)
     call = recording.call
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
+    stated = MASK_IS_STATED.set(True)
     try:
         return _call(recording, layer, x, False)
     finally:
+        MASK_IS_STATED.reset(stated)
         recording.call = call
-
-
-def _warn_of_implied_mask(layer: Layer, x: Any, mask: Array) -> None:
-    """Warn if a recurrent layer would skip the wrong positions, unless its input has the order of the batch's mask.
-
-    It is no error, since the code does not show that order: x may have been reversed twice.
-    """
-    on_host, strides = namespace(mask) is np, getattr(x, "strides", ())
-    is_reversed = len(strides) >= 2 and strides[1] < 0 and not (on_host and mask.all())
-    has_gaps = on_host and mask.ndim == 2 and (mask[:, 1:] > mask[:, :-1]).any()
-    if not (is_reversed or has_gaps):
-        return
-    if any(declaration_of(one).operator in ("LSTM", "GRU") for _, one in descendants(layer)):
-        warnings.warn(f"{users_line()}: {named(layer)} {REVERSED if is_reversed else SKIPS}", stacklevel=1)
 
 
 def call_module(module: Layer, code: Code, arguments: Any) -> Any:

@@ -1,0 +1,71 @@
+"""Which padding a recurrent layer skips, and warnings where the mask may not be that of its input.
+
+Built-in layers keep the order of positions. Custom code may reverse it, or bring another sequence, and nothing shows
+that. So behind custom code, only a mask that a module has stated by `mask=` is certain. Doubts are no errors, since
+most such models are right.
+"""
+
+import warnings
+from contextvars import ContextVar
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Call, Layer, named
+from mpitrain.nn.notes import is_built_in
+
+MASK_IS_STATED = ContextVar("mask_is_stated", default=False)
+
+OTHER_POSITIONS = (
+    "cannot skip the padding before real positions: expected an input with the positions of the mask; pad at the end, "
+    "or call it in a module with the mask of its input, or with mask=None"
+)
+REVERSED = (
+    "gets a reversed sequence with the batch's padding mask, expected the mask of that input; call it in a module with "
+    "mask=None if self.mask is None else self.mask[:, ::-1]"
+)
+AFTER_CUSTOM_CODE = (
+    "skips the padding before real positions by the batch's mask, which is wrong if your code has reordered them; call "
+    "it in a module with mask=self.mask if it has not, else with the mask of its input"
+)
+
+
+def mark_after_custom_code(model: Layer) -> None:
+    """Mark the recurrent layers of a model that stand inside or behind a custom layer or module."""
+    is_behind = False
+    for _, layer in descendants(model):
+        is_behind |= not is_built_in(layer)
+        if (is_behind or layer is model) and hasattr(type(layer), "_follows_custom_code"):
+            vars(layer)["_follows_custom_code"] = is_behind  # the layout of a pipeline's stage keeps the marks
+
+
+def warn_if_reversed(layer: Layer, x: Any, mask: Array) -> None:
+    """Warn if a module gives `x[:, ::-1]` to a recurrent layer, and leaves it the batch's `mask`."""
+    strides = getattr(x, "strides", ())
+    if len(strides) < 2 or strides[1] >= 0 or MASK_IS_STATED.get() or (namespace(mask) is np and mask.all()):
+        return
+    if any(hasattr(type(one), "_follows_custom_code") for _, one in descendants(layer)):
+        warnings.warn(f"{named(layer)} {REVERSED}", stacklevel=1)
+
+
+def skipped_positions(layer: Any, x: Array, call: Call, has_holes: bool | None) -> Array | None:
+    """Return (batch, length): True at the padding before a real position. None if there is known to be none.
+
+    `has_holes` is what the host knows of a mask on a device. A training does not wait for the device to learn more.
+    """
+    xp = namespace(x)
+    real = xp.asarray(call.mask) != 0
+    if real.ndim == 3 and real.shape[2] == 1:
+        real = real[:, :, 0]
+    if real.ndim != 2:
+        return None
+    skipped = ~real & (xp.cumsum(real, axis=1) < real.sum(axis=1, keepdims=True))
+    fits = real.shape == x.shape[:2]
+    is_doubtful = layer._follows_custom_code and not (MASK_IS_STATED.get() or call.recomputing)
+    if has_holes is None and (xp is np or ((is_doubtful or not fits) and not call.training)):
+        has_holes = bool(skipped.any())
+    if has_holes and (is_doubtful or not fits):
+        warnings.warn(f"{named(layer)} {AFTER_CUSTOM_CODE if fits else OTHER_POSITIONS}", stacklevel=1)
+    return skipped if fits and has_holes is not False else None
