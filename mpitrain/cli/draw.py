@@ -131,11 +131,12 @@ def as_page(
 ) -> list[ScheduleError]:
     """Write a page of the algorithms, and return the errors of the wrong ones."""
     from mpitrain.cli.price import network_of
-    from mpitrain.pages.film import film
+    from mpitrain.pages.film import film, racing_film
     from mpitrain.pages.page import films
 
     on = network_of(network, **costs)
-    made = [film(one, ranks, on, root) for one in found]
+    make = racing_film if len(found) > 1 else film
+    made = [make(one, ranks, on, root) for one in found]
     write_page(path, films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made], code))
     return [fault for _, fault in made if fault]
 

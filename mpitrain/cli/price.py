@@ -242,6 +242,8 @@ def network_of(name: str | None, **costs: float | None) -> Network:
         if given:
             raise UsageError(f"--{next(iter(given))} and --network: expected one or the other")
         return read(name)
+    if endless := next((option for option, value in given.items() if value == float("inf")), None):
+        raise UsageError(f"--{endless} inf: expected a finite number of seconds")
     try:
         return Network.flat(**({"alpha": ALPHA, "beta": BETA, "gamma": GAMMA} | given))
     except ValueError as error:

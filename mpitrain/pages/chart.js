@@ -52,7 +52,7 @@ function chart(root, figure) {
 }
 
 function plot(root, { title, x, y, series, marks = [] }) {
-  const width = Math.max(420, Math.min(root.closest(".report") ? Infinity : 860, root.clientWidth)), height = Math.min(380, 0.2 * width + 200);
+  const width = Math.max(420, Math.min(root.closest(".report") ? Infinity : 860, root.clientWidth || 860)), height = Math.min(380, 0.2 * width + 200);
   const longest = Math.max(...series.map(({ name }) => name.length));
   const [left, right, top, bottom] = [76, width - 30 - 8 * longest, 30, height - 46];
   const drawn = series.map(({ points, ...line }) => ({ ...line, points: points.filter(([a, b]) => b !== null && (!x.log || a > 0) && (!y.log || b > 0)) })).filter(({ points }) => points.length);

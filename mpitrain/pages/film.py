@@ -11,6 +11,7 @@ a + b n, for data of n bytes: so a page can show it at any size. `times` lists t
                round and time in which it leaves, round and time in which it has come, joined]
               One for each range of a message. joined: 1 if it travels with the range before it, else 0
     fault     of a wrong schedule: what is wrong, at which rank and rows, and who waits for whom
+    curve     in a race: what `price` says, as [first size in bytes, lines] for each piece; none if it has only bounds
     torus     on a torus: its ranks, links and routes (film_torus.py)
 """
 
@@ -29,7 +30,7 @@ from typing import Any, Generic, NamedTuple
 from mpitrain.analysis.card import claims
 from mpitrain.analysis.consensus import consensus
 from mpitrain.analysis.draw import in_words
-from mpitrain.analysis.price.curve import nodes_of
+from mpitrain.analysis.price.curve import Curve, curve, nodes_of
 from mpitrain.analysis.price.message_times import Costs, Envelope, Lines
 from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.prove import prove
@@ -96,6 +97,22 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
         "code": listing(algorithm.steps, {line for own in at for line in own if line}),
         "fault": None if fault is None else _fault(fault, ended, waiting, rows),
     }  # fmt: skip
+    return made, fault
+
+
+def with_curve(made: Film, costs: Curve) -> Film:
+    """Return a film with its algorithm's `costs` at all sizes, if these are exact and for the film's root."""
+    if made["root"] or any(one.lower != one.upper for one in costs.estimates):
+        return made
+    lines = ([(float(a * 10**6), float(b * 10**6)) for a, b in one.lower.lines] for one in costs.estimates)
+    return made | {"curve": list(zip(costs.starts, lines, strict=True))}
+
+
+def racing_film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tuple[Film, ScheduleError | None]:
+    """Do what `film` does, and add the curve of a right algorithm."""
+    made, fault = film(algorithm, size, network, root)
+    if fault is None and algorithm.collective not in ("gossip", "barrier"):
+        made = with_curve(made, curve(str(algorithm), algorithm, size, network))
     return made, fault
 
 
@@ -384,8 +401,9 @@ def play(
             names = ", ".join(SCHEDULES)
             raise UsageError(f"play: expected an algorithm, such as ring.allreduce, or one of {names}, not {one!r}")
     on = network if isinstance(network, Network) else read(network)
+    make = racing_film if len(algorithms) > 1 else film
     found = [
-        pipeline(one, ranks, microbatches) if isinstance(one, str) else film(one, ranks, on, root)[0]
+        pipeline(one, ranks, microbatches) if isinstance(one, str) else make(one, ranks, on, root)[0]
         for one in algorithms
     ]
     return films(", ".join(map(str, algorithms)), found, code)

@@ -16,7 +16,7 @@ from mpitrain.analysis.price.curve import UNDECIDED, winners
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network
-from mpitrain.pages.film import Film, about, check_room, film
+from mpitrain.pages.film import Film, about, check_room, film, with_curve
 from mpitrain.pages.page import Figure, page
 
 SIZES = [1 << power for power in range(3, 31)]
@@ -49,6 +49,7 @@ def gallery(ranks: int, network: Network, code: bool = True, most: int = RANKS[-
         if not code:
             found = {name: {**one, "code": []} for name, one in found.items()}
         prices = curves(collective, ranks, network) if collective in priced else []
+        found |= {one.name: with_curve(found[one.name], one) for one in prices}
         yield (
             f"{collective}.html",
             _page(f"All algorithms for {collective}", list(found.values()), _prices(collective, ranks, prices)),

@@ -34,7 +34,8 @@ class Player {
     const picture = element("button", { id: "picture", title: "Save what is shown as a picture", click: () => this.save() }, "Save picture");
     this.whole = element("button", { id: "fullscreen", title: "Show the picture alone, as large as the screen (F)", click: (event) => (event.detail && this.whole.blur(), this.project(!this.projecting)) }, "Full screen");
     const controls = element("nav", { class: "controls", "aria-label": "Controls" }, ...pickers, ...this.clock.controls, element("label", {}, "Clock", this.by), this.sizeLabel);
-    const tools = element("div", { class: "tools" }, this.view, picture, this.whole);
+    this.swap = element("button", { id: "swap", title: "Show the race, or its times at all sizes", click: () => this.showCurves(!root.classList.contains("curves")) });
+    const tools = element("div", { class: "tools" }, this.view, this.swap, picture, this.whole);
     this.legend = element("span");
     this.hint = element("span", {}, `Click a ${films[0].kind === "pipeline" ? "stage" : "rank"} to see its program.`);
     const keys = element("p", { class: "keys" }, this.legend, " Keys: space plays, ← and → step, Home and End jump, F fills the screen. ", this.hint);
@@ -126,8 +127,16 @@ class Player {
     this.fill();
     this.curves.replaceChildren();
     const films = this.shown.map((at) => this.films[at]);
-    if (this.racing && !this.sizeLabel.hidden && films.every((film) => film.times.length)) raceCurves(this.curves, films, nbytes);
+    if (this.racing && !this.sizeLabel.hidden && films.every((film) => film.kind === "chunks" && !film.fault)) raceCurves(this.curves, films, nbytes);
+    this.swap.hidden = !this.curves.querySelector("svg");
+    this.showCurves(!this.swap.hidden && this.root.classList.contains("curves"));
     this.clock.reset(stops, this.by.value === "rounds" ? 1 : stops.at(-1) / 10);
+  }
+
+  /** Let the curves take the place of the race, or show that again. */
+  showCurves(on) {
+    this.root.classList.toggle("curves", on);
+    this.swap.textContent = on ? "Race" : "Curves";
   }
 
   /** The tables below the picture, for the first film and the chosen rank. */
@@ -184,7 +193,7 @@ class Player {
       caption.textContent = this.racing ? `${scene.film.name}: ${ends}` : "";
     }
     const { scene } = this.canvases[0], toScale = this.racing && scene instanceof ChunksScene;
-    const legend = toScale ? `${scene.legend} Chunks and messages are to scale: twice the height, twice the bytes.` : scene.legend;
+    const legend = toScale ? `${scene.legend} A message that is twice as high as another has twice the bytes.` : scene.legend;
     if (this.legend.textContent !== legend) this.legend.textContent = legend;
     this.tell(now, by);
   }
@@ -227,7 +236,9 @@ class Player {
 
 /** Draw the time of two films against the size of the data, with the sizes at which they cross, and the present one. */
 function raceCurves(root, films, nbytes) {
-  const times = films.map((film) => film.times.flat()).map((lines) => (size) => ends(lines.map(([a, b]) => a + b * size)).most);
+  if (!films.every((film) => film.curve)) return root.append(element("p", { class: "keys" }, "Curves need exact costs, and the root 0. To compare other sizes, use mpitrain price."));
+  const highest = (lines, size) => ends(lines.map(([a, b]) => a + b * size)).most;
+  const times = films.map(({ curve }) => (size) => highest(curve.findLast(([first]) => first <= size)[1], size));
   const lead = (size) => Math.sign(Math.round(1e9 * (times[1](size) / times[0](size) - 1))); // 1: the first is faster
   const sizes = Array.from({ length: 121 }, (_, at) => 2 ** (at / 4)), decided = sizes.filter(lead);
   const crossings = decided.flatMap((high, at) => {
@@ -242,10 +253,12 @@ function raceCurves(root, films, nbytes) {
   });
   const faster = (size) => films[lead(size) > 0 ? 0 : 1].name, winners = crossings.map((size) => `${faster(size)} below ${bytes(size)}, then `).join("");
   root.append(element("h2", {}, decided.length ? `Faster: ${winners}${faster(decided.at(-1))}${winners ? "" : ", from 1 B to 1 GiB"}` : "Both take the same time"));
+  if (films.some((film, at) => Math.abs(highest(film.times.flat(), nbytes) / times[at](nbytes) - 1) > 0.01))
+    root.append(element("p", {}, "The curves are those of mpitrain price. The animation has other times: it keeps one number of segments for all sizes, and its long messages do not wait for their receivers."));
   chart(root, {
-    title: `Predicted for ${films[0].network}`, x: { title: "data", log: true, unit: "bytes" }, y: { title: "time", log: true, unit: "microseconds" },
+    title: `Interconnect: ${films[0].network}`, x: { title: "data", log: true, unit: "bytes" }, y: { title: "time", log: true, unit: "microseconds" },
     series: films.map(({ name }, at) => ({ name, dashes: at, points: sizes.map((size) => [size, times[at](size)]) })),
-    marks: [[nbytes, "this race"], ...crossings.map((size) => [size, `equal at ${bytes(size)}`])],
+    marks: [[nbytes, `this race: ${bytes(nbytes)}`], ...crossings.map((size) => [size, `they cross at ${bytes(size)}`])],
   });
 }
 

@@ -299,7 +299,8 @@ class ChunksScene extends Scene {
       flying = flying.filter(({ from, to }) => from === one || to === one);
     }
     const many = flying.length > 120;
-    for (const { path } of flying) arrow(pen, path, many ? "rgba(60,70,80,.3)" : "#4a545e", many ? 0.8 : 1.6);
+    const drawArrow = ({ path }) => arrow(pen, path, many ? "rgba(60,70,80,.3)" : "#4a545e", many ? 0.8 : 1.6);
+    flying.forEach(drawArrow);
     for (const { path, share, waits, from, row, count, step } of flying) {
       if (share > 1 - 1e-6 && !waits) continue;
       const [x, y] = along(path, clock === "rounds" ? smooth(share) : share);
@@ -310,6 +311,7 @@ class ChunksScene extends Scene {
         this.chunk(pen, 0, (at - (count - 1) / 2) * this.rowHeight, this.held(from, row + at, step), from, true);
       pen.restore();
     }
+    flying.filter(({ count }) => count * this.rowHeight > 60).forEach(drawArrow); // a large message would hide it
     write(pen, note, this.left + 4, this.height - 12, 14, INK, "left");
   }
 

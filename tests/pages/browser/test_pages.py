@@ -312,6 +312,14 @@ def test_a_race_is_to_scale_and_its_curves_cross_where_the_formulas_do(page, tmp
         assert heights["binomial_tree.allreduce"] == pytest.approx(8 * heights["ring.allreduce"])
 
 
+@pytest.mark.parametrize("pair", ["double_tree,ring", "segmented_ring,binomial_tree"])
+def test_the_curves_of_a_race_cross_where_price_says_though_segments_vary(page, tmp_path, pair):
+    mpitrain("draw", "--algorithm", pair, "-n", "8", "--html", "race.html", cwd=tmp_path)
+    page.goto(f"file://{tmp_path}/race.html")
+    shown = page.locator("#curves h2").inner_text().replace(".allreduce", "").replace("Faster", "cheapest")
+    assert shown in mpitrain("price", "--algorithm", pair, "-n", "8", cwd=tmp_path).stdout
+
+
 def test_a_gallery_without_code_holds_none(tmp_path, gallery):
     mpitrain("gallery", "site", "-n", "3", "--no-code", cwd=tmp_path)
     assert "yield Step(" in (gallery / "allreduce-ring.html").read_text()
