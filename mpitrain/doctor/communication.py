@@ -137,8 +137,14 @@ def calibrate(occasion: Occasion) -> Iterator[Record]:
             samples += [] if few is None else calibration.measure(few, ("mpi",), [nbytes], rounds=2)[0]["mpi"]
         if few is not None and few.rank == 0 and samples:
             flat, file = calibration.flat_network(samples), occasion.page.with_suffix(".network.toml")
-            write_asked("--report", file, calibration.network_text(flat, str(few.tuning.place)))
+            if has_plausible_latency([flat._asdict()]):
+                write_asked("--report", file, calibration.network_text(flat, str(few.tuning.place)))
             yield {"file": file.name, "between": "nodes" if has_nodes else "ranks of a node", **flat._asdict()}
+
+
+def has_plausible_latency(records: Sequence[Record]) -> bool:
+    """Return whether a message takes any time by this calibration."""
+    return bool(records[0]["alpha"] > LEAST_LATENCY)
 
 
 def judge_calibration(records: Sequence[Record]) -> Judgement:
@@ -146,8 +152,8 @@ def judge_calibration(records: Sequence[Record]) -> Judgement:
     (fit,) = records
     rate = f", and carries {1e-6 / fit['beta']:,.0f} MB/s" if fit["beta"] else ""
     text = f"a message between {fit['between']} takes {1e6 * fit['alpha']:,.1f} us{rate}"
-    if fit["alpha"] <= LEAST_LATENCY:
-        return NOTE, f"{text}, which is not plausible", f"do not plan with {fit['file']}; {MEASURE_AGAIN}"
+    if not has_plausible_latency(records):
+        return NOTE, f"{text}, which is not plausible", MEASURE_AGAIN
     return OK, text, f"to plan with these costs, give {fit['file']}, beside the report, to mpitrain mesh --network"
 
 

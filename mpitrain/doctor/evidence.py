@@ -62,7 +62,13 @@ PARTS = (
     Part("scaling", 40, trainings.scaling, trainings.judge_scaling, RANKS),
     Part("GPUs", 40, trainings.gpus, trainings.judge_gpus, "a GPU on the first node, and CuPy"),
     Part(
-        "calibration", 20, communication.calibrate, communication.judge_calibration, RANKS, needs_plausible_times=True
+        "calibration",
+        20,
+        communication.calibrate,
+        communication.judge_calibration,
+        RANKS,
+        communication.has_plausible_latency,
+        needs_plausible_times=True,
     ),
     Part("tuning", 50, communication.tune, communication.judge_tuning, RANKS, needs_plausible_times=True),
 )
@@ -167,7 +173,7 @@ class Evidence:
     def _run(self, job: World, part: Part, here: Facts) -> Finding:
         """Run one part, whatever becomes of it. Collective."""
         if part.needs_plausible_times and (where := first_text(job, self._implausible)):
-            return self._note(part.name, (NOTE, f"not run: the times {where} are not plausible"))
+            return self._note(part.name, (NOTE, f"not run: the times of the part '{where}' are not plausible"))
         world, began, records = job.split(0), time.monotonic(), list[Record]()
         assert world is not None
         occasion, fault, overdue = Occasion(world, here, self._page, began + part.seconds), "", ""

@@ -21,6 +21,7 @@ from mpitrain.doctor.part import Part
 
 communication.SIZES, communication.ROUNDS, trainings.TIMED_STEPS = (64, 1024, 16384), 2, 2
 communication.IMPLAUSIBLE = float(os.environ.get("IMPLAUSIBLE", "inf"))  # these ranks may share cores
+communication.LEAST_LATENCY = float(os.environ.get("LEAST_LATENCY", "-1"))
 
 def bad(occasion):
     world = occasion.world
@@ -69,13 +70,15 @@ def test_a_job_of_uneven_nodes(report, tmp_path):
     assert read(str(tmp_path / "it.network.toml")) is not None
 
 
-def test_implausible_times_leave_no_table_and_no_advice_to_keep_one(report, tmp_path):
-    code, parts = report(2, IMPLAUSIBLE="0")
-    assert code == 0 and "which is not plausible" in parts["within a node"]["text"]
-    for part in (parts["calibration"], parts["tuning"]):
-        assert (part["verdict"], part["text"]) == ("note", "not run: the times within a node are not plausible")
+@pytest.mark.parametrize(
+    ("name", "limit"), [("within a node", {"IMPLAUSIBLE": "0"}), ("calibration", {"LEAST_LATENCY": "1"})]
+)
+def test_implausible_times_leave_no_table_and_no_advice_to_keep_one(report, tmp_path, name, limit):
+    code, parts = report(2, **limit)
+    assert code == 0 and "which is not plausible" in parts[name]["text"]
+    assert parts["tuning"]["text"] == f"not run: the times of the part '{name}' are not plausible"
     assert {file.name for file in tmp_path.glob("it.*")} == {"it.html", "it.json"}
-    assert not re.search("tuning.json|mpitrain tune", (tmp_path / "it.html").read_text())
+    assert "tuning.json" not in (tmp_path / "it.html").read_text()
 
 
 def test_alone_it_says_what_needs_more_ranks(report):

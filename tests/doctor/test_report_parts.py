@@ -99,7 +99,7 @@ def test_a_message_that_takes_no_time_is_not_ok(alpha):
     assert communication.judge_calibration([fit]) == (
         "note",
         "a message between nodes takes 0.0 us, and carries 1,000 MB/s, which is not plausible",
-        "do not plan with x.network.toml; give each rank a core of its own, and measure again",
+        "give each rank a core of its own, and measure again",
     )
     assert communication.judge_calibration([fit | {"alpha": 3e-7}])[0] == "OK"
 
