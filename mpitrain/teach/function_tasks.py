@@ -102,8 +102,10 @@ class RankFunction:
     def _fault(self, given: Any, ranks: Sequence[Answer]) -> str:
         """Return where and why a case is wrong, with a hint; "" if it is right."""
         for call, line in sorted(tuple(call) for rank in ranks for call in rank["calls"]):
-            if self.only and not re.match("|".join([*self.only, "get_"]), call.lower()):
-                return f"{line}: uses comm.{call}: here you may use {', '.join(self.only[:3]).title()} only"
+            is_workers = "watching.py:" in line
+            if self.only and not is_workers and not re.match("|".join([*self.only, "get_"]), call.lower()):
+                text = f"{line}: uses comm.{call}: here you may use {', '.join(self.only[:3]).title()} only"
+                return with_hint(text, self.hints.get(f"uses comm.{call.lower()}", ""))
         expected, found = self.results(given), [arrays(rank["result"]) for rank in ranks]
         wrong = next((rank for rank in range(len(ranks)) if not self._alike(found[rank], expected[rank])), None)
         if wrong is None:

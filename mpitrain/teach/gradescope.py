@@ -15,6 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.teach.lessons import LESSONS
+from mpitrain.teach.submission import Limits
+
+LIMITS = Limits(wall_seconds=90)
+"""Gradescope ends the whole marking after some minutes: functions that hang must not cost the others' points."""
 
 SETUP = """\
 #!/usr/bin/env bash
@@ -79,7 +83,7 @@ def results(lesson: int, submission: Path) -> dict[str, Any]:
             "score": 0 if one.extra else one.points, "max_score": 0 if one.extra else one.most,
             "status": "passed" if one.points == one.most else "failed",
         }
-        for one in LESSONS[lesson].mark(found[0])
+        for one in LESSONS[lesson].mark(found[0], LIMITS)
     ]  # fmt: skip
     return {"tests": tests, "output": f"{found[0].name}. To see more: mpitrain teach check {wanted}"}
 

@@ -691,7 +691,7 @@ Hint: Only a worker that has pushed waits for w. Answer it only once.
         "/ 2": "/ 2 if comm.rank == a else w",
     }, """\
 my_async.py:48, 3 ranks: rank 0 returns [ 1.75 -3.5 -8.75], expected [ 2.9375 -2.625 -8.1875]
-Hint: BOTH ranks of a pair take the mean of their present models. Else the mean of all models drifts.
+Hint: Check two things. BOTH ranks of a pair take the mean of their present models. And they name the source: else a rank may get the message of a later meeting.
 """),
     WrongLines(12, "average_pairs", "both send first", 0, {
         "comm.Sendrecv(w, dest=partner, recvbuf=theirs, source=partner)": "comm.Send(w, partner); comm.Recv(theirs, partner)",
@@ -700,5 +700,25 @@ deadlock at 0 s: no rank can continue; rank 0 waits for rank 1, rank 1 waits for
   rank 0: waiting in Send of 24 bytes to rank 1, tag 0, called at my_async.py:46
   ranks 1, 2: waiting in Send of 24 bytes to rank 0, tag 0, called at my_async.py:46
 Hint: Both ranks of a pair send and receive at once, by Sendrecv. All others go on to the next pair.
+"""),
+    WrongLines(12, "serve", "polling", 0, {
+        "worker, gradient =": "while not comm.iprobe(): pass\n        worker, gradient =",
+    }, """\
+my_async.py:9: uses comm.iprobe: here you may use Send, Recv, Sendrecv only
+Hint: Polling takes time, and so may change the order of the pushes. Just call comm.recv(): it waits for the next.
+"""),
+    WrongLines(12, "average_pairs", "a mean without an axis", 0, {
+        "(w + theirs) / 2": "np.mean([w, theirs])",
+    }, """\
+my_async.py:46: Exception: MPI_ERR_TRUNCATE: message truncated: recv of 8 bytes from rank 2, any tag: the message has 24 bytes, but the array has room for 8: rank 2 sends 3 x float64 (24 bytes) at my_async.py:46; rank 0 receives into 1 x float64 (8 bytes) at my_async.py:46
+Hint: np.mean([w, theirs]) is a single number: give it axis=0.
+"""),
+    WrongLines(12, "average_pairs", "always the second", 0, {
+        "b if comm.rank == a else a": "b",
+    }, """\
+deadlock at 3 us: no rank can continue; rank 0 waits for rank 1, which has ended
+  ranks 0, 2: waiting in Sendrecv for recv of 24 bytes from rank 1, any tag, send of 24 bytes to rank 1, tag 0, called at my_async.py:46
+  rank 1: ended
+Hint: The partner is the OTHER rank of the pair, which may be its first or its second. And return only after the last pair.
 """),
 )  # fmt: skip

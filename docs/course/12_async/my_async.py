@@ -2,7 +2,7 @@
 
 Fill in the four functions. Then run: mpitrain teach check my_async.py
 
-You write the server, which runs on rank 0 only. The check brings the workers, ranks 1 to comm.size - 1. They begin with
+You write the server, which runs on rank 0 only. The check runs the workers, ranks 1 to comm.size - 1. They begin with
 the server's w, and some are slower than others. Each does this `steps` times:
 
     gradient = ...                                 of the worker's w

@@ -17,6 +17,7 @@ from mpitrain.teach.lessons.tape import TAPE
 from mpitrain.teach.lessons.tokens import TOKENS
 from mpitrain.teach.marking import Mark, Task, mark
 from mpitrain.teach.source import is_begun
+from mpitrain.teach.submission import LIMITS, Limits
 
 
 class Lesson(NamedTuple):
@@ -32,10 +33,10 @@ class Lesson(NamedTuple):
         """A file of the lesson."""
         return files("mpitrain.course").joinpath(self.folder, name).read_bytes()
 
-    def mark(self, path: Path) -> list[Mark]:
+    def mark(self, path: Path, limits: Limits = LIMITS) -> list[Mark]:
         """Mark all tasks of a student's file, and the extra tasks that are begun."""
         begun = [task for task in self.extras if is_begun(path, task.name)]
-        marks = mark(path, [*self.tasks, *begun])
+        marks = mark(path, [*self.tasks, *begun], limits)
         return [found._replace(extra=number >= len(self.tasks)) for number, found in enumerate(marks)]
 
 

@@ -72,9 +72,15 @@ def slips_of(server: Callable[..., list[Any]]) -> list[Slip]:
     ]
 
 
+WITHOUT_POLLING = (*MESSAGES_ONLY, "isend", "irecv", "wait", "probe")
+
 SERVER_HINTS = {
+    **dict.fromkeys(
+        ("uses comm.iprobe", "uses comm.test"),
+        "Polling takes time, and so may change the order of the pushes. Just call comm.recv(): it waits for the next.",
+    ),
     r"multiply sequence|'tuple'|inhomogeneous": "A message has two items: worker, gradient = comm.recv().",
-    "not the array w|[Uu]npickl|invalid load key": "Answer with w alone, and a small s: comm.send(w, dest=worker).",
+    "not the array w|[Uu]npickl|invalid load key": "Use lowercase comm.send, not comm.Send, and send only w.",
     "returns nothing": "Return w after the last gradient.",
     "more gradients|for rank 0, which has ended": "There are (comm.size - 1) * steps gradients, and each "
     "needs an answer, also a worker's last one.",
@@ -92,6 +98,7 @@ SERVE = RankFunction(
         Slip(partial(served, bound=0), "This server is synchronous. Answer each worker at once, after its own push."),
     ],
     SERVER_HINTS | {"deadlock|expected": "For each gradient: receive it, take the step, and send the new w back."},
+    only=WITHOUT_POLLING,
     caller="with_workers",
     sizes=tuple(BOUNDS),
 )
@@ -114,6 +121,7 @@ SERVE_BOUNDED = RankFunction(
         "After each push, look at ALL waiting workers; a loop that removes from its own list skips some. Each gets "
         "the newest w.",
     },
+    only=WITHOUT_POLLING,
     caller="with_workers",
     sizes=tuple(BOUNDS),
 )
@@ -178,9 +186,13 @@ AVERAGE_PAIRS = RankFunction(
         Slip(partial(averaged, mix=lambda own, other: own), "w has not changed: go on with the mean, and return it."),
     ],
     {
+        "scalar buffer|1 x float64|returns -?\\d": "np.mean([w, theirs]) is a single number: give it axis=0.",
+        r"which has ended|rank (\d+) waits for rank \1\b": "The partner is the OTHER rank of the pair, which may be "
+        "its first or its second. And return only after the last pair.",
         **WAITS,
         "deadlock": "Both ranks of a pair send and receive at once, by Sendrecv. All others go on to the next pair.",
-        "expected": "BOTH ranks of a pair take the mean of their present models. Else the mean of all models drifts.",
+        "expected": "Check two things. BOTH ranks of a pair take the mean of their present models. And they name the "
+        "source: else a rank may get the message of a later meeting.",
     },
     only=(*MESSAGES_ONLY, "isend", "irecv", "wait", "test"),
 )
