@@ -8,6 +8,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.replay import one_call
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
@@ -116,7 +117,7 @@ def _positions(argnums: int | Sequence[int], count: int) -> list[int]:
 def _checked_input(x: Any) -> Array:
     check_subclass(x)
     is_foreign = not isinstance(x, Operand | np.generic)  # its owner may change it while the function runs
-    x = np.asarray(x)[()] if isinstance(x, float | complex) else resolved(x)
+    x = one_call(np.asarray, x)[()] if isinstance(x, float | complex) else resolved(x)
     if not is_array(x) or not is_inexact(x.dtype):
         found = f"an array of {x.dtype}" if is_array(x) else f"a value of type {type(x).__name__}"
         raise refusal(f"grad: the argument has {found}, expected arrays of floats, or numbers such as 2.0")
@@ -128,7 +129,7 @@ def _checked_result(result: Any, has_aux: bool) -> Array:
         found = "one array" if is_array(result) else f"a {type(result).__name__}"
         raise refusal(f"grad: the function returns {found}, expected a pair, since has_aux is set")
     y = resolved(result[0] if has_aux else result)
-    y = np.asarray(y) if isinstance(y, int | float) else y
+    y = one_call(np.asarray, y) if isinstance(y, int | float) else y
     if not is_array(y) or y.size != 1 or y.dtype.kind == "c":
         found = f"{y.dtype} of shape {y.shape}" if is_array(y) else f"a {type(y).__name__}"
         raise refusal(f"grad: the function returns {found}, expected one real number; sum it, or set has_aux for more")

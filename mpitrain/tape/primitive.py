@@ -157,7 +157,7 @@ def prepared(operands: Sequence[Any], keeps: bool = False) -> list[Any]:
 def _constant(x: Any, xp: Any, precision: Any, is_own: bool, copy: bool) -> Any:
     """Return an operand without a gradient on the device `xp`. If it `is_own`, it came as a traced array."""
     if isinstance(x, np.number) and not is_own and precision is not None:
-        return x.item()
+        return one_call(np.number.item, x)
     if holds_operands(x):
         return resolved(FUNCTIONS[np.stack](x))
     check_subclass(x)

@@ -211,7 +211,7 @@ REFUSED = [
     (lambda self, x: x + self.world.allreduce(np.ones(4)), "this calls allreduce of a world"),
     (lambda self, x: x * time.time(), "time stands for a file, a clock or the environment"),
     (lambda self, x: x * float(os.environ.get("BETA", 1)), "environ stands for a file"),
-    (lambda self, x: x * len(open(__file__).read()), "open stands for a file"),  # noqa: SIM115
+    (lambda self, x: x * (open(__file__).close() or 1), "open stands for a file"),
     (retried, "an exception from here is caught"),
     (overwritten, "a plain array is changed after this use"),
 ]

@@ -244,7 +244,7 @@ def power(a: Any, b: Any) -> Array:
 
 # Activations whose derivative follows from their result y. One kernel multiplies a gradient by it.
 
-_SLOPES: dict[str, Function] = {"tanh": lambda y: 1 - y * y, "sigmoid": lambda y: y * (1 - y)}
+_SLOPES: dict[str, Function] = {"tanh": lambda y: 1 - y * y, "sigmoid": lambda y: (1 - y) * y}
 _BENDS: dict[str, Function] = {"tanh": lambda y: multiply(y, -2), "sigmoid": lambda y: 1 - 2 * y}
 
 
@@ -265,7 +265,11 @@ def _compute_through_relu(dy: Array, y: Array) -> Array:
 
 def _compute_through(dy: Array, y: Array, activation: str) -> Array:
     if not has_kernel(dy, y):
-        return _compute_through_relu(dy, y) if activation == "relu" else dy * _SLOPES[activation](y)
+        if activation == "relu":
+            return _compute_through_relu(dy, y)
+        # Into a large temporary NumPy would multiply with swapped factors, which rounds complex numbers otherwise.
+        derivative = _SLOPES[activation](y)
+        return dy * derivative
     dx = empty(y.shape, y.dtype, namespace(y))
     activation_backward(y, dy, activation, dx)
     return dx
