@@ -165,9 +165,9 @@ test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSani
 
 MINUTES ?= 10
 FAULTS  ?= 100
-COMBINATIONS ?= 2000
+COMBINATIONS ?= 2400
 HISTORIES ?= 20000
-soak: $(VENV)/installed-test  ## COMBINATIONS=2000 of options; random programs, and ranks that are killed and frozen, for MINUTES=10; then HISTORIES=20000 simulated, and FAULTS=100 real ones, under --survive; SEED=1000 goes on elsewhere
+soak: $(VENV)/installed-test  ## COMBINATIONS=2400 of options; random programs, and ranks that are killed and frozen, for MINUTES=10; then HISTORIES=20000 simulated, and FAULTS=100 real ones, under --survive; SEED=1000 goes on elsewhere
 	KILLS=200 $(BIN)/python -m pytest tests/training/test_checkpoint.py -k killed
 	$(BIN)/python tests/support/combinations.py --seeds $(COMBINATIONS) $(addprefix --seed=,$(SEED))
 	$(BIN)/python tests/soak/soak.py --minutes $(MINUTES) $(addprefix --seed=,$(SEED))

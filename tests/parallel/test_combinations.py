@@ -25,8 +25,8 @@ def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
     assert not report_on(seed)
 
 
-def test_2000_seeds_have_each_allowed_pair_of_options():
-    runs = [drawn(seed) for seed in range(2000)]
+def test_2400_seeds_have_each_allowed_pair_of_options():
+    runs = [drawn(seed) for seed in range(2400)]
     covered = set().union(*map(pairs_in, runs))
     assert all(is_allowed(on_other_mesh(run)) for run in runs if run["resume"] == "other mesh")
     assert [pair for pair in all_pairs() if pair not in covered and completed(pair)] == []
