@@ -43,6 +43,7 @@ RECIPES = {
     "finished": Recipe(2, None, MLP),
     "data_parallel": Recipe(2, 20, MLP),
     "mesh_sharded": Recipe(4, 20, f"{MLP} --mesh data=2,tensor=2 --shard parameters"),
+    "hybrid": Recipe(4, 20, f"{MLP} --mesh data=2,shard=2 --strategy diloco(every=3)"),
     "gossip": Recipe(3, 20, f"{MLP} --strategy sgp"),
     "batch_norm": Recipe(2, 13, f"{WAV} --epochs 3"),
     "batch_norm_local": Recipe(3, 13, f"{WAV} --epochs 3 --batch-norm local"),
