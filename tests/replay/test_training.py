@@ -2,6 +2,7 @@
 
 import ctypes
 import gc
+import json
 import logging
 import os
 import random
@@ -408,8 +409,9 @@ def test_a_profile_has_the_layers_of_plain_steps(tmp_path):
         for on in (True, False)
     )
     assert with_replays["parameters_sha256"] == plain["parameters_sha256"]
-    names = [sorted(re.findall("'.*?'", str(one["profile"]))) for one in (with_replays, plain)]
-    assert names[0] == names[1] != []
+    stages = [json.loads((tmp_path / f"{on}/mpitrain.json").read_text())["profile"][0] for on in (True, False)]
+    counted = [{path: flops for path, _, _, _, flops, _ in rows if flops} for rows in stages]
+    assert counted[0] == counted[1] != {}
 
 
 def test_the_search_for_a_nan_names_the_same_place():
