@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+import mpitrain.kernels
 import pytest
 from nvrtc import ARCHITECTURES, compile_, installed
 
-import mpitrain.kernels
 from mpitrain.emulated import RawModule
 from mpitrain.ops.launch import expand, options, source
 

@@ -42,6 +42,7 @@ LEVELS = f"--model unet --channels 4 4 --data inputs/levels.nc --lead 1 --global
 RECIPES = {
     "finished": Recipe(2, None, MLP),
     "data_parallel": Recipe(2, 20, MLP),
+    "profiled": Recipe(2, 20, f"{MLP} --profile"),
     "mesh_sharded": Recipe(4, 20, f"{MLP} --mesh data=2,tensor=2 --shard parameters"),
     "hybrid": Recipe(4, 20, f"{MLP} --mesh data=2,shard=2 --strategy diloco(every=3)"),
     "gossip": Recipe(3, 20, f"{MLP} --strategy sgp"),

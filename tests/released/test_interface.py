@@ -1,6 +1,7 @@
 """Programs keep working: the names, parameters, commands and flags of every release, and its examples as they were."""
 
 import inspect
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -141,6 +142,15 @@ def test_the_examples_of_3887757_run(launch, example, printed):
     out, err = job.communicate(timeout=300)
     assert job.returncode == 0, err
     assert printed in out
+
+
+@pytest.mark.torch
+def test_the_pytorch_loop_of_db81d23_learns(launch, tmp_path):
+    """Its other examples are those of 3887757, but for one declaration in own_strategy.py."""
+    job = launch(2, HERE / "db81d23/examples/pytorch_loop.py")
+    _, err = job.communicate(timeout=300)
+    assert job.returncode == 0, err
+    assert json.loads((tmp_path / "runs/spirals/summary.json").read_text())["test_accuracy"] > 0.9
 
 
 # The guards themselves.

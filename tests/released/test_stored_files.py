@@ -36,7 +36,7 @@ WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
 QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
-QUICK |= {"b27cdc7-fields": (), "format13": ()}
+QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",)}
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
@@ -52,6 +52,7 @@ ONE_OF_EACH_FORMAT = [
     "format10/runs/fit_learners",
     "931fe60/runs/table",
     "format12/runs/mesh_sharded",
+    "db81d23/runs/hybrid",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
@@ -163,6 +164,7 @@ def test_every_format_of_sweeps_has_a_stored_sweep():
     assert formats == set(range(1, sweep_folder.FORMAT + 1))
 
 
+@pytest.mark.thorough(except_for=["931fe60"])
 @pytest.mark.parametrize("stored", SWEEPS)
 def test_a_sweep_is_listed_and_reported_and_continues_to_the_same_end(here, stored, tmp_path):
     expected, sweep = SWEEPS[stored], tmp_path / "sweep"
@@ -231,26 +233,34 @@ def test_the_calibration_prices_as_it_did(here):
     assert re.search(r"halving_doubling +│ +2,788 ", out)
 
 
-def test_the_tuning_table_and_the_calibrations_of_931fe60_hold():
-    (table,) = read_tables(HERE / "931fe60/tuning.json")
+@pytest.mark.parametrize(
+    ("release", "algorithm", "time"),
+    [
+        ("931fe60", "recursive_multiplying", "(0.9 us)"),
+        ("3887757", "recursive_doubling", "(0.5 us)"),
+        ("db81d23", "multiport_swing", "(2.2 us)"),
+    ],
+)
+def test_a_later_tuning_table_decides_as_it_did(release, algorithm, time):
+    (table,) = read_tables(HERE / release / "tuning.json")
     choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
-    assert (choice.algorithm, choice.engine) == ("recursive_multiplying", "shared") and "(0.9 us)" in str(choice)
-    (calibration,) = read_calibrations(HERE / "931fe60/calibration.json", "--predict")
-    found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
-    assert found == pytest.approx({"shared": 2.8708302e-05, "mpi": 8.4204697e-05})
-    network = read(HERE / "931fe60/calibration.toml")
-    assert (network.alpha, network.beta, network.gamma) == (4.549e-05, 3.323e-10, 0)
+    assert (choice.algorithm, choice.engine) == (algorithm, "shared") and time in str(choice)
 
 
-def test_the_tuning_table_and_the_calibrations_of_3887757_hold():
-    (table,) = read_tables(HERE / "3887757/tuning.json")
-    choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
-    assert (choice.algorithm, choice.engine) == ("recursive_doubling", "shared") and "(0.5 us)" in str(choice)
-    (calibration,) = read_calibrations(HERE / "3887757/calibration.json", "--predict")
+@pytest.mark.parametrize(
+    ("release", "seconds", "costs"),
+    [
+        ("931fe60", {"shared": 2.8708302e-05, "mpi": 8.4204697e-05}, (4.549e-05, 3.323e-10, 0)),
+        ("3887757", {"shared": 1.5209675e-06, "mpi": 1.3266141e-05}, (1.487e-06, 2.05e-10, 2.629e-11)),
+        ("db81d23", {"shared": 3.3307616e-06, "mpi": 1.8696365e-05}, (2.619e-06, 7.33e-10, 0)),
+    ],
+)
+def test_later_calibrations_predict_as_they_did(release, seconds, costs):
+    (calibration,) = read_calibrations(HERE / release / "calibration.json", "--predict")
     found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
-    assert found == pytest.approx({"shared": 1.5209675e-06, "mpi": 1.3266141e-05})
-    network = read(HERE / "3887757/calibration.toml")
-    assert (network.alpha, network.beta, network.gamma) == (1.487e-06, 2.05e-10, 2.629e-11)
+    assert found == pytest.approx(seconds)
+    network = read(HERE / release / "calibration.toml")
+    assert (network.alpha, network.beta, network.gamma) == costs
 
 
 def test_the_schedules_and_networks_of_931fe60_take_their_times():
