@@ -23,8 +23,8 @@ OTHER_POSITIONS = (
     "or call it in a module with the mask of its input, or with mask=None"
 )
 REVERSED = (
-    "gets a reversed sequence with the batch's padding mask, expected the mask of that input; call it in a module with "
-    "mask=None if self.mask is None else self.mask[:, ::-1]"
+    "gets the batch's padding mask after your code has reversed a sequence, expected the mask of its input; if that is "
+    "reversed, call it with mask=None if self.mask is None else self.mask[:, ::-1], and otherwise with mask=self.mask"
 )
 AFTER_CUSTOM_CODE = (
     "skips the padding before real positions by the batch's mask, which is wrong if your code has reordered them; call "
@@ -41,11 +41,14 @@ def mark_after_custom_code(model: Layer) -> None:
             vars(layer)["_follows_custom_code"] = is_behind  # the layout of a pipeline's stage keeps the marks
 
 
-def warn_if_reversed(layer: Layer, x: Any, mask: Array) -> None:
-    """Warn if a module gives `x[:, ::-1]` to a recurrent layer, and leaves it the batch's `mask`."""
+def moves_padding(x: Any, mask: Array) -> bool:
+    """Return whether `x` is a view such as `x[:, ::-1]`, in a batch that may have padding."""
     strides = getattr(x, "strides", ())
-    if len(strides) < 2 or strides[1] >= 0 or MASK_IS_STATED.get() or (namespace(mask) is np and mask.all()):
-        return
+    return len(strides) > 1 and strides[1] < 0 and not (namespace(mask) is np and mask.all())
+
+
+def warn_of_reversal(layer: Layer) -> None:
+    """Warn if a layer, which gets the batch's mask after a reversal, is or contains a recurrent one."""
     if any(hasattr(type(one), "_follows_custom_code") for _, one in descendants(layer)):
         warnings.warn(f"{named(layer)} {REVERSED}", stacklevel=1)
 

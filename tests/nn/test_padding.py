@@ -133,8 +133,25 @@ def test_a_reversed_input_without_its_mask_gets_a_warning():
     model = Bidirectional(nn.GRU, reverses_mask=False)
     nn.init_weights(model)
     model.predict(numbers(4, 5, 3), mask=np.ones((4, 5), bool))
-    with pytest.warns(UserWarning, match=r"gets a reversed sequence .* else self\.mask\[:, ::-1\]"):
+    with pytest.warns(UserWarning, match=r"has reversed a sequence, .* else self\.mask\[:, ::-1\]"):
         model.predict(numbers(4, 5, 3), mask=MASK)
+
+
+def test_tokens_that_are_reversed_before_their_embedding_need_their_mask_too():
+    class Backward(nn.Module):
+        def __init__(self, states_mask):
+            self.embed, self.back, self.states_mask = nn.Embedding(20, 3), nn.GRU(3, 2), states_mask
+
+        def __call__(self, tokens):
+            x = np.tanh(self.embed(tokens[:, ::-1]))
+            return self.back(x, mask=self.mask[:, ::-1]) if self.states_mask else self.back(x)
+
+    tokens = np.arange(20).reshape(4, 5)
+    nn.init_weights(right := Backward(True))
+    right.predict(tokens, mask=MASK)
+    nn.init_weights(wrong := Backward(False))
+    with pytest.warns(UserWarning, match="has reversed a sequence"):
+        wrong.predict(tokens, mask=MASK)
 
 
 def test_a_module_that_leaves_left_padding_to_the_batchs_mask_gets_a_warning():

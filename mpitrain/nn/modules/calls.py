@@ -21,7 +21,7 @@ from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
-from mpitrain.nn.recurrent_padding import MASK_IS_STATED, warn_if_reversed
+from mpitrain.nn.recurrent_padding import MASK_IS_STATED, moves_padding, warn_of_reversal
 from mpitrain.tape.primitive import fitted, tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
@@ -35,8 +35,10 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
     if recording is None:
         return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
     if mask is ...:
-        if recording.call.mask is not None:
-            warn_if_reversed(layer, plain(x), recording.call.mask)
+        if recording.call.mask is not None and not MASK_IS_STATED.get():
+            recording.has_reversed |= moves_padding(plain(x), recording.call.mask)
+            if recording.has_reversed:
+                warn_of_reversal(layer)
         return _call(recording, layer, x, False)
     call = recording.call
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
