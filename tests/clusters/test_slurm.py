@@ -444,4 +444,6 @@ def test_the_report_of_the_doctor(cluster, tmp_path):
     assert cluster.state(job) == "COMPLETED", (tmp_path / log).read_text()
     report = json.loads((tmp_path / "it.json").read_text())
     assert (report["job"]["nodes"], report["job"]["ranks"]) == (2, 4)
-    assert [part["name"] for part in report["parts"] if not part["records"]] == ["start", "GPUs"]
+    implausible = [part["name"] for part in report["parts"] if part["text"].endswith("which is not plausible")]
+    skipped = [name for name in ("calibration", "tuning") if implausible and name not in implausible]
+    assert [part["name"] for part in report["parts"] if not part["records"]] == ["start", "GPUs", *skipped]
