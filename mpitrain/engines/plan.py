@@ -79,10 +79,11 @@ class EngineWork(Work):
     def test(self) -> bool:
         if not self.done:
             self.progress.works.poll()
-        self._raise_error()
         if not self.done:
             self.progress.works.polled()
-        return self.done
+        done = self.done  # before the error is read: another thread may end the work with one at any time
+        self._raise_error()
+        return done
 
     def wait(self) -> Any:
         if not self.done:
