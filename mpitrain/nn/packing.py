@@ -34,7 +34,7 @@ from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.shape import has_wide_window
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
-from mpitrain.nn.positions import Heads, Positions, spans
+from mpitrain.nn.positions import DEVICE_PADDINGS, Heads, Positions, spans
 from mpitrain.ops.attention import Bounds, Variant
 from mpitrain.ops.gather import Origins, gather
 
@@ -148,7 +148,7 @@ class _Padding:
         self._lengths = (mask * np.arange(1, self._length + 1)).max(axis=1, initial=1)  # the first position stays
         computed = int(self._lengths.sum())
         self._skipped = mask.size - computed
-        self._has_holes = computed > int(np.count_nonzero(mask))
+        self.has_holes = computed > int(np.count_nonzero(mask))
         self._is_much = self._skipped > (LEAST_SHARE if xp is np else LEAST_SHARE_ON_DEVICE) * mask.size
         self._calls = len(mask) if xp is np else DEVICE_AS_SAMPLES
 
@@ -161,23 +161,14 @@ class _Padding:
         """The positions to compute."""
         if self._xp is np:
             return PackedSamples(self._length, self._lengths.tolist())
-        return _PackedOnDevice(self._xp, self._length, self._lengths, self._has_holes)
-
-
-_announced: dict[int, _Padding] = {}  # by the id of a mask on a device, as long as that exists
+        return _PackedOnDevice(self._xp, self._length, self._lengths, self.has_holes)
 
 
 def announce_mask(placed: Array, mask: np.ndarray) -> None:
     """Let `Packed` layers skip the padding of `placed`, a copy of `mask` on a device. That must not change later."""
     if (xp := namespace(placed)) is not np and mask.ndim == 2:
-        _announced[id(placed)] = _Padding(mask, xp)
-        weakref.finalize(placed, _announced.pop, id(placed), None)
-
-
-def announced_holes(placed: Array) -> bool | None:
-    """Return whether a mask on a device has padding before a real position; None if it was not announced."""
-    padding = _announced.get(id(placed))
-    return None if padding is None else padding._has_holes
+        DEVICE_PADDINGS[id(placed)] = _Padding(mask, xp)
+        weakref.finalize(placed, DEVICE_PADDINGS.pop, id(placed), None)
 
 
 class Packed(Wrapper):
@@ -191,7 +182,7 @@ class Packed(Wrapper):
         """Return the positions to compute, or None for all."""
         if mask is None or not isinstance(x, namespace(mask).ndarray) or x.shape[:-1] != mask.shape or not mask.size:
             return None
-        padding = _Padding(mask, np) if isinstance(mask, np.ndarray) else _announced.get(id(mask))
+        padding = _Padding(mask, np) if isinstance(mask, np.ndarray) else DEVICE_PADDINGS.get(id(mask))
         return padding.positions if padding is not None and padding.is_worth_skipping(self._size) else None
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:

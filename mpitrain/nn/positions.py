@@ -11,6 +11,9 @@ from mpitrain.ops.gather import Origins
 Heads = tuple[Array, Array, Array]
 """Queries, keys and values, or their gradients: each (batch, positions, heads, width of a head)."""
 
+DEVICE_PADDINGS: dict[int, Any] = {}
+"""What the host knows of each mask on a device, by its id, as long as it exists. `announce_mask` fills it."""
+
 
 def spans(pieces: Sequence[range]) -> Iterator[tuple[range, slice]]:
     """Yield each piece that is not empty, with its place in an array that has the pieces back to back."""

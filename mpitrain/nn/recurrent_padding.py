@@ -15,6 +15,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.positions import DEVICE_PADDINGS
 
 MASK_IS_STATED = ContextVar("mask_is_stated", default=False)
 
@@ -43,7 +44,7 @@ def mark_after_custom_code(model: Layer) -> None:
 
 def moves_padding(x: Any, mask: Array) -> bool:
     """Return whether `x` is a view such as `x[:, ::-1]`, in a batch that may have padding."""
-    strides = getattr(x, "strides", ())
+    strides: tuple[int, ...] = getattr(x, "strides", ())
     return len(strides) > 1 and strides[1] < 0 and not (namespace(mask) is np and mask.all())
 
 
@@ -53,10 +54,10 @@ def warn_of_reversal(layer: Layer) -> None:
         warnings.warn(f"{named(layer)} {REVERSED}", stacklevel=1)
 
 
-def skipped_positions(layer: Any, x: Array, call: Call, has_holes: bool | None) -> Array | None:
+def skipped_positions(layer: Any, x: Array, call: Call) -> Array | None:
     """Return (batch, length): True at the padding before a real position. None if there is known to be none.
 
-    `has_holes` is what the host knows of a mask on a device. A training does not wait for the device to learn more.
+    Of a mask on a device, a training uses what the host knows, and does not wait for the device to learn more.
     """
     xp = namespace(x)
     real = xp.asarray(call.mask) != 0
@@ -67,6 +68,7 @@ def skipped_positions(layer: Any, x: Array, call: Call, has_holes: bool | None) 
     skipped = ~real & (xp.cumsum(real, axis=1) < real.sum(axis=1, keepdims=True))
     fits = real.shape == x.shape[:2]
     is_doubtful = layer._follows_custom_code and not (MASK_IS_STATED.get() or call.recomputing)
+    has_holes = known.has_holes if (known := DEVICE_PADDINGS.get(id(call.mask))) else None
     if has_holes is None and (xp is np or ((is_doubtful or not fits) and not call.training)):
         has_holes = bool(skipped.any())
     if has_holes and (is_doubtful or not fits):

@@ -125,8 +125,8 @@ def test_padding_is_computed(why, monkeypatch, work):
 
 
 def test_a_mask_is_forgotten_with_its_array():
-    known, placed = len(packing._announced), xp.asarray(mask_of(3, 6))
+    known, placed = len(packing.DEVICE_PADDINGS), xp.asarray(mask_of(3, 6))
     packing.announce_mask(placed, mask_of(3, 6))
-    assert len(packing._announced) == known + 1
+    assert len(packing.DEVICE_PADDINGS) == known + 1
     del placed
-    assert len(packing._announced) == known
+    assert len(packing.DEVICE_PADDINGS) == known

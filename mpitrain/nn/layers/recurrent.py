@@ -19,7 +19,6 @@ from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
-from mpitrain.nn.packing import announced_holes
 from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
@@ -68,7 +67,7 @@ class Recurrent(Layer):
         matmul(as_rows(steps), self.values["input_weight"], out=as_rows(gates))
         gates = widened(gates)
         gates += self.values["bias"]
-        skipped = None if call.mask is None else skipped_positions(self, x, call, announced_holes(call.mask))
+        skipped = None if call.mask is None else skipped_positions(self, x, call)
         if skipped is not None:
             skipped = time_first(skipped[:, :, None])
             for gate, value in zip(_columns(gates, self.hidden), self._keeping, strict=True):
