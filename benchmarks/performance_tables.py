@@ -76,6 +76,7 @@ def libraries(by_library: Mapping[str, Sequence[Result]]) -> Column:
     """Return the mean and the smallest ratio of each call of a `Communicator`, beside each library."""
     records = {library: medians(jobs) for library, jobs in by_library.items()}
     calls = dict.fromkeys(record["call"] for found in records.values() for record in found)
+    calls.pop("Allreduce on world.empty", None)  # the table of plans has the gain of that memory
     cells = {(call, name): _mean_and_worst(_of_call(call, found)) for call in calls for name, found in records.items()}
     return Column(("call", "beside"), cells)
 
