@@ -154,6 +154,7 @@ def here(tmp_path, monkeypatch, capsys):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.setattr("mpitrain.training.bar.LINE_AFTER", float("inf"))  # else stderr depends on the load
 
     def run(*arguments):
         with pytest.raises(SystemExit) as ending:
