@@ -150,7 +150,7 @@ def test_terminal_as_told(told, expected):
 
 
 ASK = """
-import json, os
+import json, os, sys
 from mpitrain.launch.environment import stdout_terminal
 {}(json.dumps(stdout_terminal(os.environ)))
 """
@@ -174,12 +174,12 @@ def launch():
 
 def test_launcher_writes_to_a_file(launch, tmp_path):
     with open(tmp_path / "output", "w") as output:
-        subprocess.run(**launch(ASK.format("print")), stdout=output)
-    assert (tmp_path / "output").read_text().split() == ["null", "null"]
+        subprocess.run(**launch(ASK.format("sys.stdout.write")), stdout=output)
+    assert (tmp_path / "output").read_text() == "null" * 2
 
 
 def test_launcher_writes_to_a_pipe(launch):
-    assert subprocess.run(**launch(ASK.format("print")), stdout=subprocess.PIPE).stdout.split() == [b"null", b"null"]
+    assert subprocess.run(**launch(ASK.format("sys.stdout.write")), stdout=subprocess.PIPE).stdout == b"null" * 2
 
 
 def test_launcher_writes_to_a_terminal(launch, tmp_path):
