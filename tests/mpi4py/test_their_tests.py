@@ -21,7 +21,10 @@ def their_tests():
         download = sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation"
         subprocess.run([*download, "--no-binary", "mpi4py", "--dest", folder, f"mpi4py=={release}"], check=True)
         subprocess.run(["tar", "-xzf", f"mpi4py-{release}.tar.gz"], cwd=folder, check=True)
-    return folder / f"mpi4py-{release}/test"
+    # This helper counts an array's references at every call. The watchdog adds one while it reads the stack.
+    helper = folder / f"mpi4py-{release}/test/dlpackimpl.py"
+    helper.write_text(helper.read_text().replace('hasattr(sys, "getrefcount")', "False"))
+    return helper.parent
 
 
 def finish(job):
