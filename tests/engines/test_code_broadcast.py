@@ -114,7 +114,13 @@ def test_help_and_version_start_no_mpi(job, arguments):
     assert code == 0, said
 
 
-WITHOUT_LIBRARY = "rank in {} and os.environ.update(MPI4PY_LIBMPI='/nowhere/libmpi.so')"
+WITHOUT_LIBRARY = """
+if rank in {0}:
+    os.environ["MPI4PY_LIBMPI"] = "/nowhere/libmpi.so"
+if 0 in {0}:  # rank 0 reports it, and may be seconds late on a busy machine
+    from mpitrain.launch import environment
+    environment.HEAD_START = 60
+"""
 
 
 def test_a_command_for_one_rank_needs_no_mpi_library(job):
