@@ -62,7 +62,7 @@ def test_a_job_of_uneven_nodes(report, tmp_path):
         assert {record["collective"] for record in records} == set(BENCHED)
         assert {record["ranks"] for record in records} == {ranks}
         assert all(record["library_median_us"] > 0 for record in records)
-    assert parts["meshes"]["verdict"] == "OK" and len(parts["meshes"]["records"]) == 6
+    assert parts["meshes"]["verdict"] == "OK" and len(parts["meshes"]["records"]) == 7
     assert [(one["ranks"], one["nodes"]) for one in parts["scaling"]["records"]] == [(1, 1), (2, 1), (3, 2)]
     (table,) = read_tables(tmp_path / "it.tuning.json")
     assert (table.place.ranks, table.place.nodes) == (3, 2)
