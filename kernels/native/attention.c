@@ -175,7 +175,7 @@ INLINE void attend(const Attention *p, Size number, void *scratch, bool varied) 
                 largest = at_least(largest, visible);
             }
             for (Size key = 0; key < seen; key++) {
-                Vector power = exponential(load(scores + key * QUERIES, LANES) - largest);
+                Vector power = exponential(load(scores + key * QUERIES, LANES) - largest, WEIGHT_CUTOFF);
                 total += power;
                 if (kept_scale) power *= dropout_factors(p, &h, key, column, kept_scale);
                 store(scores + key * QUERIES, power, LANES);
@@ -224,7 +224,8 @@ INLINE void attend_backward(const Attention *p, Size number, void *scratch, bool
             Vector delta = load(deltas + column, LANES), scale = splat(p->scale.number);
             for (Size key = 0, at = column; key < seen; key++, at += QUERIES) {
                 Vector derivative = scale, slope = load(h.slopes + at, LANES);
-                Vector chance = exponential(visible_scores(p, &h, first, key, column, varied, &derivative) - logsumexp);
+                Vector visible = visible_scores(p, &h, first, key, column, varied, &derivative);
+                Vector chance = exponential(visible - logsumexp, WEIGHT_CUTOFF);
                 Vector factors = kept_scale ? dropout_factors(p, &h, key, column, kept_scale) : splat(1);
                 store(h.scores + at, varied ? chance * factors : chance, LANES);
                 store(h.slopes + at, ((varied ? slope * factors : slope) - delta) * derivative * chance, LANES);

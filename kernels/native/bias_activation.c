@@ -9,7 +9,7 @@ INLINE Vector normal_distribution(Vector z, Vector *density) {
     Vector t = 1.0f / multiply_add(minus_absolute(z), splat(-0.28125f), splat(1)), series = splat(TAIL[0]);
 #pragma GCC unroll 8
     for (int i = 1; i < 9; i++) series = multiply_add(series, t, splat(TAIL[i]));
-    Vector bell = exponential(z * z * -0.5f), tail = series * t * bell;
+    Vector bell = exponential(z * z * -0.5f, WEIGHT_CUTOFF), tail = series * t * bell;
     *density = bell * 0.398942280f;
     return where(z < splat(0), tail, 1.0f - tail);
 }
@@ -18,7 +18,8 @@ INLINE Vector activation_of(Vector z, int activation, Vector *slope) {
     const float twice_steepness = 1.59576912f, cubic = 0.044715f;
     if (activation == GELU) {
         Vector square = z * z;
-        Vector gate = sigmoid(z * multiply_add(square, splat(twice_steepness * cubic), splat(twice_steepness)));
+        Vector logit = z * multiply_add(square, splat(twice_steepness * cubic), splat(twice_steepness));
+        Vector gate = sigmoid(logit, WEIGHT_CUTOFF);
         Vector y = z * gate, rise = multiply_add(square, splat(3 * twice_steepness * cubic), splat(twice_steepness));
         *slope = multiply_add(y * (1.0f - gate), rise, gate);
         return y;
@@ -29,13 +30,13 @@ INLINE Vector activation_of(Vector z, int activation, Vector *slope) {
         return z * gate;
     }
     if (activation == SILU) {
-        Vector gate = sigmoid(z), y = z * gate;
+        Vector gate = sigmoid(z, WEIGHT_CUTOFF), y = z * gate;
         *slope = multiply_add(y, 1.0f - gate, gate);
         return y;
     }
     if (activation == RELU) return at_least(z, splat(0));
     if (activation == TANH) return hyperbolic_tangent(z);
-    return activation == SIGMOID ? sigmoid(z) : z;
+    return activation == SIGMOID ? sigmoid(z, UNDERFLOW_CUTOFF) : z;
 }
 
 INLINE void activate_by(int activation, const float *x, const float *bias, float *y, float *slopes, Size count) {

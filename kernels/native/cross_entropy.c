@@ -34,7 +34,8 @@ static void cross_entropy_work(const void *job, Size start, Size stop, void *scr
         for (Size first = 0; first < classes; first += RUN) {
             Vector powers = {0}, shifted_sum = {0};
             FOR_VECTORS(j, n, smaller(RUN, classes - first), {
-                Vector shifted = first_lanes(load(logits + first + j, n) - largest, n, 0), power = exponential(shifted);
+                Vector shifted = first_lanes(load(logits + first + j, n) - largest, n, 0);
+                Vector power = exponential(shifted, WEIGHT_CUTOFF);
                 store(gradient + first + j, power, n);
                 powers += first_lanes(power, n, 0);
                 shifted_sum += shifted;

@@ -23,7 +23,7 @@ static void last_query_work(const void *job, Size start, Size stop, void *scratc
         }
         Vector total = {0};
         FOR_VECTORS(key, n, keys, {
-            Vector power = first_lanes(exponential(load(weights + key, n) - largest), n, 0);
+            Vector power = first_lanes(exponential(load(weights + key, n) - largest, WEIGHT_CUTOFF), n, 0);
             store(weights + key, power, n);
             total += power;
         });

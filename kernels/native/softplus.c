@@ -14,8 +14,8 @@ INLINE Vector log_of_one_plus(Vector u) {
 static void softplus_work(const void *job, Size start, Size stop, void *scratch) {
     const Softplus *p = job;
     FOR_VECTORS(i, n, stop - start, {
-        Vector x = load(p->x.floats + start + i, n);
-        store(p->y.floats + start + i, at_least(x, splat(0)) + log_of_one_plus(exponential(minus_absolute(x))), n);
+        Vector x = load(p->x.floats + start + i, n), small = exponential(minus_absolute(x), UNDERFLOW_CUTOFF);
+        store(p->y.floats + start + i, at_least(x, splat(0)) + log_of_one_plus(small), n);
     });
 }
 

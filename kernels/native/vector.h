@@ -109,13 +109,17 @@ INLINE float sum_of_lanes(Vector x) {
     return (parts[0][0] + parts[0][2]) + (parts[0][1] + parts[0][3]);
 }
 
+/* Cutoffs of exp(x). Below the first, the result would be subnormal. The second is for gates and the weights of a
+   softmax: see mpitrain/ops/exponential.py. */
+enum { UNDERFLOW_CUTOFF = -87, WEIGHT_CUTOFF = -32 };
+
 /* Split exp(x), for x <= 0, into power * (1 + rest), where power is a power of 2.
 
    With x = n ln 2 + r and |r| <= ln 2 / 2, rest is the polynomial of degree 6 that is closest to exp(r) - 1: its
-   relative error is 1.3e-8, less than that of rounding. Below x = -87 the result would be subnormal; power is 0. */
-INLINE Vector split_exponential(Vector x, Vector *power) {
+   relative error is 1.3e-8, less than that of rounding. Below x = cutoff, both are 0. */
+INLINE Vector split_exponential(Vector x, float cutoff, Vector *power) {
     Vector rounder = splat(0x1.8p23f + 127); /* leaves n + 127, the exponent's bits, at the end of the sum */
-    Integers vanishes = x < splat(-87);
+    Integers vanishes = x < splat(cutoff);
     Vector shifted = multiply_add(x, splat(1.44269504f), rounder), n = shifted - rounder;
     Vector r = multiply_add(n, splat(-0.693145752f), x); /* the first 16 bits of ln 2: the product is exact */
     r = multiply_add(n, splat(-1.42860682e-6f), r);
@@ -127,22 +131,22 @@ INLINE Vector split_exponential(Vector x, Vector *power) {
     return (Vector)((Integers)multiply_add(r * r, series, r) & ~vanishes);
 }
 
-/* Return exp(x), for x <= 0. */
-INLINE Vector exponential(Vector x) {
-    Vector power, rest = split_exponential(x, &power);
+/* Return exp(x), for x <= 0, and 0 below the cutoff. */
+INLINE Vector exponential(Vector x, float cutoff) {
+    Vector power, rest = split_exponential(x, cutoff, &power);
     return multiply_add(power, rest, power);
 }
 
 INLINE Vector minus_absolute(Vector x) { return (Vector)((Words)x | 0x80000000u); }
 
-INLINE Vector sigmoid(Vector x) {
-    Vector small = exponential(minus_absolute(x));
+INLINE Vector sigmoid(Vector x, float cutoff) {
+    Vector small = exponential(minus_absolute(x), cutoff);
     return where(x < splat(0), small, splat(1)) / (1.0f + small);
 }
 
 /* By exp(-2 |x|) - 1, which keeps the digits of a small x. */
 INLINE Vector hyperbolic_tangent(Vector x) {
-    Vector power, rest = split_exponential(minus_absolute(x + x), &power);
+    Vector power, rest = split_exponential(minus_absolute(x + x), UNDERFLOW_CUTOFF, &power);
     Vector below_one = multiply_add(power, rest, power - 1.0f);
     Vector negative = minus_absolute(below_one / (2.0f + below_one));
     return (Vector)((Words)negative ^ (~(Words)x & 0x80000000u));

@@ -33,6 +33,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import LEVELS, WeightDropout
+from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, launch, type_name
 from mpitrain.replay import one_call
 
@@ -295,7 +296,7 @@ def attention(
         if may_be_blind:
             np.maximum(largest, np.finfo(wide).min, out=largest)  # -inf less itself would be NaN
         scores -= largest
-        np.exp(scores, out=scores)
+        exponentiate(scores)
         total = np.matmul(ones[keys], scores)
         if may_be_blind:
             np.copyto(total, np.inf, where=total == 0)
@@ -354,7 +355,7 @@ def attention_backward(
             derivative = 1 - np.square(chances / variant.cap)
         _hide(square, block, band, hidden)
         chances -= logsumexp[rows].reshape(-1)
-        np.exp(chances, out=chances)
+        exponentiate(chances)
 
         moves, moved = _square(scratches[1], keys, queried)
         np.matmul(v[*here, keys], slope.swapaxes(-1, -2), out=moved)

@@ -27,6 +27,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import copy_rounded, is_half, widened
+from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, int64s, launch, over_rows, type_name, units_of
 from mpitrain.replay import one_call
 
@@ -183,7 +184,7 @@ def _gelu(z: Array, y: Array, slope: Array | None) -> None:
 def _gelu_exact(z: Array, y: Array, slope: Array | None) -> None:
     """Compute z gate, where gate is the normal distribution function. Its tail keeps the digits of a negative z."""
     distance = np.abs(z)
-    bell = np.exp(np.square(distance) * -0.5)
+    bell = exponentiate(np.square(distance) * -0.5)
     if z.dtype == np.float32:
         t = 1 / (1 + TAIL_SCALE * distance)
         tail = t * TAIL[0]

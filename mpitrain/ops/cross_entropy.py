@@ -21,6 +21,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
+from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, attribute, in_packs, int32s, launch, type_name, units_of
 from mpitrain.ops.matmul import matmul
 from mpitrain.ops.norm import add_partial
@@ -109,7 +110,7 @@ def _tile(
     losses = -(1 - smoothing) * gradient[every, labels]
     if smoothing:
         losses -= smoothing / classes * gradient.sum(axis=1)
-    np.exp(gradient, out=gradient)
+    exponentiate(gradient)
     ones = np.ones(classes, logits.dtype)
     totals = matmul(gradient, ones, out=empty((len(logits),), logits.dtype))  # BLAS sums rows faster than `sum`
     losses += np.log(totals)
