@@ -103,7 +103,6 @@ SPELLINGS = {
 }
 
 
-@pytest.mark.gate
 @pytest.mark.thorough(except_for=["a title and empty rows-True", "UTF-16 without a mark-False"])
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("spelling", SPELLINGS)

@@ -13,13 +13,14 @@ pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not installed(), reason="NVRT
 
 FOLDER = Path(mpitrain.kernels.__file__).parent
 SOURCES = sorted(str(path.relative_to(FOLDER)) for path in FOLDER.rglob("*.cu"))
+SLOW = ("attention", "layer_norm")  # they take longer to compile than all other files together
 SHARED = 48 << 10  # bytes
 
 
 @pytest.mark.parametrize(
     ("architecture", "file"),
-    [  # Attention takes longer to compile than all other files together.
-        pytest.param(name, file, marks=[pytest.mark.gate] * (name == "sm_80" and not file.startswith("attention")))
+    [
+        pytest.param(name, file, marks=[pytest.mark.gate] * (name == "sm_80" and not file.startswith(SLOW)))
         for name in ARCHITECTURES
         for file in SOURCES
     ],

@@ -149,7 +149,6 @@ def test_what_it_is_given_stays_as_it_is(name):
         np.testing.assert_array_equal(now, before)
 
 
-@pytest.mark.gate
 @pytest.mark.thorough(except_for=["cpu-float16-ConvTranspose2d, by channel", "cpu-bfloat16-Attention"])
 @EVERY
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])

@@ -121,7 +121,6 @@ def test_doctor_names_the_extra_for_a_v100(python):
     )
 
 
-@gate
 @pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has a GPU")
 def test_doctor_is_content_with_cupy_on_a_login_node(mpitrain, python):
     code, out, _ = mpitrain("doctor")

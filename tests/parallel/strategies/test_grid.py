@@ -13,7 +13,12 @@ from mpitrain.training.command.train import train
 pytestmark = pytest.mark.thorough
 gate = pytest.mark.gate
 
-GRID = [pytest.param(name, None, ranks, marks=[gate] * (ranks == 2)) for name in STRATEGIES for ranks in (1, 2, 5)]
+IN_GATE = {("sync", 2), ("server", 2), ("adpsgd", 2)}
+GRID = [
+    pytest.param(name, None, ranks, marks=[gate] * ((name, ranks) in IN_GATE))
+    for name in STRATEGIES
+    for ranks in (1, 2, 5)
+]
 GRID += [pytest.param(name, how, 3) for name in COMPRESSED for how in COMPRESSORS]
 
 
