@@ -234,7 +234,10 @@ def all_to_all_single_unequal(case):
 
 
 def all_to_all(case):
-    case.run(dist.all_to_all, taken := case.parts(), case.parts(written=False))
+    taken, given = case.parts(), case.parts(written=False)
+    # gloo's thread rewrites the history of `taken` while autograd adds a hook to it, which may crash PyTorch 2.13.
+    races = case.mode == "result" and case.group is not dist.group.WORLD
+    case.run(dist.all_to_all, *([one.detach() if races else one for one in parts] for parts in (taken, given)))
     return taken
 
 
