@@ -1,7 +1,8 @@
-"""The pictures of the lessons, for slides: python docs/course_pictures.py
+"""The pictures of the lessons and the lecture, for slides: python docs/course_pictures.py
 
 It opens pages of mpitrain in a browser, steps to a round, and presses "Save picture". The plots come from the
-notebooks' own cells. It also makes the README's picture. Needs the extra [test-pages], and chromium.
+notebooks' own cells. It also makes crossing.png, the curves of ring and tree in lecture.md. Needs the extra
+[test-pages], and chromium.
 """
 
 import shutil
@@ -72,9 +73,9 @@ TIMELINES = {"1_messages/running_sum.png": running_sum, "6_sgd/two_steps.png": t
 """The file, and what four ranks do."""
 
 
-def save_plots() -> None:
-    """Run each notebook that has plots, and copy these beside it."""
-    for notebook in HERE.resolve().glob("*/lesson.ipynb"):
+def save_plots(lessons: str = "*") -> None:
+    """Run each notebook that has plots, and copy these beside it. `lessons` is a pattern for the folders' names."""
+    for notebook in HERE.resolve().glob(f"{lessons}/lesson.ipynb"):
         if "plt.show()" in notebook.read_text("utf-8"):
             with tempfile.TemporaryDirectory() as folder:
                 command = [sys.executable, notebook.parents[2] / "site/lesson_pages.py", notebook]
@@ -83,14 +84,17 @@ def save_plots() -> None:
                     print(shutil.copy(picture, notebook.parent))
 
 
-def save_race(page: Page) -> None:
-    """Save a moment of the race between ring and tree, with their curves."""
+def save_crossing(page: Page) -> None:
+    """Save the times of ring and tree against the size of the data, on the interconnect of the lecture."""
+    interconnect = mpitrain.Network.flat(alpha=1e-5, beta=1e-9, gamma=0)
     page.set_viewport_size({"width": 940, "height": 700})
     page.goto("about:blank")
-    page.set_content(mpitrain.play(ring.allreduce, binomial_tree.allreduce, ranks=8))
-    page.locator("#scrub").fill("66")
-    page.add_style_tag(content=".tools, header, nav.controls, #status, .keys { display: none } main { padding: 12px }")
-    page.locator("#films").screenshot(path=HERE.parent / "race.png")
+    page.set_content(mpitrain.play(ring.allreduce, binomial_tree.allreduce, ranks=8, network=interconnect))
+    # The picture has no race, so the mark of the race's size goes: its line, then its label.
+    mark = page.locator("#curves text", has_text="this race")
+    mark.evaluate("label => { label.previousSibling.remove(); label.remove(); }")
+    page.add_style_tag(content=".keys { display: none } #curves { padding: 1px 12px 12px }")
+    page.locator("#curves").screenshot(path=HERE.parent / "crossing.png")
 
 
 def main() -> None:
@@ -122,7 +126,7 @@ def main() -> None:
             page.goto(f"file://{path}")
             page.locator("canvas").last.screenshot(path=HERE / name)
             print(name)
-        save_race(page)
+        save_crossing(page)
         browser.close()
 
 
