@@ -62,7 +62,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         for part in (part for part in run.parts if part.ranks > 1 or not run.steps):  # one process waits for nobody
             if len(run.parts) > 1:
                 sheet.text("h2", numbered(range(part.ranks)).capitalize())
-            _time(sheet, part)
+            _time(sheet, part, part is run.parts[-1] and bool(run.summary.get("crowded")))
             _exchanges(sheet, part, run, read(modelled) if modelled not in (None, UNNAMED_NETWORK) else predict)
             _timeline(sheet, part)
     if any(run.options for run in runs):
@@ -464,13 +464,16 @@ SENTENCES = 4
 """About slow ranks, at most."""
 
 
-def _time(sheet: Sheet, part: Part) -> None:
+def _time(sheet: Sheet, part: Part, is_crowded: bool) -> None:
     if (times := part.times) is None:
         return
     traced = times.computing.size == 0
     sheet.text("h2", "Time of each rank")
-    for sentence in () if traced else list(slowest(times))[:SENTENCES] or ["No rank was slow for long."]:
-        sheet.text("p", sentence)
+    if is_crowded:
+        sheet.text("p", "Ranks share cores, so each of these times includes waiting for a core.")
+    elif not traced:
+        for sentence in list(slowest(times))[:SENTENCES] or ["No rank was slow for long."]:
+            sheet.text("p", sentence)
     title = "time of all that is in the file" if traced else "time of all steps"
     with sheet.box("pairs"):
         names, seconds = _apart_from_data(times)

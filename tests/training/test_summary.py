@@ -2,12 +2,16 @@
 
 import io
 import json
+import re
 
 import pytest
 
 from mpitrain.cli import main
 from mpitrain.console import Console
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.models import CLASSES
+from mpitrain.pages.report import report_page
+from mpitrain.pages.run_data import RunData
 from mpitrain.training.loop.summary import show
 
 
@@ -23,3 +27,21 @@ def test_rank_0_of_an_asynchronous_run_may_have_taken_no_step(tmp_path, rate):
     show(Console(file=screen, width=200), summary | {"step_seconds": None, "samples_per_second": rate}, "run", CLASSES)
     assert "median" not in screen.getvalue() and "held-out accuracy" in screen.getvalue()
     assert ("samples/s" in screen.getvalue()) == ("1,234" in screen.getvalue()) == bool(rate)
+
+
+@pytest.mark.parametrize("strategy", ["sync", "gossip"])
+def test_ranks_that_share_cores_are_not_blamed(here, monkeypatch, tmp_path, strategy):
+    def printed(folder):
+        options = ["--virtual", 3, "--strategy", strategy, "--slow", "1:9", "--hidden", 64, "--batch", 500]
+        code, out, _ = here(*options, "--epochs", 1, "--folder", folder)
+        assert code == 0
+        return out, report_page([RunData.of_run(tmp_path / folder, {}, "finished")])
+
+    out, page = printed("apart")
+    assert "  comm " in out and re.search("(mostly for|least on) rank 1", out) and "Rank 1 was the slowest" in page
+    assert "share cores" not in out + page
+    monkeypatch.setattr(ScheduledWorld, "crowded", True)
+    out, page = printed("crowded")
+    assert "  comm " not in out and "rank 1" not in out and "Rank 1 was" not in page
+    assert "samples/s  ranks share cores" in out and "Ranks share cores" in page
+    assert re.search(r"not computing +│ \S+ s \(\d+%\); ranks share cores", out)

@@ -66,10 +66,9 @@ class Gossip(OwnModels):
         ]
         return takes_means(found, size)
 
-    @property
-    def nbytes(self) -> float:
+    def _bytes_sent(self, rank: int | None) -> float:
         averaging = 2 * (1 - 1 / self.world.size) * self.masters.nbytes / self.average if self.average else 0.0
-        return super().nbytes / max(1, len(self.plans)) + averaging
+        return super()._bytes_sent(rank) / max(1, len(self.plans)) + averaging
 
     @property
     def plan(self) -> Plan | None:

@@ -121,6 +121,10 @@ class Hybrid(Strategy):
     def nbytes(self) -> float:
         return self.inner.nbytes + self.outer.nbytes
 
+    @property
+    def _local_nbytes(self) -> float:
+        return self.inner._local_nbytes + self.outer._local_nbytes
+
     def asking(self, network: Layer) -> Layer:
         return self.inner.asking(network)
 

@@ -124,10 +124,12 @@ class ParameterServer(OwnModels):
         self.publish()
         self.world.barrier()
 
-    @property
-    def nbytes(self) -> float:
-        """All parameters, there and back."""
-        return 2 * self.masters.nbytes
+    def _bytes_sent(self, rank: int | None) -> float:
+        """Count each rank's push of all parameters, and a server's part once for each rank that fetches it."""
+        pushed, servers = self.masters.nbytes, len(self.parts)
+        if rank is None:
+            return 2 * pushed
+        return pushed + (pushed * self.world.size / servers if rank < servers else 0)
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         super().load_state(state)

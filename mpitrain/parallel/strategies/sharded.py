@@ -180,9 +180,8 @@ class ShardedOptimiser(BucketedStrategy):
     def whole(self, own: Array, span: slice) -> Array:
         return gathered(self.world, own, self.part, self._divided, span)
 
-    @property
-    def nbytes(self) -> float:
-        return super().nbytes + sum(sent(plan, self.world.size) for plan in self.gathers)
+    def _bytes_sent(self, rank: int | None) -> float:
+        return super()._bytes_sent(rank) + sum(sent(plan, self.world.size, rank) for plan in self.gathers)
 
     def close(self) -> None:
         super().close()

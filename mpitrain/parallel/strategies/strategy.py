@@ -292,9 +292,18 @@ class Strategy:
     @property
     def nbytes(self) -> float:
         """The bytes that a rank sends in a step, as the mean over steps and ranks."""
+        return self._bytes_sent(None)
+
+    def _bytes_sent(self, rank: int | None) -> float:
+        """Return the bytes that a rank sends in a step, as the mean over steps; for None, also over the ranks."""
         if self.feedback is not None:
             return self.feedback.compressor.nbytes(self.world.size) / self.every
-        return sum(sent(plan, self.world.size) for plan in self.plans) / self.every
+        return sum(sent(plan, self.world.size, rank) for plan in self.plans) / self.every
+
+    @property
+    def _local_nbytes(self) -> float:
+        """The bytes that this rank sends in a step. A custom `nbytes` counts, too."""
+        return self.nbytes - self._bytes_sent(None) + self._bytes_sent(self.world.rank)
 
     def close(self) -> None:
         """Free the strategy's plans and other resources. Collective."""
@@ -302,21 +311,24 @@ class Strategy:
             plan.free()
 
 
-def sent(plan: Any, size: int) -> float:
-    """Bytes that a rank sends whenever a plan runs, the mean over ranks. Steps that nobody knows count as a ring's."""
+def sent(plan: Any, size: int, rank: int | None = None) -> float:
+    """Return the bytes that a rank sends whenever a plan runs; without a `rank`, the mean over ranks.
+
+    The steps of a library are unknown, and count as a ring's. Above 64 ranks, rank 0 stands for the mean.
+    """
     operation, found = plan.operation, plan.found
-    return _share_sent(found if isinstance(found, Algorithm) else ring.allreduce, size) * operation.nbytes
+    return _share_sent(found if isinstance(found, Algorithm) else ring.allreduce, size, rank) * operation.nbytes
 
 
 @lru_cache(maxsize=256)
-def _share_sent(algorithm: Algorithm, size: int) -> float:
+def _share_sent(algorithm: Algorithm, size: int, rank: int | None) -> float:
     if size == 1:
         return 0.0
     from mpitrain.analysis.card import bytes_sent
 
     schedule = algorithm.schedule(size)
-    ranks = range(size) if size <= 64 else range(1)
-    return sum(float(bytes_sent(schedule, rank)) for rank in ranks) / len(ranks)
+    ranks = range(size) if rank is None and size <= 64 else [rank or 0]
+    return sum(float(bytes_sent(schedule, one)) for one in ranks) / len(ranks)
 
 
 def wide(dtype: Any) -> np.dtype:

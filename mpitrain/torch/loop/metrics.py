@@ -16,6 +16,7 @@ from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.training.loop.display import EpochEnd, display
 from mpitrain.training.loop.hooks import without_nan
 from mpitrain.training.loop.steps import EpochTotals
+from mpitrain.training.loop.summary import count_bytes
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
 from mpitrain.training.store.metric_fields import TEXTS, is_built_in
@@ -144,7 +145,7 @@ class LoopMetrics:
             "mesh": f"data={world.size}",
             "engine": world.engine,
             "algorithm": "" if strategy is None else strategy.algorithms,
-            "bytes_a_step": 0 if strategy is None else strategy.nbytes,
+            **count_bytes(world, [] if strategy is None else [strategy]),
         }
 
     def close(self) -> None:

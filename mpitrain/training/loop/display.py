@@ -13,7 +13,7 @@ from mpitrain.models.task import Score
 from mpitrain.training.bar import whole_lines
 from mpitrain.training.loop.notebook import LossCurve, is_in_notebook
 from mpitrain.training.loop.results import Listing
-from mpitrain.training.loop.time_shares import Shares
+from mpitrain.training.loop.time_shares import SHARED_CORES, Shares
 from mpitrain.training.trainer.base import StepDone
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
@@ -70,11 +70,18 @@ class Plain(Silent):
     """One line an epoch, and one a minute in a long epoch."""
 
     def __init__(
-        self, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+        self,
+        progress: str,
+        epochs: int,
+        steps: int,
+        score: Score,
+        predicted: bool = False,
+        alone: bool = False,
+        crowded: bool = False,
     ):
         """`predicted`: time is a model's, and each line says when it is on that clock. `alone`: there is one rank, so
-        no communication is shown."""
-        self.alone = alone
+        no communication is shown. `crowded`: ranks share cores, so a wait says nothing about communication."""
+        self.alone, self.crowded = alone, crowded
         self.progress, self.epochs, self.steps, self.score, self.predicted = progress, epochs, steps, score, predicted
         self._printed = time.monotonic()
 
@@ -113,7 +120,9 @@ class Plain(Silent):
             print_listing(self.console, listing)
 
     def _communication(self, share: float) -> str:
-        return "" if self.alone else f"  comm {share:.0%}"
+        if self.alone:
+            return ""
+        return f"  {SHARED_CORES}" if self.crowded else f"  comm {share:.0%}"
 
     def _results(self, held_out: Evaluation | None) -> str:
         if held_out is None:
@@ -131,11 +140,18 @@ class Live(Plain):
     """A bar that moves with every step, and above it a line for every epoch that is done."""
 
     def __init__(
-        self, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+        self,
+        progress: str,
+        epochs: int,
+        steps: int,
+        score: Score,
+        predicted: bool = False,
+        alone: bool = False,
+        crowded: bool = False,
     ):
         from rich.progress import BarColumn, TextColumn
 
-        super().__init__(progress, epochs, steps, score, predicted, alone)
+        super().__init__(progress, epochs, steps, score, predicted, alone, crowded)
         self.bar = whole_lines(
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
@@ -197,7 +213,7 @@ def display(world: World, progress: str, epochs: int, steps: int, score: Score, 
         return Silent()
     live = stdout_terminal(os.environ) is not None if progress == "auto" else progress == "live"
     kind = InNotebook if progress != "plain" and is_in_notebook() else Live if live else Plain
-    return kind(progress, epochs, steps, score, predicted, world.size == 1)
+    return kind(progress, epochs, steps, score, predicted, world.size == 1, world.crowded)
 
 
 def terminal(progress: str) -> "Console":

@@ -3,7 +3,7 @@
 import hashlib
 import math
 import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -17,15 +17,18 @@ from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.parallel.mesh import REPLICAS, sides_of
+from mpitrain.parallel.strategies.catalogue import STRATEGIES
+from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
 from mpitrain.training.loop.integer_gain import about_integers, describe_integers
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.speed_hints import FEW_STEPS, about_speed, describe_graphs, describe_schedule
-from mpitrain.training.loop.time_shares import PARTS, TOGETHER, WORTH_SHOWING, TimeShares
+from mpitrain.training.loop.time_shares import PARTS, SHARED_CORES, TOGETHER, WORTH_SHOWING, TimeShares
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.world import World
 
 if TYPE_CHECKING:
     from mpitrain.console import Console
@@ -61,6 +64,13 @@ def apart(trainer: BaseTrainer) -> float:
         norms = np.sqrt(trainer.strategy.world.allreduce(norms**2))
     distance = norms[0] / (norms[1] or 1.0)
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
+
+
+def count_bytes(world: World, strategies: Sequence[Strategy]) -> dict[str, float]:
+    """Return the bytes that the ranks send in a step: their mean, and those of the busiest rank. Collective."""
+    local = np.array([sum(strategy._local_nbytes for strategy in strategies)], np.float64)
+    mean, most = world.allreduce(local.copy(), "mean"), world.allreduce(local, "max")
+    return {"bytes_a_step": float(mean[0]), "most_bytes_a_step": float(most[0])}
 
 
 def describe_kernels(precision: str = "fp32") -> str:
@@ -148,7 +158,7 @@ def summarise(
         "algorithm_why": trainer.strategy.why if trainer.parts is None else "proved to sum in the fixed tree",
         "engine": trainer.strategy.engines if trainer.strategy.world.size > 1 else world.engine,
         "strategy": type(trainer.strategy._between_replicas).__name__,
-        "bytes_a_step": sum(one.strategy.nbytes for one in networks.values()),
+        **count_bytes(world, [one.strategy for one in networks.values()]),
         "exchanges": trainer.done // trainer.strategy.every,
         "replicas_alike": same,
         "parameters_sha256": found,
@@ -247,8 +257,8 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
 
     data = seconds if (seconds := summary.get("data_seconds") or 0.0) >= WORTH_SHOWING * total else 0.0
 
-    def spent(part: str) -> str:
-        seconds = summary[f"{part}_seconds"] - data * (part == "computing")
+    def spent(*parts: str) -> str:
+        seconds = sum(summary[f"{part}_seconds"] or 0.0 for part in parts) - data * ("computing" in parts)
         return f"{seconds:{'.2f' if summary['network'] is None else '.3g'}} s ({seconds / total:.0%})"
 
     since = f" (times since step {summary['resumed_at']})" if summary["resumed_at"] else ""
@@ -259,7 +269,9 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     network, rate = summary["network"], summary["samples_per_second"]
     timed = summary["step_seconds"] is not None  # in an asynchronous run, the other ranks may have taken all steps
     slowest, waiting = f"rank {summary['slowest_rank']}", summary["waiting_seconds"]
-    if waiting is None:
+    if summary.get("crowded"):  # a rank that is late may only have lacked a core
+        exchanging = {"not computing": f"{spent('communicating', 'waiting')}; {SHARED_CORES}, and wait for their turn"}
+    elif waiting is None:
         exchanging = {TOGETHER[1]: f"{spent('communicating')}, least on {slowest}"}
     else:
         mostly = f", mostly for {slowest}" if waiting > 0.01 * total else ""
@@ -335,7 +347,10 @@ def ranks_as(ranks: int, mesh: str) -> str:
 
 
 def _exchange(summary: dict[str, Any]) -> str:
-    """How replicas learn from each other, and why so."""
+    """Say how replicas learn from each other, and why so."""
+    names = {kind.__name__: name for name, kind in STRATEGIES.items()}
+    if summary["collective"] == "gossip" and summary["algorithm_why"] == "requested" and summary["strategy"] in names:
+        return f"{names[summary['strategy']]} on the graph {summary['algorithm'].partition('(')[0]}"
     return f"{summary['algorithm']} ({summary['algorithm_why']})" if summary["algorithm"] else summary["strategy"]
 
 

@@ -44,6 +44,9 @@ class Shares(NamedTuple):
 PARTS = "computing", "communicating", "waiting"
 TOGETHER = "computing", "communicating or waiting"
 
+SHARED_CORES = "ranks share cores"
+"""What is said instead of the share of communication, and of a slow rank, if a host has more ranks than cores."""
+
 WORTH_SHOWING = 0.1
 """The share of the steps' time from which on the wait for data gets a line of its own."""
 

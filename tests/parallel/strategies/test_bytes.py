@@ -1,5 +1,6 @@
 """What a strategy says that it sends is what goes over the network of virtual ranks."""
 
+import numpy as np
 import pytest
 
 from mpitrain import virtual
@@ -37,3 +38,31 @@ def test_bytes_of_a_step(name, compress, options):
     if compress == "powersgd" and name in ("sync", "local", "diloco"):  # short sums take fewer steps and more bytes
         found *= 3 / 4
     assert found == pytest.approx(told, rel=0.03)
+
+
+UNEVEN = [
+    {"algorithm": "tree"},
+    {"algorithm": "linear"},
+    {"algorithm": "tree", "strategy": "local"},
+    {"algorithm": "tree", "mesh": "data=3,shard=2"},
+    {"strategy": "server(servers=2)"},
+    {"strategy": "gossip"},
+]
+
+
+@pytest.mark.parametrize("options", UNEVEN, ids=str)
+def test_bytes_of_each_rank(options):
+    def sent(steps):
+        def program(world):
+            trainer = build(world, Config(hidden=(64,), virtual=6, **options).completed(), load("fashion"))
+            for _ in range(steps):
+                trainer.step()
+            world.barrier()
+            return trainer.strategy._local_nbytes
+
+        outcome = virtual.run(program, 6, trace=True)
+        messages = [one for one in outcome.activities if one.kind == "send"]
+        return np.bincount([one.rank for one in messages], [one.nbytes for one in messages], 6), outcome.results
+
+    (before, _), (after, counted) = sent(0), sent(16)
+    assert ((after - before) / 16).tolist() == pytest.approx(counted, rel=0.03)
