@@ -73,39 +73,6 @@ FOR_ONE_RANK = (
 )  # fmt: skip
 """The commands that have no use for several ranks."""
 
-RANKS = "for several ranks use mpitrain run -n N"
-IN_A_JOB = "in a SLURM job, mpitrain submit"
-SITE = (
-    "for one job: mpitrain submit --dry-run ... | sbatch --OPTION=...; for all jobs: the table [submit] of "
-    "~/.config/mpitrain.toml"
-)
-RANK_OPTIONS = ("-n", "-np", "--np", "-N", "--nproc", "--nproc-per-node", "--nproc_per_node")
-HABITS = {
-    **dict.fromkeys(RANK_OPTIONS, f"{RANKS}; {IN_A_JOB} --ranks-per-node N"),
-    "--gpus": f"{RANKS}, with --device cuda; {IN_A_JOB} --gpus-per-node N", "--gpu": "use --device cuda",
-    **dict.fromkeys(("--amp", "--bf16"), "use --precision bf16"), "--fp16": "use --precision fp16",
-    "--bs": "use --batch, or --global-batch", "--wd": "use --weight-decay", "--output-dir": "use --run-dir",
-    "--fsdp": "use --shard parameters", "--zero": "use --shard optimiser, gradients or parameters",
-    "--gradient-accumulation-steps": "use --microbatches", **dict.fromkeys(("-H", "--hostfile"), "use --hosts a:8,b:8"),
-    "--tp": "use --mesh tensor=N", "--pp": "use --mesh pipeline=N",
-    **dict.fromkeys(("--ntasks", "--qos", "--constraint", "--cpus-per-task"), SITE),
-    "--mem": f"{IN_A_JOB} --mem 64G",
-    "--gres": "use --gpus-per-node N", "--mpi": "mpitrain run chooses it for srun; --dry-run shows which",
-    **dict.fromkeys(("--oversubscribe", "--allow-run-as-root"), "omit it: mpitrain run adds it where it is needed"),
-    "-x": "set the variable before the command, as in NAME=1 mpitrain run ...",
-}  # fmt: skip
-"""What people type who know other programs, and how to train so here."""
-
-
-MEANT = {
-    "--size": "--nbytes", "--bytes": "--nbytes", "--warmup": "--warmup-steps", "--grad-clip": "--clip",
-    "--arch": "--model", "--log-dir": "--run-dir",
-}  # fmt: skip
-"""Options by their names elsewhere."""
-
-OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "test": "eval RUN"}
-"""The same for commands."""
-
 
 def options_from_files(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
     """Training takes options from a file, too."""
@@ -214,9 +181,7 @@ def _load_command(app: "App", arguments: list[str], names: list[str], of_process
 
 def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
     with collector_paused():
-        from difflib import get_close_matches
-
-        from cyclopts import CycloptsError, UnknownOptionError, UnusedCliTokensError
+        from cyclopts import CycloptsError
 
     app, names = _app(), [name for names in COMMANDS.values() for name in names]
     try:
@@ -226,30 +191,10 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
             arguments = _load_command(app, arguments, names, of_process)
         code = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
         sys.stdout.flush()
-    except UnusedCliTokensError as error:
-        found, *_ = error.unused_tokens or ["?"]
-        if arguments[0] in names and arguments[0] != "run":
-            expected = f"expected options there; see mpitrain {arguments[0]} --help"
-        elif found.endswith(".py"):
-            expected = "expected exec before it, which runs programs of your own"
-        else:
-            near = [OTHER_COMMANDS[found]] if found in OTHER_COMMANDS else get_close_matches(found, names, 1)
-            meant = "".join(f"; did you mean {name}?" for name in near)
-            expected = f"expected a command that mpitrain --help lists{meant}"
-        _fail(UsageError(f"unexpected {found!r}: {expected}"))
-    except UnknownOptionError as error:
-        option = (error.token.keyword or error.token.value).partition("=")[0]
-        known = [name for one in error.argument_collection if one.parse for name in one.names if name[:2] == "--"]
-        if option in HABITS and "--mesh" in known:
-            _fail(UsageError(f"{option}: {HABITS[option]}"))
-        if option in (*RANK_OPTIONS, "--ranks"):
-            command = " ".join(one for one in arguments[:1] if one != "run")
-            _fail(UsageError(f"{option}: for several ranks use mpitrain run -n N {command} ..."))
-        near = get_close_matches(option[2:], [name[2:] for name in known], 1, 0.7)  # dashes are alike in all
-        near = [MEANT[option][2:]] if MEANT.get(option) in known else near
-        _fail(UsageError(f"Unknown option: {option}." + "".join(f" Did you mean --{name}?" for name in near)))
     except CycloptsError as error:
-        _fail(UsageError(" ".join(str(error).split())))
+        from mpitrain.cli.mistakes import describe_mistake
+
+        _fail(UsageError(describe_mistake(error, arguments)))
     except (UsageError, ScheduleError) as error:
         _fail(error)
     except (CollectiveMismatch, Diverged, Deadlock, RankFailed, WrongBits) as error:

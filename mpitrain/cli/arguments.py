@@ -10,7 +10,7 @@ from cyclopts import Parameter
 
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
-from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed, own_file
+from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, full_name, listed, own_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
 from mpitrain.sizes import parse_size
@@ -29,12 +29,15 @@ def algorithms(collective: str, names: str | None) -> Mapping[str, Algorithm | O
         raise UsageError(f"no collective {collective!r}: expected one of {', '.join(CATALOGUE)}{meant}")
     found: dict[str, Algorithm | Opaque] = {}
     for name in listed(names or "all"):
-        found |= CATALOGUE[collective] if name == "all" else {name: find_typed(collective, name)}
+        found |= CATALOGUE[collective] if name == "all" else {full_name(name): find_typed(collective, name)}
     return found
 
 
 def find_typed(collective: str, name: str) -> Algorithm | Opaque:
-    """Return the algorithm of this name. If it is an XML file for another collective, the error says what to type."""
+    """Return the algorithm of this name. If it names or is for another collective, the error says what to type."""
+    if name in CATALOGUE:
+        remedy = f"type `{name}` right after the command, as in mpitrain draw {name}"
+        raise UsageError(f"--algorithm {name}: expected an algorithm, found a collective; {remedy}")
     if (own_file(name) or "").lower().endswith(".xml") and (of := collectives_of(name)) and collective not in of:
         remedy = f"type `{of[0]} --algorithm {name}` after the command"
         raise UsageError(f"{name} is for {of[0]}, not for {collective}: {remedy}")

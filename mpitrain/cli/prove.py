@@ -4,7 +4,7 @@ import time
 
 from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, own_size, ranks_for
 from mpitrain.collectives.algorithm import Opaque
-from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, near, own_file
+from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, near, own_file
 from mpitrain.collectives.schedule import spell
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import ScheduleError, UsageError
@@ -37,8 +37,8 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
     families = [collective] if collective else list(CATALOGUE) if algorithm is None else collectives_of(algorithm)
     if not families:
         names = {name for family in CATALOGUE.values() for name in family}
-        if own_file(algorithm or ""):
-            find("allreduce", algorithm or "")  # which says what the file lacks
+        if own_file(algorithm or "") or algorithm in CATALOGUE:
+            algorithms("allreduce", algorithm)  # which says what the file lacks, or where a collective belongs
         raise UsageError(f"no algorithm {algorithm!r}: expected {near(algorithm or '', names)}")
     for family in families:
         for found in algorithms(family, algorithm).values():

@@ -15,7 +15,7 @@ from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import SEVERAL, check_picture, nbytes_of
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import CATALOGUE, find
+from mpitrain.collectives.catalogue import CATALOGUE, find, full_name
 from mpitrain.console import Console, styled
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import write_json
@@ -126,7 +126,7 @@ def _algorithms(name: str, ranks: Iterable[int]) -> dict[str, Algorithm]:
         raise UsageError(f"--algorithm {name}: the MPI library does not show its steps, so there is nothing to price")
     for size in ranks:
         proved(algorithm, size)
-    return {name: algorithm}
+    return {full_name(name): algorithm}
 
 
 # What `scale` prints: a table a model, the published figures beside the model's, and the assumptions.

@@ -10,7 +10,8 @@ from typing import Annotated, Any
 
 from cyclopts import Argument, ArgumentCollection, CycloptsError, Group, Parameter, Token
 
-from mpitrain.cli import MEANT, app
+from mpitrain.cli import app
+from mpitrain.cli.mistakes import MEANT
 from mpitrain.cli.options import Asked
 from mpitrain.cli.runs import print_sweep
 from mpitrain.cli.train import check_trace, on_ranks
@@ -157,9 +158,10 @@ def _value(argument: Argument, text: str) -> Value:
     argument = copy(argument)  # which is converted only once
     argument.tokens = [Token(keyword=argument.name, value=word, source="cli", index=i) for i, word in enumerate(words)]
     try:
-        return Value(" ".join(words), argument.convert_and_validate())
+        parsed = argument.convert_and_validate()
     except CycloptsError as error:
         raise UsageError(" ".join(str(error).split())) from None
+    return Value(parsed if isinstance(parsed, str) else " ".join(words), parsed)  # a short name is written out
 
 
 def _range(low: Any, high: Any, scale: str | None) -> Range:

@@ -61,6 +61,9 @@ KINDS: Mapping[str, Kind] = {
 }
 
 
+SHORT_NAMES: Mapping[str, str] = {"tree": "binomial_tree"}
+"""Other spellings of algorithms of the catalogue. What is printed or stored has the full name."""
+
 Steps = Callable[..., Iterator[Step]]
 
 
@@ -171,6 +174,8 @@ class Algorithm:
             if not (isinstance(value, int | tuple) if numbers else type(value) is type(default)):
                 wanted = "a number, or several such as 3+3+2" if numbers else f"such as {spell(default)}"
                 raise ScheduleError(f"{self}: {name}={spell(value)}: expected {wanted}")
+            if isinstance(value, str) and self.built_in:  # it names an algorithm, as in hierarchical(outer=tree)
+                value = SHORT_NAMES.get(value, value)
             parameters[name] = value
         return replace(self, parameters=tuple(parameters.items()))
 
@@ -245,7 +250,7 @@ def _families() -> list[str]:
 def near(name: str, names: Iterable[str], of: str = "") -> str:
     """Return what to expect in the place of `name`: the nearest names, if any, and the command that lists all.
 
-    A word such as "tree" gets all names that have it, in the catalogue's order, which begins with the textbook's.
+    A word such as "doubling" gets all names that have it, in the catalogue's order, which begins with the textbook's.
     """
     listed, typed, names = f"that `mpitrain prove{of and f' {of}'}` lists", name.partition("(")[0], list(names)
     close = [one for one in names if typed.lower() in one.split("_")] or get_close_matches(typed, names)

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, near, written_for
+from mpitrain.collectives.algorithm import KINDS, SHORT_NAMES, Algorithm, Opaque, near, written_for
 from mpitrain.collectives.load import algorithms_in, in_file
 from mpitrain.collectives.schedule import Value
 from mpitrain.errors import ScheduleError
@@ -43,6 +43,14 @@ WRITTEN = re.compile(
 NUMBER = re.compile(r"[0-9]{1,18}")
 
 
+def full_name(name: str) -> str:
+    """Return an algorithm's name with short names written out: `tree` becomes `binomial_tree`. A file is unchanged."""
+    written = WRITTEN.fullmatch(name)
+    if written is None or written["file"]:
+        return name
+    return re.sub(r"\w+", lambda word: SHORT_NAMES.get(word[0], word[0]), name)
+
+
 def find(collective: str, name: str) -> Algorithm | Opaque:
     """The algorithm so called, as "ring", "chain(segments=16)" or "my_ring.py"; `ScheduleError` says what is wrong."""
     if collective not in KINDS:
@@ -50,7 +58,7 @@ def find(collective: str, name: str) -> Algorithm | Opaque:
     in_mpi = KINDS[collective].in_mpi
     if name == LIBRARY and in_mpi:
         return Opaque(collective, LIBRARY)
-    written = WRITTEN.fullmatch(name)
+    written = WRITTEN.fullmatch(full_name(name))
     if written and written["file"]:
         algorithm = in_file(written["file"], collective, written["function"])
     elif written and written["name"] in CATALOGUE.get(collective, {}):
@@ -98,7 +106,7 @@ def collectives_of(name: str) -> list[str]:
     if written and written["file"]:
         found = {key: a.collective for key, a in algorithms_in(written["file"]).items()}
         return list(dict.fromkeys(of for key, of in found.items() if written["function"] in (None, key)))
-    return [collective for collective, family in CATALOGUE.items() if name.partition("(")[0] in family]
+    return [collective for collective, family in CATALOGUE.items() if full_name(name).partition("(")[0] in family]
 
 
 def _parameter(text: str) -> tuple[str, Value]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 
-from mpitrain.collectives.algorithm import Algorithm, in_family, near, written_for
+from mpitrain.collectives.algorithm import SHORT_NAMES, Algorithm, in_family, near, written_for
 from mpitrain.collectives.steps import Chunks, Entry, Step
 from mpitrain.errors import ScheduleError
 
@@ -95,7 +95,7 @@ def cut(chunks: range, parts: int) -> Consecutive:
 
 def part(collective: str, name: str) -> Algorithm:
     """The algorithm of that name, to embed; `ScheduleError` if there is none whose steps are known."""
-    found = in_family(name, collective)
+    found = in_family(SHORT_NAMES.get(name, name), collective)
     if found is None:
         raise ScheduleError(
             f"no algorithm {name!r} for {collective}: expected {near(name, written_for(collective), collective)}"

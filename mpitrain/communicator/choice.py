@@ -5,7 +5,7 @@ from functools import cache, lru_cache
 from typing import NamedTuple
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm
-from mpitrain.collectives.catalogue import LIBRARY, find
+from mpitrain.collectives.catalogue import LIBRARY, find, full_name
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
@@ -126,7 +126,7 @@ class Choices:
         if named is None:
             return self.choice(collective, nbytes)
         engine = "mpi" if named == LIBRARY else self._world.engine
-        name = named if isinstance(named, str) else named.name
+        name = full_name(named) if isinstance(named, str) else named.name
         return Choice(collective, name, engine, "requested", "none")
 
     def told(self) -> Iterator[str]:

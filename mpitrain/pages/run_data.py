@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.analysis.price import price
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import find
+from mpitrain.collectives.catalogue import find, full_name
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.engines.perfetto import Counter, read_trace
 from mpitrain.engines.watch.autopsy import Flight, report
@@ -288,7 +288,7 @@ def _schedule(call: Call) -> Schedule | None:
     collective, _, name = call.what.partition(" ")
     with suppress(ScheduleError):
         found = find(collective, name)
-        if isinstance(found, Algorithm):
+        if isinstance(found, Algorithm) and full_name(name) == name:  # else a custom algorithm has our short name
             return found.schedule(len(call.ranks))
     return None
 

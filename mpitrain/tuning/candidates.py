@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from mpitrain.collectives.algorithm import Opaque
-from mpitrain.collectives.catalogue import LIBRARY, find
+from mpitrain.collectives.catalogue import LIBRARY, find, full_name
 
 NODES = "ranks_per_node"
 """The parameter of algorithms of nodes, whose ranks must follow each other."""
@@ -31,7 +31,7 @@ class Candidate(NamedTuple):
         engine, _, algorithm = text.partition(" ")
         if engine not in ("shared", "mpi") or not algorithm:
             raise ValueError(f"{text!r}: expected library, or mpi or shared and an algorithm, such as 'shared ring'")
-        return cls(engine, algorithm)
+        return cls(engine, full_name(algorithm))
 
 
 THE_LIBRARY = Candidate("mpi", LIBRARY)

@@ -664,3 +664,20 @@ def test_a_branch_ends_as_its_origin_and_keeps_settings_and_the_wait_for_data():
     assert json.loads(Path("run/summary.json").read_text())["resumed_at"] == 3 and len(metrics("step")) == 6
     assert metrics("epoch")[-1]["data_seconds"] == pytest.approx(2.0 * len(POINTS))
     assert json.loads(Path("old/mpitrain.json").read_text())["settings"] == {"width": 4}
+
+
+def test_short_names_continue_a_run_of_the_full_ones():
+    def steps(world, epochs, **options):
+        model = nn.Linear(4, 1)
+        state = State("run", model=model, optimiser=torch.optim.SGD(model.parameters(), 0.1), world=world)
+        numbers = []
+        for step in state.steps(POINTS, global_batch=13, epochs=epochs, **options):
+            for x in step:
+                step.backward(model(x).square().mean())
+            numbers.append(step.number)
+        return numbers
+
+    assert on(3, steps, epochs=1, strategy="gossip") == [1]
+    assert on(3, steps, epochs=2, strategy="dpsgd") == [2]
+    with pytest.raises(UsageError, match=r"^algorithm='gossip': expected one allreduce; use strategy='gossip'"):
+        on(3, steps, epochs=3, algorithm="gossip")

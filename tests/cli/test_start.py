@@ -50,8 +50,8 @@ def test_bash_completes_commands_and_options(mpitrain, tmp_path):
 
 
 def test_a_word_of_several_algorithms_lists_them_with_the_textbooks_first(here):
-    assert here("--algorithm", "tree")[2].startswith(
-        "mpitrain: --algorithm tree: expected binomial_tree, double_tree, bine_tree or another "
+    assert here("--algorithm", "doubling")[2].startswith(
+        "mpitrain: --algorithm doubling: expected recursive_doubling, halving_doubling or another "
     )
 
 

@@ -169,3 +169,8 @@ def test_damaged_metrics_leave_the_rest(tmp_path, line):
     (tmp_path / "metrics.jsonl").write_text(line)
     found = RunData.of_run(tmp_path, {}, "finished")
     assert len(found.damaged) == 1 and "metrics.jsonl: damaged" in report_page([found])
+
+
+def test_a_custom_algorithm_that_is_called_tree_is_not_taken_for_ours():
+    steps = [Activity("step", rank, 0, 9, what="step 1") for rank in range(4)]
+    assert part(*steps, *(collective(rank, 1, 2, "allreduce tree") for rank in range(4))).traffic() is None

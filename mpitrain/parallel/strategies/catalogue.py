@@ -27,6 +27,9 @@ STRATEGIES: Mapping[str, type[Strategy]] = {
     "server": ParameterServer, "median": Median, "trimmed_mean": TrimmedMean,
 }  # fmt: skip
 
+SHORT_NAMES: Mapping[str, str] = {"gossip": "dpsgd"}
+"""Other spellings of strategies. What is printed or stored has the full name."""
+
 COMPRESSED: Mapping[str, type[Strategy]] = {
     "sync": CompressedGradients, "local": LocalSGD, "diloco": DiLoCo, "dpsgd": ChocoSGD,
 }  # fmt: skip
@@ -50,7 +53,7 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
     Raises:
         UsageError: If a name, a parameter or the file is wrong, or the strategy cannot compress.
     """
-    name, given = _parts("--strategy", text)
+    name, given = _parts("--strategy", full_strategy_name(text))
     kinds, compressor = dict(STRATEGIES), None if compress is None else compressor_named(compress)
     if ".py" in name:
         kinds = {name: _own(name)}
@@ -65,6 +68,12 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
     kind = _kind("--strategy", name, kinds)
     options = _options("--strategy", text, kind, given)
     return partial(kind, **options, **({} if compressor is None else {"compress": compressor}))
+
+
+def full_strategy_name(text: str) -> str:
+    """Return a strategy's text with a short name written out: `gossip(graph=torus)` becomes `dpsgd(graph=torus)`."""
+    name, bracket, parameters = text.strip().partition("(")
+    return SHORT_NAMES[name] + bracket + parameters if name in SHORT_NAMES else text
 
 
 def compressor_named(text: str) -> partial[Compressor]:

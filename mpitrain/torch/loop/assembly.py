@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 
+from mpitrain.collectives.catalogue import full_name
 from mpitrain.engines.agreement import agreed, different_texts, differs, first_rank, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy, strategy_named
+from mpitrain.parallel.strategies.catalogue import full_strategy_name
 from mpitrain.torch.loop.batches import DatasetBatches, PartReader
 from mpitrain.torch.loop.checks import arithmetic
 from mpitrain.torch.loop.exchange import Allreduce
@@ -21,6 +23,7 @@ from mpitrain.torch.loop.values import is_distributed
 from mpitrain.training.command.build import fitting
 from mpitrain.training.command.config import check_algorithm
 from mpitrain.training.description import rules
+from mpitrain.training.description.misplaced import check_placed
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
 from mpitrain.training.trainer.assembly import drifting_algorithm, ranks_of
@@ -54,7 +57,9 @@ def assemble(
     global_batch = int(options.global_batch or 0)
     if seed is None:
         seed = stored.get("seed", from_rank_0(world, torch.initial_seed))
-    options = replace(options, seed=int(seed))
+    options = replace(
+        options, seed=int(seed), algorithm=full_name(options.algorithm), strategy=full_strategy_name(options.strategy)
+    )
     if threads is None and options.reproducible:
         threads = stored.get("threads") or 1
     fixed = {name: getattr(options, name) for name in ("seed", "reproducible", "strategy", "compress")}
@@ -92,6 +97,7 @@ def _checked_strategy(
     for name in ("algorithm", "strategy", "compress"):
         if not isinstance(value := getattr(options, name), str) and value != getattr(Options, name):
             raise UsageError(f"state.steps: {name}={value!r:.40}: expected a name or a file, as --{name} takes it")
+        check_placed({name: value}, "torch")
     is_plain = (options.strategy, options.compress) == ("sync", None)
     named: Any = partial(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
     making = fitting(named, algorithm=options.algorithm)

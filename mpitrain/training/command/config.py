@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
+from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.folders import is_pattern, root_of
@@ -32,6 +32,7 @@ from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
+from mpitrain.training.description.misplaced import check_placed
 from mpitrain.training.description.options import AUTO, RECIPE_OPTIONS, Options, unused_options
 from mpitrain.training.description.run import Description, Exchange, Ranks
 from mpitrain.training.store.checkpoint import needs_published
@@ -57,7 +58,7 @@ def _check_model(config: "Config") -> None:
 def check_algorithm(name: str, collectives: Sequence[str], ranks: Ranks | None) -> None:
     """Raise `UsageError` unless a `name` is that of an algorithm for the `collectives`, proved on these `ranks`."""
     names = ("auto", *CATALOGUE["allreduce"], LIBRARY)
-    if own_file(name) is None and name.partition("(")[0] not in names:
+    if own_file(name) is None and full_name(name).partition("(")[0] not in names:
         expected = f"{near(name, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
         raise UsageError(f"--algorithm {name}: expected {expected}")
     with algorithm_faults(name):
@@ -94,6 +95,12 @@ class Config(Options):
         if self.algorithm != "auto":
             check_algorithm(self.algorithm, self.strategy_kind.collectives, ranks)
         rules.check(replace(self.described(), ranks=ranks))
+
+    @property
+    def words(self) -> dict[str, str | None]:
+        """The options that take one of some words which the parser does not know, by name."""
+        found = {"algorithm": self.algorithm, "strategy": self.strategy, "compress": self.compress}
+        return found if os.path.exists(self.model) else found | {"model": self.model}
 
     @property
     def takes_weights(self) -> bool:
@@ -140,6 +147,7 @@ class Config(Options):
             if isinstance(path := getattr(self, one.name), Path)
         }
         config = replace(self, **paths)
+        check_placed(config.words, "command")
         filled = config._filled()
         if not (self.has_path or self.is_published):
             return filled

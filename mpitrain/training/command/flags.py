@@ -7,6 +7,8 @@ from typing import Annotated, Any, TypeVar, get_args, get_type_hints
 
 from cyclopts import Group, Parameter
 
+from mpitrain.collectives.catalogue import full_name
+from mpitrain.parallel.strategies.catalogue import full_strategy_name
 from mpitrain.training.description.fields import declarations
 from mpitrain.training.description.options import HEADINGS, OPTIONS, DataOptions, FileOptions
 
@@ -55,6 +57,17 @@ def _seed(kind: Any, tokens: Sequence[Any]) -> int:
     return int(index)
 
 
+def _algorithm(kind: Any, tokens: Sequence[Any]) -> str:
+    return full_name(tokens[-1].value)
+
+
+def _strategy(kind: Any, tokens: Sequence[Any]) -> str:
+    return full_strategy_name(tokens[-1].value)
+
+
+CONVERTERS = {"seed": _seed, "algorithm": _algorithm, "strategy": _strategy}
+"""How the words of the option of this name become its value."""
+
 Several = Parameter(converter=_whole, consume_multiple=(1, None), negative="", allow_repeating=False)
 """Makes an option take several integers, as in --hidden 64 32."""
 
@@ -85,7 +98,9 @@ def with_flags(only: Collection[str] | None = None, helps: Mapping[str, str] = {
                 parse=only is None or name in only,
             )
             parsed = [PARSED[one] for one in (hint, *get_args(hint)[:1]) if one in PARSED][:1]
-            annotations[name] = Annotated[hint, usual, *([Parameter(converter=_seed)] if name == "seed" else parsed)]
+            if name in CONVERTERS:
+                parsed = [Parameter(converter=CONVERTERS[name])]
+            annotations[name] = Annotated[hint, usual, *parsed]
         kind.__annotations__ = annotations
         return kind
 

@@ -426,8 +426,8 @@ class Options(DataOptions, Subject):
     device: str = option(
         COMPUTATION,
         "cpu",
-        "cpu; cuda (or gpu): one GPU for each rank, through CuPy; emulated: the code for GPUs, run on the CPU for "
-        "tests.",
+        "cpu; cuda (or gpu): one GPU for each rank, through CuPy and NCCL; emulated: the code for GPUs, run on the CPU "
+        "for tests.",
         choices=("cpu", "cuda", "gpu", "emulated"),
         resume=FREE,
         keyword=True,
@@ -497,9 +497,10 @@ class Options(DataOptions, Subject):
     strategy: str = option(
         STRATEGY,
         "sync",
-        "How replicas learn from each other: sync, local, diloco, dpsgd, sgp, adpsgd, server, median, trimmed_mean, "
-        'or a file with your own. Parameters follow the name, such as "local(every=4)". docs/strategies.md says when '
-        "to take which.",
+        "How replicas learn from each other. By allreduce: sync, in each step; local and diloco, once in several. "
+        "By gossip with neighbours: dpsgd (or gossip), sgp, and the asynchronous adpsgd. Also server, median, "
+        'trimmed_mean, or a file with your own. Parameters follow the name, such as "local(every=4)". '
+        "docs/strategies.md says when to take which.",
         resume=FREE,
     )
     compress: str | None = option(
@@ -557,8 +558,9 @@ class Options(DataOptions, Subject):
     algorithm: str = option(
         COMMUNICATION,
         "auto",
-        "Allreduce algorithm for the gradients: auto; library (the MPI library's own); one that `mpitrain prove "
-        "allreduce` lists, such as ring; or a file with your own, such as my_ring.py or my_ring.py:my_allreduce.",
+        "Allreduce algorithm for the gradients: auto; ring, tree (binomial_tree), or another that `mpitrain prove "
+        "allreduce` lists; library (that of MPI, or of NCCL on GPUs); or a file with your own, such as my_ring.py or "
+        "my_ring.py:my_allreduce. For gossip, see --strategy.",
         resume=DROPPED,
     )
     engine: Engine = option(

@@ -10,7 +10,6 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
-from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.training.batches import Totals
@@ -23,7 +22,7 @@ from mpitrain.training.trainer.descent import Descended
 from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, translated
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, strategy_of, translated
 from mpitrain.training.trainer.passes import Meeting
 from mpitrain.world import World
 
@@ -42,7 +41,8 @@ class Trainer(BaseTrainer):
         task: The loss, the score and further metrics, such as `mpitrain.models.CLASSES`.
         samples: The data: `Samples`, or a `Stream`.
         optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
-        strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or a name such as "local".
+        strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or a name such as "gossip".
+            To choose the allreduce: `functools.partial(DataParallel, algorithm="ring")`.
         lr: The learning rate; or a function of the step, from 0, and of the number of steps. It is called once in
             each step, after the forward and backward passes; with `LBFGS`, before them.
         global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
@@ -88,7 +88,7 @@ class Trainer(BaseTrainer):
         computation: Computation | None = None,
         **options: Any,
     ):
-        making = strategy_named(strategy) if isinstance(strategy, str) else strategy
+        making = strategy_of(strategy)
         given = Ingredients(model, task, samples, optimiser, making, lr, initial=initial, reinitialise=reinitialise)
         keywords = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
         for group in (optimisation or Optimisation(), parallelism or Parallelism(), computation or Computation()):

@@ -11,15 +11,17 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from mpitrain.collectives.catalogue import full_name
 from mpitrain.data import Stream
 from mpitrain.device import Device
 from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
 from mpitrain.optim.groups import ParameterGroup
-from mpitrain.parallel import SHARDED, SharedWeights
+from mpitrain.parallel import SHARDED, SharedWeights, Strategy, strategy_named
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.training.batches import name_of
+from mpitrain.training.description.misplaced import VALUES, check_placed, remedy_for, written
 from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description, Exchange
@@ -110,6 +112,22 @@ def refuse_torch_module(model: object) -> None:
         raise UsageError(f"{type(model).__name__} is a PyTorch module, expected one of mpitrain.nn; use {TORCH_LOOP}")
 
 
+def strategy_of(given: Callable[..., Strategy] | str) -> Callable[..., Strategy]:
+    """Return what makes the strategy that a program has given, or named. Raise `UsageError` for a wrong name."""
+    if not isinstance(given, str):
+        return given
+    check_placed({"strategy": given}, "program")
+    return strategy_named(given)
+
+
+def remedy_for_keyword(name: str, value: object) -> str:
+    """Return how to write an argument that trainers do not take, such as `algorithm="ring"`; "" if that is unknown."""
+    remedy = remedy_for(value, "program") if isinstance(value, str) else ""
+    if not remedy and (line := written(name, value, "program")):
+        return f"use {line}"
+    return remedy
+
+
 def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Description, Ingredients]:
     """Return the description of a program's run, and the ingredients with those that are among the `keywords`.
 
@@ -119,8 +137,10 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
     """
     refuse_torch_module(given.model)
     for name in keywords.keys() - KEYWORDS:
-        meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
-        raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{meant}")
+        meant = "".join(f"did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
+        remedy = remedy_for_keyword(name, keywords[name]) or meant
+        raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
+    check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
     if given.lr is None:
         raise TypeError("lr=None: expected a number, or a function of the step and the number of steps")
@@ -208,7 +228,7 @@ def _of_strategy(given: Ingredients) -> dict[str, Any]:
     if (compressor := unwrapped(arguments.get("compress"))[0]) is not None:  # type: ignore[arg-type]
         found["compress"] = getattr(compressor, "__name__", type(compressor).__name__)
     if isinstance(arguments.get("algorithm"), str):
-        found["algorithm"] = arguments["algorithm"]
+        found["algorithm"] = full_name(arguments["algorithm"])
     return found
 
 

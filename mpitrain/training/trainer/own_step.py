@@ -32,7 +32,6 @@ from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.lockstep import RanksDiffer
-from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.tape.refusals import refusal
@@ -43,7 +42,7 @@ from mpitrain.training.store.checkpoint import below
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.bound_learner import join_blocks
 from mpitrain.training.trainer.evaluation import EVALUATED_AT_ONCE, Evaluation, EvaluationCutShort
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, remedy_for_keyword, strategy_of
 from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
 from mpitrain.training.trainer.named_results import Results
 from mpitrain.training.trainer.step_learner import Lesson, Objective, StepLearner
@@ -100,7 +99,7 @@ class StepTrainer(BaseTrainer):
         **options: Any,
     ):
         agreed(world, lambda: _check(learners, step, evaluate, options))
-        making = strategy_named(strategy) if isinstance(strategy, str) else strategy
+        making = strategy_of(strategy)
         keywords: dict[str, Any] = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
         keywords |= vars(Parallelism()) | vars(Computation()) | options
         self._step, self._evaluate = step, evaluate
@@ -393,8 +392,8 @@ def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) 
     known = vars(Parallelism()) | vars(Computation())
     for name in options.keys() - known:
         of_a_learner = name in (*OF_A_LEARNER, "lr", "optimiser", "initial", "reinitialise")
-        remedy = "; give it to a Learner" if of_a_learner else ""
-        raise TypeError(f"StepTrainer() got an unexpected keyword argument {name!r}{remedy}")
+        remedy = "give it to a Learner" if of_a_learner else remedy_for_keyword(name, options[name])
+        raise TypeError(f"StepTrainer() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
     if all(learner.optimiser is None for learner in learners.values()):
         raise UsageError("learners: none has an optimiser, expected one that learns")
     owners: dict[int, str] = {}
