@@ -1,6 +1,8 @@
-"""`mpitrain run -n 8 compare --strategies sync,dpsgd,local`: the same training by several strategies."""
+"""`mpitrain run -n 8 compare --strategies ring,tree,gossip`: the same training by several algorithms and strategies."""
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -8,15 +10,18 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.train import check_trace, on_ranks
-from mpitrain.collectives.catalogue import listed
+from mpitrain.collectives.catalogue import LIBRARY, collectives_of, full_name, listed, own_file
 from mpitrain.engines.agreement import texts
-from mpitrain.errors import Diverged, UsageError
+from mpitrain.errors import Diverged, ScheduleError, UsageError
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.models.task import with_digits
+from mpitrain.parallel.strategies.catalogue import full_strategy_name, strategy_named
 from mpitrain.sizes import format_size
-from mpitrain.training.command.config import Config
+from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.trials import Groups, Result, Trial, TrialSignals
+from mpitrain.training.description.misplaced import check_placed, options_taking, remedy_for
 from mpitrain.training.loop.display import terminal
+from mpitrain.training.loop.time_shares import SHARED_CORES
 from mpitrain.world import World
 
 DEFAULTS = Config()
@@ -27,29 +32,61 @@ def compare(
     strategies: str = "sync,local,diloco,dpsgd,sgp,adpsgd",
     options: Annotated[Config, Parameter(name="*")] = DEFAULTS,
 ) -> int:
-    """Train by several strategies, one after the other, and show what each reaches: accuracy, time, bytes and waiting.
+    """Train by several strategies or allreduces in turn, and show what each reaches: accuracy, time and bytes.
 
     `mpitrain report` with the folders of these runs draws their curves.
 
-    mpitrain run -n 8 compare --strategies sync,dpsgd --epochs 5
+    mpitrain run -n 8 compare --strategies ring,tree,gossip --epochs 5
 
     Parameters
     ----------
     strategies
         As --strategy takes them, with commas between them. Add a compressor with +: sync+powersgd(rank=2).
+        An allreduce, as --algorithm takes it, means sync by that algorithm.
     """
-    trials = [Trial(name, configured(options, name)) for name in dict.fromkeys(listed(strategies))]
+    check_placed({"algorithm": options.algorithm}, "compare")
+    entries = ("+".join(filter(None, _name_and_compressor(text))) for text in listed(strategies))
+    trials = [Trial(entry, configured(options, entry)) for entry in dict.fromkeys(entries)]
+    for name in ("strategy", "compress"):
+        if getattr(options, name) != getattr(DEFAULTS, name):
+            print(f"{as_typed(options, name)} is ignored: compare takes --strategies, here {strategies}", flush=True)
     signals = TrialSignals()
     check_trace([trial.config for trial in trials])
     return for_launcher(on_ranks(trials[0].config, partial(_train, trials, signals), signals))
 
 
-def configured(options: Config, name: str) -> Config:
-    """`UsageError` names the first strategy that is wrong."""
-    strategy, plus, compress = name.partition("+")
-    if plus and not compress:
-        raise UsageError(f"--strategies {name}: expected a compressor behind the +, such as sync+topk")
-    return replace(options, strategy=strategy, compress=compress or None, name=None, progress="none").completed()
+def configured(options: Config, text: str) -> Config:
+    """Return the options that an entry of --strategies means. Raise `UsageError` if the entry is wrong."""
+    name, compress = _name_and_compressor(text)
+    options = replace(options, compress=compress, name=None, progress="none")
+    try:
+        return replace(options, strategy=name).completed()
+    except UsageError as error:
+        if _is_allreduce(name):
+            return replace(options, strategy="sync", algorithm=name).completed()
+        if ".py" in name or remedy_for(name, "compare"):
+            raise
+        raise UsageError(f"{error}; compare also takes an allreduce, such as ring or tree") from None
+
+
+def _name_and_compressor(text: str) -> tuple[str, str | None]:
+    """Return the full name of an entry of --strategies, and the compressor behind its +, if there is one."""
+    name, *compress = re.split(r"\+(?![^(]*\))", text, maxsplit=1)  # a + between brackets belongs to a parameter
+    if compress == [""]:
+        raise UsageError(f"--strategies {text}: expected a compressor behind the +, such as sync+topk")
+    return full_strategy_name(full_name(name)), next(iter(compress), None)
+
+
+def _is_allreduce(name: str) -> bool:
+    """Return whether a name is that of an allreduce. A file that has a strategy is none, whatever else it has."""
+    if own_file(name) is None:
+        return "algorithm" in options_taking(name) or name == "auto"
+    try:
+        strategy_named(name)
+    except UsageError:
+        with suppress(ScheduleError):  # then the strategy's error says what is wrong
+            return "allreduce" in collectives_of(name)
+    return False
 
 
 def _train(trials: Sequence[Trial], signals: TrialSignals, world: World) -> bool:
@@ -79,23 +116,37 @@ def _train(trials: Sequence[Trial], signals: TrialSignals, world: World) -> bool
 
 
 def table(found: dict[str, Result]) -> Any:
-    """A row for each strategy."""
+    """Return the table of the results, with a row for each trial."""
     from rich.table import Table
 
     first = next(result for result in found.values() if isinstance(result, dict))
     epochs = f"{first['epochs']:g} epoch{'s' * (first['epochs'] != 1)}"
-    rows = Table(title=f"{first['ranks']} ranks, {epochs}, global batch {first['global_batch']}")
+    title = f"{first['ranks']} ranks, {epochs}, global batch {first['global_batch']}; bytes are those of one step"
+    caption = f"{SHARED_CORES}, so times say little about a cluster" if first["crowded"] else None
+    rows = Table(title=title, caption=caption)
     rows.add_column("strategy", overflow="fold")
-    for column in (first["score"], "loss", "time", "samples/s", "sent a step", "not computing"):
+    for column in _cells(first):
         rows.add_column(column, justify="right", no_wrap=True)
     for name, summary in found.items():
-        if not isinstance(summary, dict):
+        if isinstance(summary, dict):
+            rows.add_row(name, *_cells(summary).values())
+        else:
             rows.add_row(name, "diverged" if isinstance(summary, Diverged) else "failed")
-            continue
-        known = summary["bytes_a_step"] or summary["ranks"] == 1  # a strategy of one's own may not say it
-        rows.add_row(
-            name, summary["shown_score"], with_digits(summary["test_loss"]), f"{summary['total_seconds']:.3g} s",
-            f"{summary['samples_per_second']:,.0f}", format_size(summary["bytes_a_step"]) if known else "unknown",
-            f"{summary['communication_share']:.0%}",
-        )  # fmt: skip
     return rows
+
+
+def _cells(summary: dict[str, Any]) -> dict[str, str]:
+    """Return the cells of a trial's row by the titles of their columns."""
+    is_counted = summary["bytes_a_step"] or summary["ranks"] == 1  # a custom strategy may not count its bytes
+    has_known_steps = is_counted and LIBRARY not in summary["algorithm"].split(", ")
+    cells = {
+        summary["score"]: summary["shown_score"],
+        "loss": with_digits(summary["test_loss"]),
+        "time": f"{summary['total_seconds']:.3g} s",
+        "samples/s": f"{summary['samples_per_second']:,.0f}",
+        "mean\nsent": format_size(summary["bytes_a_step"]) if is_counted else "unknown",
+        "busiest\nrank sent": format_size(summary["most_bytes_a_step"]) if has_known_steps else "unknown",
+    }
+    if not summary["crowded"]:
+        cells["not\ncomputing"] = f"{summary['communication_share']:.0%}"
+    return cells

@@ -1,12 +1,18 @@
 """The same training by several strategies, as one table."""
 
+import json
+import math
+import os
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from wrong_programs import RING, source
 
-from mpitrain.cli.compare import compare
+from mpitrain.cli.compare import compare, configured
 from mpitrain.errors import UsageError
+from mpitrain.sizes import format_size
 from mpitrain.training.command import trials
 from mpitrain.training.command.config import Config
 
@@ -46,3 +52,52 @@ def test_a_strategy_that_diverges_is_a_row(here, monkeypatch):
     code, out, err = here("compare", "--strategies", "local,sync", "--steps", 8, "--hidden", 4)
     assert code == 1 and err.startswith("mpitrain: local: ")
     assert re.search(r"^│ local +│ +diverged │.*^│ sync +│ +\d+\.\d\d%", out, re.MULTILINE | re.DOTALL)
+
+
+def summaries(folder):
+    return [json.loads(path.read_text()) for path in sorted(folder.glob("runs/*/summary.json"), key=os.path.getmtime)]
+
+
+@pytest.mark.thorough(except_for=["5"])
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 67])
+def test_ring_tree_and_gossip_send_what_the_textbook_says(here, tmp_path, ranks):
+    tiny = ["--virtual", ranks, "--hidden", 4, "--steps", 2, "--global-batch", 134]
+    code, out, _ = here("compare", "--strategies", "ring,tree,gossip,binomial_tree,dpsgd", *tiny)
+    rows = re.findall(r"^│ (\w+) .*│ +(\S+ \w*B) │ +\d+% │$", out, re.MULTILINE)
+    ring, tree, gossip = found = summaries(tmp_path)
+    assert code == 0 and [name for name, _ in rows] == ["ring", "binomial_tree", "dpsgd"]
+    assert [sent for _, sent in rows] == [format_size(one["most_bytes_a_step"]) for one in found]
+    assert (ring["algorithm"], tree["algorithm"], gossip["strategy"]) == ("ring", "binomial_tree", "DPSGD")
+    assert tree["test_loss"] == pytest.approx(ring["test_loss"], rel=1e-5)
+
+    def shares(key):
+        return pytest.approx([one[key] / (4 * one["parameters"]) for one in found], rel=0.01)
+
+    optimal, neighbours = 2 * (ranks - 1) / ranks, min(ranks - 1, 2)
+    assert shares("bytes_a_step") == [optimal, optimal, neighbours]
+    assert shares("most_bytes_a_step") == [optimal, math.ceil(math.log2(ranks)), neighbours]
+
+
+def test_a_file_is_an_allreduce_only_if_it_has_no_strategy(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    strategy = "from mpitrain.parallel import OwnModels\n\n\nclass Alone(OwnModels):\n    pass\n"
+    (tmp_path / "circle.py").write_text(source(RING))
+    (tmp_path / "both.py").write_text(f"{source(RING)}\n{strategy}")
+    (tmp_path / "neither.py").write_text("")
+    found = [
+        configured(Config(), name)
+        for name in ("circle.py", "both.py", "hierarchical(ranks_per_node=2+1)", "local+sign")
+    ]
+    assert [(Path(one.strategy).name, Path(one.algorithm).name, one.compress) for one in found] == [
+        ("sync", "circle.py", None),
+        ("both.py", "auto", None),
+        ("sync", "hierarchical(ranks_per_node=2+1)", None),
+        ("local", "auto", "sign"),
+    ]
+    with pytest.raises(UsageError, match=r"^--strategy \S*neither.py: expected a subclass of"):
+        configured(Config(), "neither.py")
+
+
+def test_an_ignored_strategy_is_named(here):
+    _, out, _ = here("compare", "--strategy", "gossip", "--strategies", "sync", "--steps", 1, "--hidden", 4)
+    assert out.startswith("--strategy dpsgd is ignored: compare takes --strategies, here sync\n")
