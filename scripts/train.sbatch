@@ -1,8 +1,8 @@
 #!/bin/bash
 # Train on two nodes, four ranks on each, for as many jobs as it takes:
 #
-#     sbatch scripts/train.sbatch                     from the folder of your clone, after `make train` or
-#     sbatch scripts/train.sbatch --model cnn         `pip install mpitrain`; options go to the program
+#     sbatch scripts/train.sbatch                     from the folder of your clone, after `make train`
+#     sbatch scripts/train.sbatch --algorithm ring    options go to the program
 #
 # Two minutes before its time limit the job saves the run, and puts itself into the queue again; there it continues.
 # The same happens if a node fails or the job is preempted, from the last save (--save-every, 10 minutes by default).
@@ -22,7 +22,8 @@
 
 set -uo pipefail
 
-# Python with mpitrain in it, in a folder that every node sees. VENV=... sbatch ... names another than the clone's.
+# Python with mpitrain in it, in a folder that every node sees. VENV=... sbatch ... names another than the clone's;
+# docs/install.md says how to make one for your site's MPI.
 source "${VENV:-.venv}/bin/activate" || exit
 
 # To use the site's MPI, load its module here; mpi4py must then have been built against it, or find its library:

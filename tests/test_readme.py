@@ -5,10 +5,10 @@ import os
 import re
 import shutil
 import subprocess
+from doctest import ELLIPSIS, OutputChecker
 from pathlib import Path
 
 import pytest
-from safetensors.numpy import load_file
 
 pytestmark = pytest.mark.install
 
@@ -33,13 +33,24 @@ def test_the_examples_run_after_make_train(tmp_path):
     for name, program in re.findall(r"as `(\w+\.py)`:\n\n```python\n(.*?)```", README, re.DOTALL):
         (tmp_path / name).write_text(program)
     blocks = [block for kind, block in re.findall(r"```(\w*)\n(.*?)```", README, re.DOTALL) if not kind]
-    make, first, with_torch, *others = blocks
-    printed = shell("\n".join([make.splitlines()[0], first, *others, with_torch]), tmp_path)
-    shutil.rmtree(tmp_path / ".venv")  # gigabytes
+    make, *others = blocks
+    printed = shell("\n".join([make.splitlines()[0], "source .venv/bin/activate", *others]), tmp_path)
+    shutil.rmtree(tmp_path / ".venv")
 
+    (shown,) = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
+    assert OutputChecker().check_output(f"...{without_decimals(shown)}...", without_decimals(printed), ELLIPSIS)
+    table = re.findall(r"^\| `(\w+)`.*?\| ([\d.]+)% \| [\d.]+ s \| (.*) \|$", README, re.MULTILINE)
+    assert [name for name, *_ in table] == ["ring", "binomial_tree", "dpsgd"]
+    for name, accuracy, sent in table:
+        row = re.search(rf"^│ {name} +│ +([\d.]+)% .*? {sent} │", printed, re.MULTILINE)
+        assert float(row[1]) == pytest.approx(float(accuracy), abs=1)
     assert "proved" in printed and "circle.allreduce" in (tmp_path / "race.html").read_text()
-    assert "space=4" in str(json.loads((tmp_path / "runs/stencil/summary.json").read_text())["mesh"])
-    learnt = load_file(tmp_path / "runs/stencil/weights.safetensors")["mix.weight"]
-    assert learnt.ravel().tolist() == pytest.approx([0.2, 0], abs=0.02)
-    alone, killed = re.findall(r"SHA-256 of its weights: (\w+)", printed)
-    assert alone == killed and (tmp_path / "runs/once").exists()
+    summaries = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
+    assert {(one["ranks"], one["test_accuracy"] > 0.7) for one in summaries} == {(8, True)}
+    assert {"circle", "ring", "binomial_tree"} < {one["algorithm"] for one in summaries}
+    assert "Model" in {one["model"] for one in summaries}
+
+
+def without_decimals(text):
+    """The last digits depend on the processor."""
+    return re.sub(r"\d+\.\d+", "0", text)

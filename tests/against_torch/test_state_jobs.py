@@ -190,3 +190,13 @@ def test_the_breakpoint_of_torch_distributed_stops_the_rank_that_it_names():
     done = subprocess.run(command, input="p value\nc\n", capture_output=True, text=True, timeout=300)
     assert done.returncode == 0 and re.search(r"\(Pdb rank 1\)\s+41001", done.stdout), done.stdout + done.stderr
     assert done.stdout.count("ended") == 2
+
+
+def test_the_loop_of_the_guide_outlives_a_rank():
+    page = (ROOT / "docs/pytorch.md").read_text("utf-8")
+    program, commands = re.search(r"`loop.py`:\s+```python\n(.*?)```\s+```\n(.*?)```", page, re.DOTALL).groups()
+    Path("loop.py").write_text(program)
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    done = subprocess.run(["bash", "-ec", commands], env=environment, capture_output=True, text=True, timeout=600)
+    alone, killed = re.findall(r"SHA-256 of its weights: (\w+)", done.stdout + done.stderr)
+    assert done.returncode == 0 and alone == killed and Path("runs/once").exists()
