@@ -103,7 +103,7 @@ class ADPSGD(OwnModels):
             own += mean
             shared[tile] = before[...] = own
 
-    def _bytes_sent(self, rank: int | None) -> float:
+    def _scheduled_bytes(self, rank: int | None) -> float:
         """Count one model in each direction for each exchange. Even ranks start one, with a random odd rank."""
         size, model = self.world.size, self.masters.nbytes / self.every
         if size == 1:

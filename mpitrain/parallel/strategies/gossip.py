@@ -66,9 +66,9 @@ class Gossip(OwnModels):
         ]
         return takes_means(found, size)
 
-    def _bytes_sent(self, rank: int | None) -> float:
+    def _scheduled_bytes(self, rank: int | None) -> float:
         averaging = 2 * (1 - 1 / self.world.size) * self.masters.nbytes / self.average if self.average else 0.0
-        return super()._bytes_sent(rank) / max(1, len(self.plans)) + averaging
+        return super()._scheduled_bytes(rank) / max(1, len(self.plans)) + averaging
 
     @property
     def plan(self) -> Plan | None:
@@ -238,9 +238,8 @@ class ChocoSGD(Gossip):
             self.average_all()
         return moved
 
-    @property
-    def nbytes(self) -> float:
-        return len(self._hearing) * self.compressor.nbytes(2) + super().nbytes
+    def _scheduled_bytes(self, rank: int | None) -> float:
+        return len(self._hearing) * self.compressor.nbytes(2) + super()._scheduled_bytes(rank)
 
     def own_state(self) -> dict[str, Array]:
         return super().own_state() | self.compressor.state()

@@ -122,8 +122,9 @@ class Hybrid(Strategy):
         return self.inner.nbytes + self.outer.nbytes
 
     @property
-    def _local_nbytes(self) -> float:
-        return self.inner._local_nbytes + self.outer._local_nbytes
+    def _local_nbytes(self) -> float | None:
+        inner, outer = self.inner._local_nbytes, self.outer._local_nbytes
+        return None if inner is None or outer is None else inner + outer
 
     def asking(self, network: Layer) -> Layer:
         return self.inner.asking(network)
@@ -139,6 +140,7 @@ class Hybrid(Strategy):
         if self.alike:
             self.outer.asked = tuple(self.world.allreduce(np.array(self.asked, float)).tolist())
         self._meeting = self.world.now() - began
+        self.inner.begin(step)
         self.outer.begin(step)
         may_write = not type(self.outer).begin.__module__.startswith("mpitrain.")
         if may_write or self._is_stale:

@@ -38,8 +38,9 @@ class LocalSGD(OwnModels):
     ):
         super().__init__(world, layout, updating, **options)
         self.every = every
-        self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
-        if compress is not None:
+        if compress is None:
+            self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
+        else:  # the compressor makes its own calls
             self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
             self.start, self.kept = self.masters.copy(), ("start",)
 

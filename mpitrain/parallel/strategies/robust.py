@@ -62,8 +62,7 @@ class TrimmedMean(Strategy):
         """Return the robust sums of loss and score, given those of this replica. Collective."""
         return list(map(float, self.world.size * self.trimmed(rows(self.world, sums))))
 
-    @property
-    def nbytes(self) -> float:
+    def _scheduled_bytes(self, rank: int | None) -> float:
         return 2 * self.message.nbytes * (1 - 1 / self.world.size)
 
     def trimmed(self, values: Array) -> Array:

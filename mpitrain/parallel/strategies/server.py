@@ -124,7 +124,7 @@ class ParameterServer(OwnModels):
         self.publish()
         self.world.barrier()
 
-    def _bytes_sent(self, rank: int | None) -> float:
+    def _scheduled_bytes(self, rank: int | None) -> float:
         """Count each rank's push of all parameters, and a server's part once for each rank that fetches it."""
         pushed, servers = self.masters.nbytes, len(self.parts)
         if rank is None:

@@ -22,6 +22,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
@@ -292,18 +293,22 @@ class Strategy:
     @property
     def nbytes(self) -> float:
         """The bytes that a rank sends in a step, as the mean over steps and ranks."""
-        return self._bytes_sent(None)
+        return self._scheduled_bytes(None)
 
-    def _bytes_sent(self, rank: int | None) -> float:
+    def _scheduled_bytes(self, rank: int | None) -> float:
         """Return the bytes that a rank sends in a step, as the mean over steps; for None, also over the ranks."""
         if self.feedback is not None:
             return self.feedback.compressor.nbytes(self.world.size) / self.every
         return sum(sent(plan, self.world.size, rank) for plan in self.plans) / self.every
 
     @property
-    def _local_nbytes(self) -> float:
-        """The bytes that this rank sends in a step. A custom `nbytes` counts, too."""
-        return self.nbytes - self._bytes_sent(None) + self._bytes_sent(self.world.rank)
+    def _local_nbytes(self) -> float | None:
+        """The bytes that this rank sends in a step. None for a custom `nbytes`, a compressor, or a library's steps."""
+        if type(self).nbytes is not Strategy.nbytes or self.feedback is not None:
+            return None
+        if any(plan.algorithm == LIBRARY for plan in self.plans):
+            return None
+        return self._scheduled_bytes(self.world.rank)
 
     def close(self) -> None:
         """Free the strategy's plans and other resources. Collective."""

@@ -66,11 +66,16 @@ def apart(trainer: BaseTrainer) -> float:
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
 
-def count_bytes(world: World, strategies: Sequence[Strategy]) -> dict[str, float]:
-    """Return the bytes that the ranks send in a step: their mean, and those of the busiest rank. Collective."""
-    local = np.array([sum(strategy._local_nbytes for strategy in strategies)], np.float64)
-    mean, most = world.allreduce(local.copy(), "mean"), world.allreduce(local, "max")
-    return {"bytes_a_step": float(mean[0]), "most_bytes_a_step": float(most[0])}
+def count_bytes(world: World, strategies: Sequence[Strategy]) -> dict[str, float | None]:
+    """Return the bytes that the ranks send in a step: their mean, and the busiest rank's if known. Collective."""
+    sent, is_estimate = 0.0, False
+    for strategy in strategies:
+        local = strategy._local_nbytes
+        sent += strategy.nbytes if local is None else local
+        is_estimate |= local is None
+    mean = world.allreduce(np.array([sent], np.float64), "mean").item()
+    most, is_estimate = world.allreduce(np.array([sent, is_estimate], np.float64), "max").tolist()
+    return {"bytes_a_step": mean, "most_bytes_a_step": None if is_estimate else most}
 
 
 def describe_kernels(precision: str = "fp32") -> str:
@@ -270,7 +275,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     timed = summary["step_seconds"] is not None  # in an asynchronous run, the other ranks may have taken all steps
     slowest, waiting = f"rank {summary['slowest_rank']}", summary["waiting_seconds"]
     if summary.get("crowded"):  # a rank that is late may only have lacked a core
-        exchanging = {"not computing": f"{spent('communicating', 'waiting')}; {SHARED_CORES}, and wait for their turn"}
+        exchanging = {"not computing": f"{spent('communicating', 'waiting')}; {SHARED_CORES}"}
     elif waiting is None:
         exchanging = {TOGETHER[1]: f"{spent('communicating')}, least on {slowest}"}
     else:

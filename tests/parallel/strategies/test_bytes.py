@@ -47,6 +47,10 @@ UNEVEN = [
     {"algorithm": "tree", "mesh": "data=3,shard=2"},
     {"strategy": "server(servers=2)"},
     {"strategy": "gossip"},
+    {"strategy": "median"},
+    {"shard": "gradients", "microbatches": 3},
+    {"shard": "parameters", "microbatches": 3, "bucket_bytes": 1},
+    {"mesh": "data=3,shard=2", "microbatches": 2, "bucket_bytes": 1},
 ]
 
 
@@ -54,7 +58,7 @@ UNEVEN = [
 def test_bytes_of_each_rank(options):
     def sent(steps):
         def program(world):
-            trainer = build(world, Config(hidden=(64,), virtual=6, **options).completed(), load("fashion"))
+            trainer = build(world, Config(hidden=(64, 64, 64), virtual=6, **options).completed(), load("fashion"))
             for _ in range(steps):
                 trainer.step()
             world.barrier()
