@@ -36,7 +36,7 @@ def algorithms(collective: str, names: str | None) -> Mapping[str, Algorithm | O
 def find_typed(collective: str, name: str) -> Algorithm | Opaque:
     """Return the algorithm of this name. If it names or is for another collective, the error says what to type."""
     if name in CATALOGUE:
-        remedy = f"type `{name}` right after the command, as in mpitrain draw {name}"
+        remedy = f"name it by itself, right after the command, as in mpitrain draw {name}"
         raise UsageError(f"--algorithm {name}: expected an algorithm, found a collective; {remedy}")
     if (own_file(name) or "").lower().endswith(".xml") and (of := collectives_of(name)) and collective not in of:
         remedy = f"type `{of[0]} --algorithm {name}` after the command"

@@ -10,16 +10,16 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.train import check_trace, on_ranks
-from mpitrain.collectives.catalogue import LIBRARY, collectives_of, full_name, listed, own_file
+from mpitrain.collectives.catalogue import collectives_of, full_name, listed, own_file
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import Diverged, ScheduleError, UsageError
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.models.task import with_digits
-from mpitrain.parallel.strategies.catalogue import full_strategy_name, strategy_named
+from mpitrain.parallel.strategies.catalogue import STRATEGIES, full_strategy_name, strategy_named
 from mpitrain.sizes import format_size
-from mpitrain.training.command.config import Config, as_typed
+from mpitrain.training.command.config import Config, as_typed, located
 from mpitrain.training.command.trials import Groups, Result, Trial, TrialSignals
-from mpitrain.training.description.misplaced import check_placed, options_taking, remedy_for
+from mpitrain.training.description.misplaced import check_placed, is_comparable, options_taking, remedy_for
 from mpitrain.training.loop.display import terminal
 from mpitrain.training.loop.time_shares import SHARED_CORES
 from mpitrain.world import World
@@ -44,12 +44,13 @@ def compare(
         As --strategy takes them, with commas between them. Add a compressor with +: sync+powersgd(rank=2).
         An allreduce, as --algorithm takes it, means sync by that algorithm.
     """
-    check_placed({"algorithm": options.algorithm}, "compare")
+    check_placed({"algorithm": options.algorithm, "strategy": options.strategy}, "compare")
     entries = ("+".join(filter(None, _name_and_compressor(text))) for text in listed(strategies))
     trials = [Trial(entry, configured(options, entry)) for entry in dict.fromkeys(entries)]
-    for name in ("strategy", "compress"):
-        if getattr(options, name) != getattr(DEFAULTS, name):
-            print(f"{as_typed(options, name)} is ignored: compare takes --strategies, here {strategies}", flush=True)
+    for name in ("algorithm", "strategy", "compress"):
+        value, used = getattr(options, name), [getattr(trial.config, name) for trial in trials]
+        if value != getattr(DEFAULTS, name) and value not in used and located(value) not in used:
+            print(f"{as_typed(options, name)} is ignored: --strategies {strategies} decides that", flush=True)
     signals = TrialSignals()
     check_trace([trial.config for trial in trials])
     return for_launcher(on_ranks(trials[0].config, partial(_train, trials, signals), signals))
@@ -61,12 +62,16 @@ def configured(options: Config, text: str) -> Config:
     options = replace(options, compress=compress, name=None, progress="none")
     try:
         return replace(options, strategy=name).completed()
-    except UsageError as error:
-        if _is_allreduce(name):
-            return replace(options, strategy="sync", algorithm=name).completed()
-        if ".py" in name or remedy_for(name, "compare"):
+    except UsageError:
+        if ".py" not in name and not is_comparable(name):
+            expected = f"{', '.join(STRATEGIES)}, or an allreduce such as ring or tree"
+            remedy = remedy_for(name, "compare")
+            raise UsageError(f"--strategy {name}: expected {expected}{remedy and f'; {remedy}'}") from None
+        if not _is_allreduce(name):
             raise
-        raise UsageError(f"{error}; compare also takes an allreduce, such as ring or tree") from None
+    if compress is not None:
+        raise UsageError(f"--strategies {text}: a compressor chooses its own algorithm; use sync+{compress}")
+    return replace(options, strategy="sync", algorithm=name).completed()
 
 
 def _name_and_compressor(text: str) -> tuple[str, str | None]:
@@ -121,7 +126,7 @@ def table(found: dict[str, Result]) -> Any:
 
     first = next(result for result in found.values() if isinstance(result, dict))
     epochs = f"{first['epochs']:g} epoch{'s' * (first['epochs'] != 1)}"
-    title = f"{first['ranks']} ranks, {epochs}, global batch {first['global_batch']}; bytes are those of one step"
+    title = f"{first['ranks']} ranks, {epochs}, global batch {first['global_batch']}; the strategy's bytes in a step"
     caption = f"{SHARED_CORES}, so times say little about a cluster" if first["crowded"] else None
     rows = Table(title=title, caption=caption)
     rows.add_column("strategy", overflow="fold")
@@ -138,14 +143,13 @@ def table(found: dict[str, Result]) -> Any:
 def _cells(summary: dict[str, Any]) -> dict[str, str]:
     """Return the cells of a trial's row by the titles of their columns."""
     is_counted = summary["bytes_a_step"] or summary["ranks"] == 1  # a custom strategy may not count its bytes
-    has_known_steps = is_counted and LIBRARY not in summary["algorithm"].split(", ")
+    most = summary["most_bytes_a_step"] if is_counted else None
     cells = {
         summary["score"]: summary["shown_score"],
         "loss": with_digits(summary["test_loss"]),
         "time": f"{summary['total_seconds']:.3g} s",
-        "samples/s": f"{summary['samples_per_second']:,.0f}",
         "mean\nsent": format_size(summary["bytes_a_step"]) if is_counted else "unknown",
-        "busiest\nrank sent": format_size(summary["most_bytes_a_step"]) if has_known_steps else "unknown",
+        "busiest\nrank sent": "unknown" if most is None else format_size(most),
     }
     if not summary["crowded"]:
         cells["not\ncomputing"] = f"{summary['communication_share']:.0%}"

@@ -1,6 +1,6 @@
 """What to say about a command line that the parser refuses: one line, with what to type instead."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
 from itertools import chain, groupby, pairwise
 
@@ -37,7 +37,7 @@ MEANT = {
 }  # fmt: skip
 """Options by their names elsewhere."""
 
-OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "test": "eval RUN"}
+OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "test": "eval RUN", "slurm": "submit"}
 """The same for commands."""
 
 TRAININGS = ("train", "run", "submit", "sweep", "compare")
@@ -89,12 +89,24 @@ def _describe_unknown_option(error: UnknownOptionError, arguments: Sequence[str]
     near = get_close_matches(option[2:], [name[2:] for name in known], 1, 0.7)  # dashes are alike in all
     near = [MEANT[option][2:]] if MEANT.get(option) in known else near
     words = [word for argument in arguments for word in argument.split("=", argument.startswith("--"))]
-    value = dict(pairwise(words)).get(option, "")
-    remedy = _remedy_for(value, arguments) or _remedy_for(option.lstrip("-"), arguments)
-    hints = [f" Did you mean --{name}?" for name in near if f"--{name} " not in remedy]
+    remedy = _remedy_for_unknown(option, dict(pairwise(words)), near, arguments)
+    hints = [f" Did you mean --{name}?" for name in near]
     if remedy:
         hints.append(f" {'Or' if hints else 'Instead,'} {remedy}")
     return f"Unknown option: {option}.{''.join(hints)}"
+
+
+def _remedy_for_unknown(option: str, following: Mapping[str, str], near: list[str], arguments: Sequence[str]) -> str:
+    """Return how to give the value of an unknown option, or its name. `following` has the word after each argument."""
+    from mpitrain.collectives.catalogue import CATALOGUE
+    from mpitrain.training.description.misplaced import options_taking
+
+    value, strategy = following.get(option, ""), following.get("--strategy")
+    if any(name.replace("-", "_") in options_taking(value) for name in near):
+        return ""
+    if strategy in ("gossip", "dpsgd", "sgp") and value in CATALOGUE["gossip"]:
+        value = f"{strategy}(graph={value})"
+    return _remedy_for(value, arguments) or _remedy_for(option.lstrip("-"), arguments)
 
 
 def _remedy_for(word: str, arguments: Sequence[str]) -> str:
@@ -103,4 +115,4 @@ def _remedy_for(word: str, arguments: Sequence[str]) -> str:
 
     if arguments[0] in chain(*COMMANDS.values()) and arguments[0] not in TRAININGS:
         return ""
-    return remedy_for(word, "compare" if "compare" in arguments else "command")
+    return remedy_for(word, "compare" if arguments[0] == "compare" else "command")

@@ -100,4 +100,24 @@ def test_a_file_is_an_allreduce_only_if_it_has_no_strategy(tmp_path, monkeypatch
 
 def test_an_ignored_strategy_is_named(here):
     _, out, _ = here("compare", "--strategy", "gossip", "--strategies", "sync", "--steps", 1, "--hidden", 4)
-    assert out.startswith("--strategy dpsgd is ignored: compare takes --strategies, here sync\n")
+    assert out.startswith("--strategy dpsgd is ignored: --strategies sync decides that\n")
+
+
+def test_the_busiest_rank_of_a_custom_count_or_a_compressor_is_unknown(here, tmp_path):
+    (tmp_path / "rare.py").write_text(
+        "from mpitrain.parallel import OwnModels\n"
+        "class Rare(OwnModels):\n"
+        "    nbytes = property(lambda self: 100)\n"
+        "    def __init__(self, *given, **options):\n"
+        "        super().__init__(*given, **options)\n"
+        "        self.plans = [self.world.plan('allreduce', self.masters, algorithm='tree')]\n"
+    )
+    _, out, _ = here("compare", "--strategies", "rare.py,local+bf16", "--virtual", 3, "--steps", 1, "--hidden", 4)
+    rare, compressed = summaries(tmp_path)
+    assert (rare["bytes_a_step"], rare["most_bytes_a_step"], compressed["most_bytes_a_step"]) == (100, None, None)
+    assert out.count(" unknown │") == 2 and not compressed["algorithm"]
+
+
+def test_sharded_parameters_take_the_algorithm_of_their_row(here, tmp_path):
+    here("compare", "--strategies", "ring", "--shard", "parameters", "--virtual", 3, "--steps", 1, "--hidden", 4)
+    assert summaries(tmp_path)[0]["algorithm"] == "ring"

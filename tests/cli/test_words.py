@@ -22,7 +22,7 @@ from mpitrain.parallel import DataParallel
 TINY = ("--virtual", 3, "--hidden", 4, "--steps", 1)
 SAMPLES = from_dataset([(np.float32([n, 1]), n % 2) for n in range(20)])
 GPU = "use --device cuda, which computes with CuPy and sends by NCCL"
-COMPARE = "use mpitrain compare --strategies ring,tree, which trains with each in turn"
+COMPARE = "use mpitrain run -n 8 compare --strategies ring,tree, which trains with each in turn"
 
 
 def test_tree_is_the_binomial_tree_of_every_collective_and_parameter():
@@ -82,7 +82,10 @@ MISPLACED = {
     "--strategy Tree": "--strategy Tree: expected one strategy; use --algorithm tree",
     "--exponential": "Unknown option: --exponential. Instead, use --strategy 'sgp(graph=exponential)'",
     "--algorithm adam": "--algorithm adam: expected one allreduce; use --optimiser adam",
-    "--model gossip": "--model gossip: expected a model; use --strategy gossip",
+    "--compress gossip": "--compress gossip: expected a compressor; use --strategy gossip",
+    "--strategy allreduce": "--strategy allreduce: expected one strategy; use --algorithm ring",
+    "--strategy sgp --topology ring": "Unknown option: --topology. Instead, use --strategy 'sgp(graph=ring)'",
+    "compare --strategy ring,tree": "--strategy ring,tree: expected one strategy; use --strategies ring,tree",
     "--algorithm nccl": f"--algorithm nccl: expected one allreduce; {GPU}",
     "--engine nccl": f"--engine nccl: expected one of auto, mpi, shared, solo; {GPU}",
     "--backend nccl": f"Unknown option: --backend. Instead, {GPU}",
@@ -101,6 +104,22 @@ def test_a_word_in_the_wrong_place(here, tmp_path, typed, line):
     assert here(*typed.split()) == (2, "", f"mpitrain: {line}\n") and not list(tmp_path.iterdir())
     if "--strategies" not in line:
         train_options(shlex.split(line.partition("use ")[2].partition(", which")[0]))
+
+
+@pytest.mark.parametrize(
+    ("typed", "ending"),
+    [
+        ("--lr-schedule linear", "Did you mean --schedule?"),
+        ("--model gossip", "unet, or a pretrained model; use --strategy gossip"),
+        ("--strategy gossip --algorithm tree", "expected auto with --strategy dpsgd, which chooses its own"),
+        ("compare --strategies ring,topk", "; use --strategies sync+topk"),
+        ("compare --strategies Ring", "; use --strategies ring"),
+        ("compare --strategies tree+sign", "a compressor chooses its own algorithm; use sync+sign"),
+    ],
+)
+def test_a_hint_fits_the_rest_of_the_line(here, typed, ending):
+    code, _, err = here(*typed.split())
+    assert code == 2 and err.endswith(f"{ending}\n")
 
 
 def test_a_folder_or_a_file_may_have_such_a_name(here, tmp_path):
@@ -133,6 +152,7 @@ def trainer(world, **options):
         ({"algorithm": "gossip"}, TypeError, "ring(round=0)"),
         ({"collective": "ring"}, TypeError, "ring"),
         ({"compress": "topk(share=0.5)"}, TypeError, "compressed gradients"),
+        ({"strategy": "gossip", "graph": "direct"}, TypeError, "direct(round=0)"),
         ({"strategy": "tree"}, UsageError, "binomial_tree"),
         ({"precision": "ring"}, UsageError, "ring"),
     ],
@@ -144,6 +164,22 @@ def test_a_wrong_keyword_gets_one_that_works(given, error, algorithms):
     remedy = str(raised.value).partition("; use ")[2]
     right = eval(f"dict({remedy})", {"mpitrain": mpitrain, "functools": functools})
     assert virtual.run(lambda world: trainer(world, **right).strategy.algorithms, 3).results == [algorithms] * 3
+
+
+@pytest.mark.parametrize(
+    ("given", "ending"),
+    [
+        ({"strategy": "local", "algorithm": "ring"}, "(mpitrain.parallel.strategy_named('local'), algorithm='ring')"),
+        ({"strategy": "gossip", "compress": "topk"}, "strategy_named('gossip', compress='topk')"),
+        ({"strategy": "gossip", "topology": "ring"}, "argument 'topology'"),
+        ({"precison": "bf16"}, "; did you mean 'precision'?"),
+        ({"lr_schedule": "linear"}, "argument 'lr_schedule'"),
+    ],
+    ids=str,
+)
+def test_a_remedy_does_not_lead_to_another_training(given, ending):
+    with pytest.raises(TypeError, match=f"{re.escape(ending)}$"):
+        trainer(mpitrain.init("solo"), **given)
 
 
 def test_a_step_trainer_says_the_same():

@@ -30,6 +30,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
+from mpitrain.parallel.strategies.gossip import Gossip
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
@@ -93,14 +94,9 @@ class Config(Options):
         rules.check_ranges(Description(caller="command", options=self))
         _check_model(self)
         if self.algorithm != "auto":
-            check_algorithm(self.algorithm, self.strategy_kind.collectives, ranks)
+            is_gossip = issubclass(self.strategy_kind, Gossip) and not Exchange.of(self.making).takes_algorithm
+            check_algorithm(self.algorithm, () if is_gossip else self.strategy_kind.collectives, ranks)
         rules.check(replace(self.described(), ranks=ranks))
-
-    @property
-    def words(self) -> dict[str, str | None]:
-        """The options that take one of some words which the parser does not know, by name."""
-        found = {"algorithm": self.algorithm, "strategy": self.strategy, "compress": self.compress}
-        return found if os.path.exists(self.model) else found | {"model": self.model}
 
     @property
     def takes_weights(self) -> bool:
@@ -147,7 +143,8 @@ class Config(Options):
             if isinstance(path := getattr(self, one.name), Path)
         }
         config = replace(self, **paths)
-        check_placed(config.words, "command")
+        words = {"algorithm": self.algorithm, "strategy": self.strategy, "compress": self.compress}
+        check_placed(words if os.path.exists(self.model) else words | {"model": self.model}, "command")
         filled = config._filled()
         if not (self.has_path or self.is_published):
             return filled

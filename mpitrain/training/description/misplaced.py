@@ -18,7 +18,7 @@ from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.run import Caller
 
-Typist = Caller | Literal["compare"]
+FrontEnd = Caller | Literal["compare"]
 """Where a word was typed. The command `compare` takes strategies and algorithms in one option."""
 
 VALUES: Mapping[str, Collection[str]] = {
@@ -35,7 +35,7 @@ KINDS_OF_VALUES = {
     "algorithm": "one allreduce",
     "strategy": "one strategy",
     "compress": "a compressor",
-    "model": "a model",
+    "model": f"auto, {', '.join(MODELS)}, or a pretrained model",
 }
 """What a message calls the values of the options that also take files."""
 
@@ -47,7 +47,6 @@ GPU_LIBRARIES = ("nccl", "cupy")
 
 IN_A_PROGRAM = {
     "algorithm": "strategy=functools.partial(mpitrain.parallel.DataParallel, algorithm={!r})",
-    "bucket_bytes": "strategy=functools.partial(mpitrain.parallel.DataParallel, bucket_bytes={!r})",
     "compress": "strategy=mpitrain.parallel.strategy_named('sync', compress={!r})",
     "device": "device=mpitrain.device.find({!r}, world.node_rank) with the world of reach_devices (docs/gpu.md)",
     "engine": "the world of mpitrain.init({!r})",
@@ -55,8 +54,14 @@ IN_A_PROGRAM = {
 }
 """How a program gives these options to a `Trainer`."""
 
-IN_A_TORCH_LOOP = ("algorithm", "strategy", "compress")
-"""The options with words that `State.steps` takes."""
+COMPARING = {
+    "command": "use mpitrain run -n 8 compare --strategies {}, which trains with each in turn",
+    "compare": "use --strategies {}",
+}
+"""The remedy for a list of algorithms and strategies."""
+
+EXCHANGING = ("algorithm", "strategy", "compress")
+"""The options with words that `State.steps` takes, and that --strategies of `compare` stands for."""
 
 
 def options_taking(word: str) -> list[str]:
@@ -70,45 +75,45 @@ def is_comparable(word: str) -> bool:
     return bool(own_file(word)) or not {"algorithm", "strategy"}.isdisjoint(options_taking(word))
 
 
-def remedy_for(text: str, typist: Typist) -> str:
+def remedy_for(text: str, front_end: FrontEnd) -> str:
     """Return how to write a word, or a list of algorithms and strategies: "use --strategy gossip"; "" if unknown."""
     words = listed(text)
-    is_compared = all(map(is_comparable, words))
-    if is_compared and typist == "compare":
-        return f"use --strategies {shlex.quote(text)}"
-    if is_compared and len(words) > 1 and typist == "command":
-        return f"use mpitrain compare --strategies {shlex.quote(text)}, which trains with each in turn"
     if len(words) > 1:
-        return ""
+        line = COMPARING.get(front_end, "") if all(map(is_comparable, words)) else ""
+        return line.format(shlex.quote(text))
     if text.lower() in GPU_LIBRARIES:
-        line = written("device", "cuda", typist)
+        line = spell_option("device", "cuda", front_end)
         return line and f"use {line}, which computes with CuPy and sends by NCCL"
     word = text if options_taking(text) else text.lower()
-    if word in CATALOGUE["gossip"] and not options_taking(word):
+    if word == "allreduce":
+        word = "ring"
+    elif word in CATALOGUE["gossip"] and not options_taking(word):
         word = f"sgp(graph={word})"  # unlike dpsgd, it takes every graph
-    lines = " or ".join(filter(None, (written(option, word, typist) for option in options_taking(word))))
-    return lines and f"use {lines}"
+    lines = [spell_option(option, word, front_end) for option in options_taking(word)]
+    return f"use {' or '.join(lines)}" if lines and all(lines) else ""  # else the meant one may be missing
 
 
-def written(option: str, value: object, typist: Typist) -> str:
-    """Return an option with a value as the typist must write it; "" if there is no way to give it there."""
-    if typist == "program":
+def spell_option(option: str, value: object, front_end: FrontEnd) -> str:
+    """Return an option with a value as it is written in a front end; "" if there is no way to give it there."""
+    if front_end == "program":
         return IN_A_PROGRAM.get(option, "").format(value)
-    if typist == "torch":
-        return f"{option}={value!r}" if option in IN_A_TORCH_LOOP else ""
+    if front_end == "torch":
+        return f"{option}={value!r}" if option in EXCHANGING else ""
+    if front_end == "compare" and option in EXCHANGING:
+        return f"--strategies {shlex.quote(f'sync+{value}' if option == 'compress' else str(value))}"
     return f"{flag(option)} {shlex.quote(str(value))}"
 
 
-def check_placed(values: Mapping[str, object], typist: Typist) -> None:
+def check_placed(values: Mapping[str, object], front_end: FrontEnd) -> None:
     """Raise `UsageError` for the first value, given by its option's name, that is known to belong elsewhere."""
     for option, value in values.items():
-        if isinstance(value, str) and not _may_take(option, value) and (remedy := remedy_for(value, typist)):
-            typed = f"{option}={value!r}" if typist in ("program", "torch") else f"{flag(option)} {value}"
+        if isinstance(value, str) and not may_take(option, value) and (remedy := remedy_for(value, front_end)):
+            typed = f"{option}={value!r}" if front_end in ("program", "torch") else f"{flag(option)} {value}"
             expected = KINDS_OF_VALUES.get(option) or f"one of {', '.join(VALUES[option])}"
             raise UsageError(f"{typed}: expected {expected}; {remedy}")
 
 
-def _may_take(option: str, text: str) -> bool:
+def may_take(option: str, text: str) -> bool:
     """Return whether a text is a single word of this option, or a file, whose name may have a comma."""
     if len(listed(text)) > 1:
         return os.path.exists(own_file(text) or "")

@@ -22,7 +22,16 @@ from mpitrain.training.trainer.descent import Descended
 from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, strategy_of, translated
+from mpitrain.training.trainer.keywords import (
+    KEYWORDS,
+    Computation,
+    Optimisation,
+    Parallelism,
+    refuse_keyword,
+    refuse_torch_module,
+    strategy_of,
+    translated,
+)
 from mpitrain.training.trainer.passes import Meeting
 from mpitrain.world import World
 
@@ -88,6 +97,9 @@ class Trainer(BaseTrainer):
         computation: Computation | None = None,
         **options: Any,
     ):
+        for name in options.keys() - KEYWORDS:
+            refuse_torch_module(model)
+            refuse_keyword("Trainer", name, options[name], strategy)
         making = strategy_of(strategy)
         given = Ingredients(model, task, samples, optimiser, making, lr, initial=initial, reinitialise=reinitialise)
         keywords = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}

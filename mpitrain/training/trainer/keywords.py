@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
@@ -17,11 +17,11 @@ from mpitrain.device import Device
 from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
 from mpitrain.optim.groups import ParameterGroup
-from mpitrain.parallel import SHARDED, SharedWeights, Strategy, strategy_named
+from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, Strategy, strategy_named
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.training.batches import name_of
-from mpitrain.training.description.misplaced import VALUES, check_placed, remedy_for, written
+from mpitrain.training.description.misplaced import VALUES, check_placed, may_take, remedy_for
 from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description, Exchange
@@ -120,26 +120,39 @@ def strategy_of(given: Callable[..., Strategy] | str) -> Callable[..., Strategy]
     return strategy_named(given)
 
 
-def remedy_for_keyword(name: str, value: object) -> str:
-    """Return how to write an argument that trainers do not take, such as `algorithm="ring"`; "" if that is unknown."""
-    remedy = remedy_for(value, "program") if isinstance(value, str) else ""
-    if not remedy and (line := written(name, value, "program")):
-        return f"use {line}"
-    return remedy
+def refuse_keyword(trainer: str, name: str, value: object, strategy: Callable[..., Strategy] | str) -> NoReturn:
+    """Raise `TypeError` for a keyword that a trainer with this strategy does not take. Say what to write, if known."""
+    near = "".join(f"did you mean {one!r}?" for one in get_close_matches(name, KEYWORDS, 1))
+    by_value = remedy_for(value, "program") if isinstance(value, str) else ""
+    if by_value.startswith("use strategy=") and strategy not in (DataParallel, "sync"):
+        by_value = ""  # it would replace the program's strategy
+    remedy = _remedy_by_strategy(name, value, strategy) or near or by_value
+    raise TypeError(f"{trainer}() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
+
+
+def _remedy_by_strategy(name: str, value: object, strategy: Callable[..., Strategy] | str) -> str:
+    """Return how to give a keyword to the program's strategy; "" if that does not take it."""
+    if name == "algorithm" and isinstance(value, str) and not may_take(name, value):
+        return ""
+    shown = repr(value) if isinstance(value, str | int | float) else "..."
+    text = "sync" if strategy is DataParallel else strategy
+    if name == "compress" and isinstance(text, str):
+        return f"use strategy=mpitrain.parallel.strategy_named({text!r}, compress={shown})"
+    if name not in inspect.signature(strategy_of(strategy)).parameters:
+        return ""
+    making = f"mpitrain.parallel.strategy_named({text!r})" if isinstance(text, str) else "your_strategy"
+    making = "mpitrain.parallel.DataParallel" if text == "sync" else making
+    return f"use strategy=functools.partial({making}, {name}={shown})"
 
 
 def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Description, Ingredients]:
     """Return the description of a program's run, and the ingredients with those that are among the `keywords`.
 
     Raises:
-        TypeError: An argument is unknown, missing, or of the wrong kind.
+        TypeError: An argument is missing, or of the wrong kind.
         UsageError: A value is outside its range.
     """
     refuse_torch_module(given.model)
-    for name in keywords.keys() - KEYWORDS:
-        meant = "".join(f"did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
-        remedy = remedy_for_keyword(name, keywords[name]) or meant
-        raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
     if given.lr is None:

@@ -42,7 +42,7 @@ from mpitrain.training.store.checkpoint import below
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.bound_learner import join_blocks
 from mpitrain.training.trainer.evaluation import EVALUATED_AT_ONCE, Evaluation, EvaluationCutShort
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, remedy_for_keyword, strategy_of
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, refuse_keyword, strategy_of
 from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
 from mpitrain.training.trainer.named_results import Results
 from mpitrain.training.trainer.step_learner import Lesson, Objective, StepLearner
@@ -98,7 +98,7 @@ class StepTrainer(BaseTrainer):
         seed: int = 0,
         **options: Any,
     ):
-        agreed(world, lambda: _check(learners, step, evaluate, options))
+        agreed(world, lambda: _check(learners, step, evaluate, strategy, options))
         making = strategy_of(strategy)
         keywords: dict[str, Any] = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
         keywords |= vars(Parallelism()) | vars(Computation()) | options
@@ -382,7 +382,7 @@ class RunningStep:
             STEP.reset(tokens[1])
 
 
-def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) -> None:
+def _check(learners: Any, step: Any, evaluate: Any, strategy: Any, options: Mapping[str, Any]) -> None:
     """Raise `TypeError` or `UsageError` for arguments of a `StepTrainer` that are wrong by themselves."""
     if not isinstance(learners, Mapping) or not all(isinstance(one, Learner) for one in learners.values()):
         raise TypeError('learners: expected a dict with a Learner for each name, such as {"critic": Learner(...)}')
@@ -391,9 +391,9 @@ def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) 
             raise TypeError(f"{role}: found {type(code).__name__}, expected a function of a batch")
     known = vars(Parallelism()) | vars(Computation())
     for name in options.keys() - known:
-        of_a_learner = name in (*OF_A_LEARNER, "lr", "optimiser", "initial", "reinitialise")
-        remedy = "give it to a Learner" if of_a_learner else remedy_for_keyword(name, options[name])
-        raise TypeError(f"StepTrainer() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
+        if name in (*OF_A_LEARNER, "lr", "optimiser", "initial", "reinitialise"):
+            raise TypeError(f"StepTrainer() got an unexpected keyword argument {name!r}; give it to a Learner")
+        refuse_keyword("StepTrainer", name, options[name], strategy)
     if all(learner.optimiser is None for learner in learners.values()):
         raise UsageError("learners: none has an optimiser, expected one that learns")
     owners: dict[int, str] = {}
