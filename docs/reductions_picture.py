@@ -53,7 +53,12 @@ class Panel(NamedTuple):
     note: tuple[str, ...] = ()
 
 
-REPEATED = ("Each training step has one such round.", "The ranks' models differ, but stay close.")
+REPEATED = (
+    "Dark arrows go right, pale ones left.",
+    "",
+    "Each training step has one such round.",
+    "The ranks' models differ, but stay close.",
+)
 
 PANELS = (
     Panel("ring", "pass small pieces to the right", ring.allreduce.schedule(RANKS)),
@@ -123,7 +128,7 @@ def draw_panel(panel: Panel, left: float) -> Iterator[str]:
     busiest = max(bytes_sent(schedule, rank) for rank in range(RANKS))
     below = TOP + ALL_ROUNDS + 34
     yield text(middle, below, f"{count} round{'s' if count > 1 else ''}", "bold")
-    yield text(middle, below + 22, f"busiest rank sends {float(busiest):g} n bytes")
+    yield text(middle, below + 22, f"busiest rank sends {float(busiest):g} MiB")
     yield text(middle, below + 44, describe_result(schedule))
 
 
@@ -162,7 +167,7 @@ def draw_messages(messages: list[Message], point: Placing, style: str) -> Iterat
 
 def picture() -> str:
     """Return the picture as SVG."""
-    key = "Each rank starts with n bytes. An arrow is a message, as thick as its bytes."
+    key = "Each rank has 1 MiB. An arrow is a message, as thick as its bytes. Ranks 7 and 0 are neighbours."
     elements = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}">',
         f"<style>{STYLE}</style>",

@@ -268,7 +268,7 @@ def test_the_picture_of_the_readme_shows_the_textbook_costs():
         (14, 6, {1}),
         (16, 1, {1}),
     ]
-    assert re.findall(r"sends (\S+) n bytes.*\n.*>(\w+):", script["picture"]()) == [
+    assert re.findall(r"sends (\S+) MiB.*\n.*>(\w+):", script["picture"]()) == [
         ("1.75", "exact"),
         ("3", "exact"),
         ("2", "approximate"),
