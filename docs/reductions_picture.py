@@ -54,7 +54,7 @@ class Panel(NamedTuple):
 
 
 REPEATED = (
-    "Dark arrows go right, pale ones left.",
+    "Solid arrows go right, faint ones left.",
     "",
     "Each training step has one such round.",
     "The ranks' models differ, but stay close.",

@@ -85,7 +85,7 @@ def _name_and_compressor(text: str) -> tuple[str, str | None]:
 def _is_allreduce(name: str) -> bool:
     """Return whether a name is that of an allreduce. A file that has a strategy is none, whatever else it has."""
     if own_file(name) is None:
-        return "algorithm" in options_taking(name) or name == "auto"
+        return "algorithm" in options_taking(name)
     try:
         strategy_named(name)
     except UsageError:

@@ -38,7 +38,7 @@ MEANT = {
 """Options by their names elsewhere."""
 
 OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "test": "eval RUN", "slurm": "submit"}
-"""The same for commands."""
+"""Commands by their names elsewhere."""
 
 TRAININGS = ("train", "run", "submit", "sweep", "compare")
 """The commands that take all options of a training."""
