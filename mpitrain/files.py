@@ -31,8 +31,8 @@ class Unreadable(UsageError):
 
 
 def read_json(text: str | bytes) -> Any:
-    """What JSON says, with numbers that a float can hold."""
-    return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) < 20 else _refuse(digits))
+    """Parse JSON. Raise `ValueError` for an integer of more digits than a seed of 64 bits has."""
+    return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) <= 20 else _refuse(digits))
 
 
 def _refuse(digits: str) -> None:

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import runpy
 import shutil
 import signal
 from collections import Counter, deque
@@ -32,6 +33,7 @@ from mpitrain.testing import check_count  # noqa: E402
 pytestmark = pytest.mark.torch
 
 ROOT = Path(__file__).parents[2]
+RELEASED = sorted(ROOT.glob("tests/released/*/torch_runs/*.safetensors"))
 POINTS = torch.randn(13, 4, generator=torch.Generator().manual_seed(0))
 NAMES = [pytest.param(name, marks=[pytest.mark.gate] * (name == "cnn")) for name in TRAININGS]
 
@@ -443,6 +445,17 @@ def test_a_stored_run_resumes():
         == json.loads((stored / "torch_loop/metrics.jsonl").read_text().split("\n")[0])["seconds"]
     )
     assert_same(found, load_file(stored / "torch_loop.safetensors"), 1e-5)
+
+
+@pytest.mark.parametrize("stored", RELEASED, ids=lambda path: f"{path.parents[1].name}-{path.stem}")
+def test_a_run_of_a_release_resumes_to_its_end(stored, monkeypatch, caplog):
+    run = shutil.copytree(stored.with_suffix(""), stored.stem)
+    steps = []
+    step = torch.optim.AdamW.step
+    monkeypatch.setattr(torch.optim.AdamW, "step", lambda self: steps.append(step(self)))
+    found = on(2, runpy.run_path(ROOT / "tests/released/inputs/torch_loop.py")["train"], run)
+    assert len(steps) == 2 * (12 - 5) and "damaged" not in caplog.text  # two have a seed of 20 digits
+    assert_same(found, load_file(stored), 1e-5)
 
 
 @pytest.mark.parametrize(
