@@ -84,18 +84,20 @@ def test_two_axes_of_time_need_a_choice(tmp_path):
 
 
 @thorough
-def test_a_named_axis_is_not_the_time_by_its_place(tmp_path):
+def test_a_named_first_axis_is_taken_for_the_time_with_a_warning(tmp_path):
     import xarray as xr
 
     for step in range(12):
         saved(tmp_path / f"ocean.{step}.nc", xr.Dataset({"u": (("k", "j", "i"), np.full((5, 3, 4), float(step)))}))
-    assert refused(load, tmp_path, **LEAD).endswith(
-        "u has the axes (k, j, i), and nothing says that one is the time, expected one with --lead; if k is the time, "
+    assumed = load(tmp_path, **LEAD)
+    assert assumed.report.notes[0] == (
+        "the axis k of u, of shape (5, 3, 4), is taken for the time, though nothing says so; if k is the time, "
         "add --axes k=time; if each file is one step, --axes file=time"
     )
+    assert not any("--axes" in note for note in load(tmp_path, **LEAD, axes="k=time").report.notes)
     assert everything(tmp_path, **LEAD, axes="file=time").test_targets[:][:, 0, 0, 0, 0].tolist() == [*range(1, 12)]
     released = load(tmp_path, **LEAD, edition=2)
-    assert released.shape == load(tmp_path, **LEAD, axes="k=time").shape == (3, 4, 1)
+    assert released.shape == assumed.shape == load(tmp_path, **LEAD, axes="k=time").shape == (3, 4, 1)
     assert load(tmp_path, schema=replace(released.schema, edition=3)).test_count == 12 * 4
 
 
@@ -145,12 +147,28 @@ def test_samples_and_parts_are_no_tiles(tmp_path, options):
 
 
 @thorough
-def test_files_with_another_scalar_depth_need_a_choice(tmp_path):
+def test_the_line_of_the_changelog_gives_oblong_maps_the_shape_and_scale_of_series(tmp_path):
+    path = saved(tmp_path / "a.nc", fields := waves())
+    assert load(path, inputs="u", target="v").shape == (4, 6, 1)
+    series = load(path, inputs="u", target="v", kinds=("series",))
+    assert series.shape == (4, 6)
+    np.testing.assert_allclose(series.schema.mean, fields.u[: series.count].mean(("time", "lat")), atol=1e-5)
+
+
+def test_a_first_axis_that_is_labelled_as_space_is_not_the_time(tmp_path):
+    path = saved(tmp_path / "a.nc", waves(1).isel(time=0, drop=True))
+    assert "nothing says that one is the time" in refused(load, path, **LEAD)
+
+
+@thorough
+def test_files_with_another_scalar_depth_are_simulations_with_a_warning(tmp_path):
     for depth in (1.0, 2.0):
         saved(tmp_path / f"{depth}.nc", waves(phase=depth).assign_coords(depth=((), depth, {"positive": "down"})))
-    assert "add --axes depth=space or depth=channel, for independent simulations" in refused(load, tmp_path, **LEAD)
+    assumed = everything(tmp_path, **LEAD)
+    assert any("independent simulations; if so, add --axes depth=member" in note for note in assumed.report.notes)
     found = [everything(tmp_path, **LEAD, axes=f"depth={role}") for role in ("member", "channel")]
     assert [one.test_inputs.shape for one in found] == [(46, 4, 6, 1), (23, 4, 6, 2)]
+    np.testing.assert_array_equal(assumed.test_targets[:], found[0].test_targets[:])
 
 
 @thorough

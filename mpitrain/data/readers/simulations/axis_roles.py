@@ -159,19 +159,24 @@ def _check_text_times(request: Request, path: Path, file: File, axis: str) -> No
 def _time_by_place(
     request: Request, path: Path, file: File, name: str, roles: Mapping[str, str], is_alone: bool
 ) -> str:
-    """Return the axis of the time, if neither labels nor names tell it. Raise `UsageError` if it could be another."""
+    """Return the axis of the time, if neither labels nor names tell it. Raise `UsageError` if they rule it out."""
     axes, shape = list(roles), file.arrays[name].shape
     fitting = _fitting_axes(file, shape)
     place = fitting[0] if fitting else int(bool(axes) and roles[axes[0]] == "member")
     open_axes = [axis for axis in axes if not roles[axis]]
     axis = axes[place] if place < len(axes) else ""
     is_clear = UNNAMED.fullmatch(axis) or file.label(axis).is_unlimited or (is_alone and open_axes == [axis])
-    if axis in open_axes and (fitting or is_clear):
-        if len(fitting) != 1:
-            request.note(f"the axis {axis} of {name}, of shape {tuple(shape)}, is taken for the time")
+    likely = [axis] if axis in open_axes else open_axes[:1]
+    remedies = [f"if {one} is the time, add --axes {one}=time" for one in likely]
+    if not is_alone:
+        remedies.append(f"if each file is one step, --axes {FILE}=time")
+    if axis in open_axes:
+        assumed = f"the axis {axis} of {name}, of shape {tuple(shape)}, is taken for the time"
+        if not (fitting or is_clear):
+            request.note(f"{assumed}, though nothing says so; {'; '.join(remedies)}")
+        elif len(fitting) != 1:
+            request.note(assumed)
         return axis
-    remedies = [f"if {axis} is the time, add --axes {axis}=time" for axis in open_axes[:1]]
-    remedies += [f"if each file is one step, --axes {FILE}=time"] * (not is_alone)
     raise UsageError(
         f"{path}: {name} has the axes ({listed(axes)}), and nothing says that one is the time, expected one with "
         f"--lead; {'; '.join(remedies) or 'name it with --axes NAME=time'}"

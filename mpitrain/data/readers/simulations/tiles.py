@@ -9,7 +9,7 @@ The joined variable takes the place of its first piece, and the other files are 
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,14 +30,22 @@ class _Extent(NamedTuple):
 
 
 def joined_tiles(
-    paths: Sequence[Path], parts: Sequence[str], files: Sequence[File], stated: Mapping[str, str]
+    paths: Sequence[Path],
+    parts: Sequence[str],
+    files: Sequence[File],
+    stated: Mapping[str, str],
+    note: Callable[[str], None],
 ) -> list[File]:
-    """Return the files with the pieces in each of their `parts`, such as train, joined. Some roles are `stated`."""
+    """Return the files with the pieces in each of their `parts`, such as train, joined.
+
+    Some roles are `stated`. `note` is told what is assumed.
+    """
     found, alike = list(files), defaultdict(list)
+    unexplained = set[str]()
     for number, file in enumerate(files):
         alike[parts[number], tuple(sorted(file.arrays))].append(number)
     for (_, names), numbers in alike.items():
-        cuts = _cuts(paths[numbers[0]], [files[number] for number in numbers], stated) if names else {}
+        cuts = _cuts(paths[numbers[0]], [files[number] for number in numbers], stated, unexplained) if names else {}
         for together in _at_the_same_times(files, numbers) if cuts else ():
             pieces = defaultdict(list)
             for number in together:
@@ -51,7 +59,20 @@ def joined_tiles(
                 for number in tiles:
                     found[number] = files[number]._replace(arrays={})
                 found[min(tiles)] = _mosaic(paths, files, tiles, cuts)
+    for axis in sorted(unexplained):
+        note(
+            f"the files differ in their scalar {axis}, and those of the same times are taken for independent "
+            f"simulations; if so, add --axes {axis}=member; for levels of one field, {axis}=space or {axis}=channel"
+        )
+        found = [_without_scalar(file, axis) for file in found]
     return found
+
+
+def _without_scalar(file: File, axis: str) -> File:
+    """Return a file without the label of a scalar coordinate. An axis of that name keeps its label."""
+    if any(axis in array.axes for array in file.arrays.values()):
+        return file
+    return file._replace(labels={name: label for name, label in file.labels.items() if name != axis})
 
 
 def _at_the_same_times(files: Sequence[File], numbers: Sequence[int]) -> Iterator[list[int]]:
@@ -90,8 +111,13 @@ def _extent(file: File, axis: str) -> _Extent | None:
     return _Extent(tuple(sorted(float(np.float32(end)) for end in (values[0], values[-1]))), _size(file, axis))
 
 
-def _cuts(path: Path, files: Sequence[File], stated: Mapping[str, str]) -> dict[str, list[_Extent]]:
-    """Return the axes along which the files have different parts, with these parts in order. `path` is the first."""
+def _cuts(
+    path: Path, files: Sequence[File], stated: Mapping[str, str], unexplained: set[str]
+) -> dict[str, list[_Extent]]:
+    """Return the axes along which the files have different parts, with these parts in order. `path` is the first.
+
+    A scalar coordinate that differs, and may or may not be a level of one field, is added to `unexplained`.
+    """
     cuts: dict[str, list[_Extent]] = {}
     for axis, label in files[0].labels.items():
         role = stated.get(axis) or plain_role(files[0], axis)
@@ -106,10 +132,8 @@ def _cuts(path: Path, files: Sequence[File], stated: Mapping[str, str]) -> dict[
         if role in ("", "text") and any(array.axes[0] == axis for array in arrays):  # samples, or simulations
             continue
         if not arrays and axis not in stated and not re.fullmatch(KINDS_OF_UNITS["a pressure"], label.unit.lower()):
-            raise UsageError(
-                f"{path}: the files differ in their scalar {axis}, expected to know why; for levels of one field add "
-                f"--axes {axis}=space or {axis}=channel, for independent simulations --axes {axis}=member"
-            )
+            unexplained.add(axis)
+            continue
         if len({file.label(axis).unit for file in files} - {""}) > 1:
             raise UsageError(f"{path}: the files have {axis} in different units, expected one; convert it")
         if label.role == "text":

@@ -42,7 +42,9 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     )
     axes = (axis for file in files for array in file.arrays.values() for axis in axis_roles.names_of_axes(array.axes))
     axis_roles.check_stated(request, list(dict.fromkeys([*axes, *(axis for file in files for axis in file.labels)])))
-    return joined_tiles(paths, parts_of_stores(request.path, paths), files, known) if file_set.by_labels else files
+    if not file_set.by_labels:
+        return files
+    return joined_tiles(paths, parts_of_stores(request.path, paths), files, known, request.note)
 
 
 def _as_single_steps(paths: Sequence[Path], files: Sequence[File]) -> list[File]:
