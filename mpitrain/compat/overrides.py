@@ -1,7 +1,8 @@
 """Overrides that change no result. Up to 0.5.0, pipelines and second derivatives passed over every override.
 
 That was right for a method that only checks, counts or prints, and then hands its arguments to `super()`. Such programs
-keep working. The judgement reads the source, and errs on the side of no.
+keep working. The judgement here reads the source, so that it calls nothing, and errs on the side of no. A pipeline then
+tries any other `forward` (parallel/pipeline_trial.py).
 """
 
 import ast

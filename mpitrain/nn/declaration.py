@@ -184,6 +184,8 @@ def overridden_passes(layer: Any) -> list[str]:
     if (overrides := _overrides(kind)) is None:
         return []
     names, passes = overrides
+    if vars(layer).get("_forward_passes_on"):  # parallel/pipeline_trial.py has tried it
+        passes -= {"forward"}
     return [
         *(name for name in names if name in passes and not only_passes_on(kind, name)),
         *layer._declare().overridden,

@@ -11,8 +11,8 @@ from mpitrain.nn.layer import UNBOUND, Layer
 from mpitrain.nn.layout import Layout
 
 
-def probe_of(model: Layer, is_random: Callable[[str], bool] = lambda unit: False) -> Layer:
-    """Return a copy of a model in float64 on the host. Its weights are zero, unless their unit `is_random`.
+def probe_of(model: Layer, is_random: Callable[[str], bool] = lambda unit: False, dtype: Any = np.float64) -> Layer:
+    """Return a copy of a model on the host. Its weights are zero, unless their unit `is_random`.
 
     Zeros that nobody writes take no memory.
     """
@@ -23,9 +23,9 @@ def probe_of(model: Layer, is_random: Callable[[str], bool] = lambda unit: False
     except Exception:  # it holds something like an open file or a lock, and each fails in its own way
         probe = copied(model)
     layout, generator = Layout.of(probe), np.random.default_rng(0)
-    values = np.zeros(layout.count)
+    values = np.zeros(layout.count, dtype)
     for slot in layout.slots:
         if is_random(slot.unit):
             values[slot.span] = generator.standard_normal(slot.shape).ravel() / np.sqrt(max((1, *slot.shape[:1])))
-    layout.bind(probe, values, np.zeros(layout.count))
+    layout.bind(probe, values, np.zeros(layout.count, dtype))
     return probe

@@ -41,6 +41,7 @@ from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, Mesh, sharding_sides
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
+from mpitrain.parallel.pipeline_trial import try_own_forward
 from mpitrain.parallel.sequence import check_subclasses
 from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup
@@ -342,6 +343,8 @@ def _partition(
     inputs = placed(find("cpu"), own_part(sample, mesh, first=True), np.dtype(np.float32))
     schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
     costs = partial(stage_costs, given.model, inputs, mesh["pipeline"])
+    if mesh.sides["pipeline"] > 1:
+        try_own_forward(given.model, inputs, mesh.world)
     partition = ModelPartition(given.model, mesh, schedule, costs, device.xp.empty, frozen, run.exchange.one_model)
     check_subclasses(given.model, sample, mesh["sequence"])
     if initial:

@@ -43,9 +43,6 @@ def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
             yield f"{where}: a trainer does not use a forward that is set on the object; write a subclass of {kind}"
         if not (is_called or isinstance(layer, Inlined)) and type(layer).__call__ is not Layer.__call__:
             yield f"{where}: a trainer calls {kind}.forward here, and not its __call__; put that code into a Module"
-    if mesh.sides["pipeline"] > 1 and declaration_of(model).overridden and not overridden_passes(model):
-        method = declaration_of(model).overridden[0]
-        yield f"pipeline: the stages are plain Sequentials, without {type(model).__name__}.{method}"
     for kind, layer in {type(layer).__name__: layer for layer in subclasses_in(model).values()}.items():
         declared, methods = declaration_of(layer), " and ".join(overridden_passes(layer))
         for side in ("sequence", "space"):
