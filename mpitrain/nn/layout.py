@@ -29,6 +29,7 @@ from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 from mpitrain.nn.modules.outline import blocks_of, check_in_place, divided_modules
 from mpitrain.nn.notes import annotate, rebind
 from mpitrain.nn.old_adapters import share_adapters
+from mpitrain.nn.old_padding import is_mark, take_marks
 from mpitrain.nn.omitted_weights import CHECKSUM, completed
 from mpitrain.nn.recurrent_padding import mark_after_custom_code
 
@@ -250,7 +251,7 @@ class Layout:
         shapes |= {buffer.name: buffer.shape for buffer in self.buffers}
         missing = [name for name in shapes if name not in arrays]
         for name in arrays:
-            if name not in shapes:
+            if name not in shapes and not is_mark(name):
                 near = get_close_matches(name, missing, 1)
                 remedy = f"did you mean {near[0]}?" if near else "remove it (a tied weight has only its first name)"
                 raise UsageError(f"{where}: found {name}, expected only parameters of this model; {remedy}")
@@ -392,6 +393,7 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     adapt_network(model, weights)
     layout, weights = Layout.of(model), completed(model, weights, "weights")
     layout.check(weights, "weights")
+    take_marks(model, weights)
     layout, values = layout.starting(weights), np.empty(layout.count, np.float32)
     layout.initialise(values, 0)
     layout.bind(model, values, np.empty_like(values))
@@ -407,6 +409,7 @@ def init_weights(model: Layer, seed: int = 0, dtype: Any = np.float32) -> None:
         dtype: The type in which it is to compute.
     """
     layout = Layout.of(model)
+    take_marks(model, ())
     values = np.empty(layout.count, dtype)
     layout.initialise(values, seed)
     layout.bind(model, values, np.zeros_like(values))

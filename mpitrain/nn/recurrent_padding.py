@@ -1,8 +1,8 @@
 """Which padding a recurrent layer skips, and warnings where the mask may not be that of its input.
 
 Built-in layers keep the order of positions. Custom code may reverse it, or bring another sequence, and nothing shows
-that. So behind custom code, only a mask that a module has stated by `mask=` is certain. Doubts are no errors, since
-most such models are right.
+that. So behind custom code, a mask is certain only if a module has stated it by `mask=`, or if modules/direction.py
+has reversed it. Doubts are no errors, since most such models are right.
 """
 
 import warnings
@@ -15,6 +15,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.old_padding import READS_PADDING
 from mpitrain.nn.positions import DEVICE_PADDINGS
 
 MASK_IS_STATED = ContextVar("mask_is_stated", default=False)
@@ -34,12 +35,13 @@ AFTER_CUSTOM_CODE = (
 
 
 def mark_after_custom_code(model: Layer) -> None:
-    """Mark the recurrent layers of a model that stand inside or behind a custom layer or module."""
+    """Mark the recurrent layers and modules of a model that stand inside or behind another custom layer or module."""
     is_behind = False
     for _, layer in descendants(model):
-        is_behind |= not is_built_in(layer)
+        is_behind |= hasattr(type(layer), "_old_rule") and not is_built_in(layer)
         if (is_behind or layer is model) and hasattr(type(layer), "_follows_custom_code"):
             vars(layer)["_follows_custom_code"] = is_behind  # the layout of a pipeline's stage keeps the marks
+        is_behind |= not is_built_in(layer)
 
 
 def moves_padding(x: Any, mask: Array) -> bool:
@@ -49,8 +51,8 @@ def moves_padding(x: Any, mask: Array) -> bool:
 
 
 def warn_of_reversal(layer: Layer) -> None:
-    """Warn if a layer, which gets the batch's mask after a reversal, is or contains a recurrent one."""
-    if any(hasattr(type(one), "_follows_custom_code") for _, one in descendants(layer)):
+    """Warn if a layer, which gets the batch's mask after a reversal, is or contains one that skips padding."""
+    if any(getattr(one, "_old_rule", READS_PADDING) != READS_PADDING for _, one in descendants(layer)):
         warnings.warn(f"{named(layer)} {REVERSED}", stacklevel=1)
 
 

@@ -24,6 +24,8 @@ FUNCTIONS: dict[Any, Callable[..., Any]] = {}
 WRITING = frozenset((np.copyto, np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask))
 """The functions of NumPy that change their first argument."""
 
+FORWARD, BACKWARD = 1, -1
+
 ASSIGN_INSTEAD = "write y = y + x, y = f(x), or y[...] = f(x) after y = np.zeros_like(x, shape=...)"
 
 
@@ -119,8 +121,9 @@ class Operand:
 class Traced(Operand):
     """An array whose operations are recorded. On the tape `CONSTANT` it has no gradient, and nothing is recorded."""
 
-    __slots__ = ("__weakref__", "origin", "place", "tape", "value", "views")
+    __slots__ = ("__weakref__", "direction", "origin", "place", "tape", "value", "views")
 
+    direction: int  # along the batch's padding mask: FORWARD or BACKWARD; unset or 0 if that is unknown
     origin: tuple[Any, Any]  # of `x[index]`: a weak reference to x, and the index
     views: list[Any]  # weak references to all traced arrays that share their memory; unset if there are no others
 
@@ -209,6 +212,7 @@ def overwrite(x: Traced, new: Array) -> None:
             view.tape = Overwritten(view.tape, x)
     new = new if type(new) is Traced else constant(new)
     x.value, x.tape, x.place, x.views = new.value, new.tape, new.place, [ref(x)]
+    x.direction = 0
 
 
 def as_view(view: Array, of: Any) -> Array:

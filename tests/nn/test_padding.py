@@ -129,14 +129,6 @@ def test_a_bidirectional_module_skips_the_padding_both_ways(kind):
     check_gradients(Bidirectional(kind), x, mask=ANYWHERE)
 
 
-def test_a_reversed_input_without_its_mask_gets_a_warning():
-    model = Bidirectional(nn.GRU, reverses_mask=False)
-    nn.init_weights(model)
-    model.predict(numbers(4, 5, 3), mask=np.ones((4, 5), bool))
-    with pytest.warns(UserWarning, match=r"has reversed a sequence, .* else self\.mask\[:, ::-1\]"):
-        model.predict(numbers(4, 5, 3), mask=MASK)
-
-
 def test_tokens_that_are_reversed_before_their_embedding_need_their_mask_too():
     class Backward(nn.Module):
         def __init__(self, states_mask):

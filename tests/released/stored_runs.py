@@ -82,6 +82,8 @@ RECIPES = {
     "space_forecast": Recipe(4, 13, f"{UNET} --target u --lead 1 --history 2 --mesh data=2,space=2"),
     "int16": Recipe(2, 13, f"--hidden 4 128 128 --global-batch 500 --lr 0.01 --precision int16 {SHORT}"),
     "fit_summary": Recipe(2, None, "inputs/own_summary.py"),
+    "fit_gaps": Recipe(2, 6, "inputs/gaps.py"),
+    "fit_marks": Recipe(2, 8, "inputs/gaps.py"),  # in format14/ it has continued a copy of 0.5.0's run
 }
 
 KILLED = """
@@ -110,9 +112,11 @@ def files_in(folder):
 
 
 def weights_digest(path):
-    """Return a checksum of the names, types, shapes and numbers in a safetensors file."""
+    """Return a checksum of the names, types, shapes and numbers in a safetensors file, without any marks."""
     digest = hashlib.sha256()
     for name, array in sorted(load_file(path).items()):
+        if name.endswith((".reads_padding", ".unreversed_mask")):
+            continue
         digest.update(f"{name} {array.dtype} {array.shape}".encode() + array.tobytes())
     return digest.hexdigest()[:16]
 

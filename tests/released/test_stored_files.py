@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 from stored_sweeps import trial_results, trial_states
 
@@ -37,6 +38,7 @@ QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"
 QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
 QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",)}
+QUICK |= {"b27cdc7-gaps": (), "ba89107": ()}  # test_old_padding.py has these
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
@@ -154,7 +156,7 @@ def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
     made_by = expected["made_by"]
     command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")
     job = launch(expected["ranks"], *command)
-    out, err = job.communicate(timeout=60)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert_resumed_whole(stored, tmp_path / "runs/stored", out)
 

@@ -19,6 +19,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.old_padding import READS_PADDING
 from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
@@ -45,6 +46,7 @@ class Recurrent(Layer):
     gates: int
     _keeping: tuple[float, ...]  # for each gate, the input with which a step keeps the state
     _follows_custom_code = False
+    _old_rule = ""  # how it treats padding, if an earlier release has trained its weights; see old_padding.py
 
     def __init__(self, inputs: int, hidden: int, last: bool = False):
         self.inputs, self.hidden, self.last = inputs, hidden, last
@@ -67,7 +69,7 @@ class Recurrent(Layer):
         matmul(as_rows(steps), self.values["input_weight"], out=as_rows(gates))
         gates = widened(gates)
         gates += self.values["bias"]
-        skipped = None if call.mask is None else skipped_positions(self, x, call)
+        skipped = None if call.mask is None or self._old_rule == READS_PADDING else skipped_positions(self, x, call)
         if skipped is not None:
             skipped = time_first(skipped[:, :, None])
             for gate, value in zip(_columns(gates, self.hidden), self._keeping, strict=True):

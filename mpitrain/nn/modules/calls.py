@@ -8,7 +8,6 @@
 Each of these may be a block that is recomputed (recompute.py). Outside any module a layer runs as in an evaluation.
 """
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -17,6 +16,7 @@ import numpy as np
 from mpitrain.array import namespace
 from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, named
+from mpitrain.nn.modules.direction import Code, keeping_directions, needs_reversed_mask, pass_direction
 from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
@@ -25,8 +25,6 @@ from mpitrain.nn.recurrent_padding import MASK_IS_STATED, moves_padding, warn_of
 from mpitrain.tape.primitive import fitted, tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
-
-Code = Callable[[Any], Any]
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -37,9 +35,13 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
     if mask is ...:
         if recording.call.mask is not None and not MASK_IS_STATED.get():
             recording.has_reversed |= moves_padding(plain(x), recording.call.mask)
-            if recording.has_reversed:
-                warn_of_reversal(layer)
         return _call(recording, layer, x, False)
+    y = _call_with_mask(recording, layer, x, mask)
+    pass_direction(layer, x, y)
+    return y
+
+
+def _call_with_mask(recording: Recording, layer: Layer, x: Any, mask: Any) -> Any:
     call = recording.call
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
     stated = MASK_IS_STATED.set(True)
@@ -73,6 +75,21 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         return layer._apply(x)
     if member.is_chain:
         return _call_block(recording, member, partial(_call_chain, layer), x)
+    if recording.call.mask is None or MASK_IS_STATED.get():
+        return _call_whole(recording, member, x, is_private)
+    if needs_reversed_mask(layer, x):
+        y = _call_with_mask(recording, layer, x, np.flip(constant(recording.call.mask), 1))
+    else:
+        if recording.has_reversed:
+            warn_of_reversal(layer)
+        y = _call_whole(recording, member, x, is_private)
+    pass_direction(layer, x, y)
+    return y
+
+
+def _call_whole(recording: Recording, member: Member, x: Any, is_private: bool) -> Any:
+    """Call a layer that is neither a module nor a chain."""
+    layer = member.layer
     if len(OPEN.get()) > 1 and member.definition is not None:
         is_nested = any(tape is not recording.tape for tape in tapes_in([resolved(one) for one in flattened(x)[0]]))
         takes_indices = recording.conditions.adapt is None and namespace(recording.like) is np
@@ -88,7 +105,7 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
 def _call_block(recording: Recording, member: Member, code: Code, arguments: Any) -> Any:
     """Return `code(arguments)`. If the block is to be recomputed, keep only its arguments."""
     if member.is_own and member.layer.path in recording.conditions.recomputed and OPEN.get() == (recording.tape,):
-        return call_recomputed(recording, named(member.layer), code, arguments)
+        return keeping_directions(partial(call_recomputed, recording, named(member.layer)), code, arguments)
     return code(arguments)
 
 

@@ -24,6 +24,7 @@ from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.declaration import Declaration, TorchName
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Later, Layer, Measured, Parameter
 from mpitrain.nn.modules.calls import call_module
+from mpitrain.nn.modules.direction import Code, from_forward_input
 from mpitrain.nn.modules.module_backward import run_backward
 from mpitrain.nn.modules.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
@@ -165,6 +166,7 @@ class Module(Inlined):
     __source: "Module | None" = None
     __outline: Outline | None = None
     _conditions = Conditions()
+    _follows_custom_code = False
 
     def __init__(self) -> None:
         pass
@@ -292,7 +294,10 @@ class Module(Inlined):
         return self._source(*x) if isinstance(x, tuple) and _takes_several(type(self).__call__) else self._source(x)
 
     def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
-        return Recording.of_forward(self._outline(), self._apply, x, call, self._conditions)
+        code: Code = self._apply
+        if call.mask is not None and not self._follows_custom_code:
+            code = from_forward_input(code, call.mask)
+        return Recording.of_forward(self._outline(), code, x, call, self._conditions)
 
     def backward(
         self,

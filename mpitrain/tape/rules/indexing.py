@@ -205,7 +205,19 @@ def getitem(x: Any, given: Any) -> Array:
         if not isinstance(x, Operand) or not view.ndim or type(view) is not Traced or any(map(is_array, index)):
             return view
     view.origin = ref(x), given
+    if type(x) is Traced and hasattr(x, "direction"):
+        view.direction = x.direction * _step_along_positions(index, len(x.shape))
     return as_view(view, x)
+
+
+def _step_along_positions(index: Index, ndim: int) -> int:
+    """Return 1 if a basic index keeps all samples and positions (axes 0 and 1), -1 if it reverses these, else 0."""
+    if ... in index:
+        at = index.index(...)
+        index = (*index[:at], *[_WHOLE] * (ndim - sum(part is not None for part in index) + 1), *index[at + 1 :])
+    samples, positions = (*index, _WHOLE, _WHOLE)[:2]
+    steps = (_WHOLE, slice(None, None, 1), slice(None, None, -1))
+    return (positions.step or 1) if samples in steps[:2] and positions in steps else 0
 
 
 def _compute_replace(x: Array, values: Any, index: Index) -> Array:

@@ -21,6 +21,7 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
+from mpitrain.nn.old_padding import take_marks, with_marks
 from mpitrain.nn.predict import check_precision
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.config import Config
@@ -177,6 +178,7 @@ def _with_weights(
         )
     adapt_network(model, weights)
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
+    take_marks(model, weights)
     if config is None:
         _warn_of_other_layers(model, name, checkpoint, run)
     if not name:
@@ -225,7 +227,7 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
     weights = open_weights(file)
     if not (about := about_best(file)):
         raise UsageError(f"{file}: it does not say of which step it is, expected the best weights that a run has kept")
-    return weights, about["step"]
+    return with_marks(weights, Weights(checkpoint).marks), about["step"]
 
 
 def saved_run(run: Path) -> tuple[Config, Checkpoint]:

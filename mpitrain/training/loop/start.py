@@ -184,7 +184,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
 
     def load() -> list[str]:
         try:
-            return load_saved(trainer, saved.state)
+            return load_saved(trainer, saved.state, saved.origin.old_padding)
         except UsageError as error:
             raise UsageError(f"{saved.path}: {error}") from None
 

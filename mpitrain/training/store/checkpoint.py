@@ -41,6 +41,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
 from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
+from mpitrain.nn.old_padding import MARK, implied_marks, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
@@ -102,6 +103,7 @@ class Origin(NamedTuple):
     data: str = ""  # a checksum of some samples
     schema: str = ""  # the checksum of schema.json; none if there is no such file
     instruction_set: str = ""  # on which a reproducible run has computed
+    old_padding: str = ""  # of a format without marks: the rule of its recurrent layers; see nn/old_padding.py
 
     @property
     def global_batch(self) -> int | None:
@@ -675,11 +677,14 @@ class Weights(Mapping[str, np.ndarray]):
         self._buffers = vectors.get(STATISTICS, {})
         self._frozen = vectors.get(FROZEN, {})
         self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
+        self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding)
 
     def __getitem__(self, name: str) -> np.ndarray:
         return np.array(self._lazy(name))
 
     def _lazy(self, name: str) -> LazyArray | np.ndarray:
+        if name in self._implied:
+            return self._implied[name]
         if name in self._buffers:
             return mean_of_rows(np.array(required(self._state, f"{STATISTICS}/{name}")))
         found = [required(self._state, *one) for one in self._copies(name)]
@@ -699,6 +704,11 @@ class Weights(Mapping[str, np.ndarray]):
         """The names of the parameters that did not learn."""
         return frozenset(self._frozen)
 
+    @property
+    def marks(self) -> dict[str, np.ndarray]:
+        """The marks of recurrent layers that an earlier release has trained; see nn/old_padding.py."""
+        return {name: MARK for name in self._buffers if is_mark(name)} | self._implied
+
     def stand_ins(self) -> dict[str, Any]:
         """Return weights with which to build a trainer that will load the checkpoint: only the frozen ones are real.
 
@@ -717,16 +727,17 @@ class Weights(Mapping[str, np.ndarray]):
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """The shape of each, by name. No parameter is read for this."""
         shapes = {name: required(self._state, *next(self._copies(name))).shape for name in self._parameters}
-        return shapes | {name: required(self._state, f"{STATISTICS}/{name}").shape[1:] for name in self._buffers}
+        shapes |= {name: required(self._state, f"{STATISTICS}/{name}").shape[1:] for name in self._buffers}
+        return shapes | {name: mark.shape for name, mark in self._implied.items()}
 
     def __contains__(self, name: object) -> bool:
-        return name in self._parameters or name in self._buffers
+        return name in self._parameters or name in self._buffers or name in self._implied
 
     def __iter__(self) -> Iterator[str]:
-        return chain(self._parameters, self._buffers)
+        return chain(self._parameters, self._buffers, self._implied)
 
     def __len__(self) -> int:
-        return len(self._parameters) + len(self._buffers)
+        return len(self._parameters) + len(self._buffers) + len(self._implied)
 
 
 def _in_full_precision(array: LazyArray) -> LazyArray:

@@ -15,6 +15,7 @@
          in the metrics a line for each failure; in the schema the role of each column
     13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss; in the schema the
          role of each axis, and the scale of a forecast's changes
+    14   the same, with a mark among the statistics for each recurrent layer that an earlier release has trained
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
 were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass
@@ -30,7 +31,7 @@ from mpitrain.errors import UsageError
 
 Manifest = dict[str, Any]
 
-FORMAT = 13
+FORMAT = 14
 """The format that this version writes, and the newest that it reads."""
 
 

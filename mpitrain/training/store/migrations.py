@@ -17,6 +17,7 @@ import numpy as np
 from mpitrain.data import NAMES, Form, load
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.old_padding import READS_PADDING, UNREVERSED_MASK
 from mpitrain.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 from mpitrain.training.store.damage import MISSING, Damaged, checking
@@ -103,8 +104,15 @@ def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
 
 
 def _add_torch_loops(manifest: Manifest) -> Manifest:
-    """Turn format 12 into 13, which differs only in runs of another kind."""
-    return manifest | {"format": 13}
+    """Say that the state of its recurrent layers has passed through all padding."""
+    return manifest | {"format": 13, "old_padding": READS_PADDING}
+
+
+def _add_marks(manifest: Manifest) -> Manifest:
+    """Say that its recurrent layers did not reverse the mask. That matters only where a module may call them."""
+    layers = (layer for one in manifest.get("description", {}).get("learners", ()) for layer in one["network"].values())
+    containers = {layer["kind"] for layer in layers if "layers" in layer.get("settings", {})}
+    return {"old_padding": UNREVERSED_MASK if containers - {"Sequential"} else ""} | manifest | {"format": 14}
 
 
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
@@ -119,6 +127,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     10: _add_frozen_files,
     11: _add_index,
     12: _add_torch_loops,
+    13: _add_marks,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

@@ -236,7 +236,7 @@ class BaseTrainer(ABC):
     @property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
         """The shapes of all parameters and buffers, in the order of `weights`."""
-        return {name: shape for one in self._learners.values() for name, shape in one.partition.whole.shapes.items()}
+        return {name: shape for one in self._learners.values() for name, shape in one.shapes.items()}
 
     @property
     def held_out_count(self) -> int:

@@ -16,6 +16,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.old_padding import marks_of
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gathered_on_first
@@ -191,6 +192,12 @@ class BoundLearner:
         buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
         for name, array in self.partition.whole.named_buffers(buffers).items():
             yield name, array.ravel()
+        yield from marks_of(self.model).items()
+
+    @property
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of the arrays that `weight_blocks` yields, in their order."""
+        return self.partition.whole.shapes | {name: mark.shape for name, mark in marks_of(self.model).items()}
 
     @property
     def is_replicated(self) -> bool:

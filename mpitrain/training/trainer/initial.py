@@ -25,6 +25,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, take_shapes
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.old_adapters import with_own_adapters
+from mpitrain.nn.old_padding import marks_of, take_marks, with_marks
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
 from mpitrain.tape.traced import flattened
@@ -106,6 +107,7 @@ def start_of(
         published = part.published
         if tokens := _tokens_around(model, path, published) or _tokens_needed(world, published, samples):
             start = _with_grown_tables(start, path, part, tokens)
+    take_marks(model, start.weights)
     return start
 
 
@@ -201,9 +203,11 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
     if path.is_dir():
         checkpoint = newest_in(path)
         return Weights(checkpoint).lazy(), schema_of_run(checkpoint, checkpoint.origin.samples)
-    weights, schema = open_weights(path), exported_schema(path)
+    weights: Mapping[str, Array] = open_weights(path)
+    schema = exported_schema(path)
     if schema is None and RunFolder(path.parent).saved_steps:
         checkpoint = newest_in(path.parent)
+        weights = with_marks(weights, Weights(checkpoint).marks)
         schema = schema_of_run(checkpoint, checkpoint.origin.samples)
     return weights, schema
 
@@ -223,7 +227,7 @@ def _loaded(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
         notes = notes_on(layer)
         own = notes.stored or {}
         if notes.schema is not None and layer.values:
-            own, schema = {**layer.values, **layer.running}, schema if weights else notes.schema
+            own, schema = {**layer.values, **layer.running, **marks_of(layer)}, schema if weights else notes.schema
         weights |= {joined(path, name): array for name, array in own.items()}
     return weights, schema
 

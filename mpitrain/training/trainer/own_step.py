@@ -416,7 +416,7 @@ def _weights_of(initial: StepLearner | None, name: str) -> dict[str, np.ndarray]
     if initial is None:
         raise UsageError(f"learner {name}: its initial learner is not among those before it", agreed=True)
     with initial.statistics_kept(), initial.consensus(initial.statistics_differ):
-        return below(initial.name, dict(join_blocks(initial.weight_blocks(), initial.partition.whole.shapes)))
+        return below(initial.name, dict(join_blocks(initial.weight_blocks(), initial.shapes)))
 
 
 add_old_names(__name__)

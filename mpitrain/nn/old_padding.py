@@ -1,0 +1,66 @@
+"""How recurrent layers of earlier releases treated padding. A stored model keeps the rule by which it was trained.
+
+    reads_padding      up to 0.5.0: the state passes through all padding
+    unreversed_mask    0.6.0: a reversed input gets the batch's mask as it is
+
+The rule travels with the weights, as an empty array such as `lstm.reads_padding`: a mark. So it reaches checkpoints,
+exports and `trainer.weights()`. Layers that follow today's rule have none.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from mpitrain.nn.container import descendants, joined, owners_of
+from mpitrain.nn.layer import Layer
+
+RULES = READS_PADDING, UNREVERSED_MASK = "reads_padding", "unreversed_mask"
+
+MARK = np.empty(0, np.float32)
+
+STATE_WEIGHT = "state_weight"
+"""The parameter beside which the mark of a recurrent layer is stored."""
+
+
+def is_mark(name: str) -> bool:
+    """Return whether a name among those of some weights is that of a mark."""
+    return name.rpartition(".")[2] in RULES
+
+
+def implied_marks(parameters: Collection[str], rule: str) -> dict[str, np.ndarray]:
+    """Return the marks for weights that were stored without any, and trained by a `rule`; none if that is empty."""
+    names = (name.rpartition(".") for name in parameters)
+    return {joined(path, rule): MARK for path, _, name in names if rule and name == STATE_WEIGHT}
+
+
+def marks_of(model: Layer) -> dict[str, np.ndarray]:
+    """Return the marks to store with the weights of a model."""
+    return {joined(path, layer._old_rule): MARK for path, layer in _recurrent_layers(model) if layer._old_rule}
+
+
+def take_marks(model: Layer, weights: Collection[str]) -> None:
+    """Give each recurrent layer the rule that is marked among the names of its `weights`; else today's."""
+    layers = dict(_recurrent_layers(model))
+    owners = owners_of(model) if layers else {}
+    for path, layer in layers.items():
+        name = joined(path, STATE_WEIGHT)
+        stored_as = owners.get(name, name)
+        marked = (rule for rule in RULES if joined(stored_as.rpartition(".")[0], rule) in weights)
+        layer._old_rule = next(marked, "") if stored_as in weights else ""
+
+
+def copy_marks(model: Layer, stage: Layer) -> None:
+    """Give the recurrent layers of a pipeline's `stage`, which are copies, the rules of those of the whole model."""
+    originals = dict(_recurrent_layers(model))
+    for path, layer in _recurrent_layers(stage):
+        layer._old_rule = originals[path]._old_rule
+
+
+def with_marks(weights: Mapping[str, Any], marks: Mapping[str, np.ndarray]) -> Mapping[str, Any]:
+    """Return a run's file of `weights` with the `marks` of its checkpoint. The file may be older than that."""
+    return {**weights, **marks} if marks else weights
+
+
+def _recurrent_layers(model: Layer) -> Iterator[tuple[str, Any]]:
+    return ((path, layer) for path, layer in descendants(model) if hasattr(type(layer), "_old_rule"))

@@ -1,0 +1,128 @@
+"""A recurrent layer in a module gets the mask reversed only if its input is certainly reversed."""
+
+import warnings
+
+import numpy as np
+import pytest
+
+from mpitrain import Trainer, models, nn, virtual
+
+MASK = np.array([[1, 1, 1, 1, 1], [0, 0, 1, 1, 1], [1, 1, 0, 0, 0], [0, 1, 0, 1, 0]], bool)
+X = np.random.default_rng(0).normal(size=(4, 5, 3)).astype(np.float32)
+
+
+class Calling(nn.Module):
+    def __init__(self, code):
+        self.lstm, self.gru, self.last = nn.LSTM(3, 3), nn.GRU(3, 3), nn.LSTM(3, 3, last=True)
+        self.linear, self.chain = nn.Linear(3, 3), nn.Sequential(nn.Linear(3, 3), nn.GRU(3, 3), nn.LSTM(3, 3))
+        self.code = code
+
+    def __call__(self, x):
+        return self.code(self, x)
+
+
+class Backwards(nn.Module):
+    def __init__(self):
+        self.back = nn.LSTM(3, 3)
+
+    def __call__(self, x):
+        return self.back(x[:, ::-1])[:, ::-1]
+
+
+class Twice(nn.Module):
+    def __init__(self):
+        self.blocks = [Backwards(), Backwards()]
+
+    def __call__(self, x):
+        return self.blocks[1](self.blocks[0](x))
+
+
+def error(model, x=X, mask=MASK):
+    """Return how far the real positions are from the results of each sequence without its padding."""
+    nn.init_weights(model)
+    pairs = zip(model.predict(x, mask=mask), x, mask, strict=True)
+    return max(abs((y[real] if y.ndim > 1 else y) - model.predict(one[real][None])[0]).max() for y, one, real in pairs)
+
+
+def overwritten(self, x):
+    x = x[:, ::-1]
+    x[...] = x[:, ::-1] + 0
+    return self.lstm(x)
+
+
+KNOWN = {
+    "a slice": lambda self, x: self.lstm(x[:, ::-1])[:, ::-1],
+    "an ellipsis": lambda self, x: self.gru(x[..., ::-1, :])[:, ::-1],
+    "flip": lambda self, x: np.flip(self.gru(np.flip(x, 1)), 1),
+    "the last state": lambda self, x: self.last(x[:, ::-1]),
+    "a layer before": lambda self, x: self.lstm(self.linear(x)[:, ::-1])[:, ::-1],
+    "a layer between": lambda self, x: self.lstm(self.linear(x[:, ::-1]))[:, ::-1],
+    "two layers": lambda self, x: self.gru(self.lstm(x[:, ::-1]))[:, ::-1],
+    "a chain": lambda self, x: self.chain(x[:, ::-1])[:, ::-1],
+    "after a stated mask": lambda self, x: self.gru(self.lstm(x, mask=self.mask)[:, ::-1])[:, ::-1],
+}
+NOT_REVERSED = {
+    "reversed back": lambda self, x: self.gru(self.lstm(x[:, ::-1])[:, ::-1]),
+    "reversed back, out of sight": lambda self, x: self.gru(np.tanh(x[:, ::-1])[:, ::-1]),
+    "the features": lambda self, x: self.lstm(x[..., ::-1]),
+    "overwritten": overwritten,
+}
+
+
+@pytest.mark.parametrize("code", KNOWN.values(), ids=KNOWN)
+def test_a_reversed_input_gets_its_mask_without_a_warning(code):
+    assert error(Calling(code)) < 1e-6
+
+
+@pytest.mark.filterwarnings("ignore:.*mask=")
+@pytest.mark.parametrize("code", NOT_REVERSED.values(), ids=NOT_REVERSED)
+def test_an_input_in_the_order_of_the_batch_keeps_its_mask(code):
+    assert error(Calling(code)) < 1e-6
+
+
+@pytest.mark.filterwarnings("ignore:.*mask=")
+def test_a_batch_that_is_reversed_outside_the_module_keeps_its_mask():
+    assert error(Calling(lambda self, x: self.lstm(x)), X[:, ::-1], MASK[:, ::-1]) < 1e-6
+    flip = Calling(lambda self, x: x[:, ::-1])
+    assert error(nn.Sequential(flip, Calling(lambda self, x: self.lstm(x[:, ::-1])))) < 1e-6
+
+
+def test_a_stated_mask_stays_as_it_is():
+    stated, plain = Calling(lambda self, x: self.lstm(x[:, ::-1], mask=self.mask)), nn.LSTM(3, 3)
+    nn.init_weights(stated)
+    nn.load_weights(plain, stated.lstm.values)
+    np.testing.assert_array_equal(stated.predict(X, mask=MASK), plain.predict(X[:, ::-1], mask=MASK))
+
+
+def test_a_reversal_of_an_unknown_sequence_gets_a_warning():
+    nn.init_weights(model := Calling(lambda self, x: self.chain(np.tanh(x)[:, ::-1])))
+    model.predict(X, mask=np.ones((4, 5), bool))
+    with warnings.catch_warnings(record=True) as found:
+        warnings.simplefilter("always")
+        model.predict(X, mask=MASK)
+    assert "has reversed a sequence" in str(found[0].message)
+
+
+class Padded:
+    name, count, test_count = "padded", 4, 4
+
+    def batch(self, indices):
+        return X[indices], X[indices], MASK[indices]
+
+    test_batch = batch
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [(1, {"recompute": True}), (2, {"shard": "parameters"}), (2, {"mesh": "pipeline=2"})],
+    ids=["recompute", "shards", "pipeline"],
+)
+def test_any_training_knows_the_same_directions(ranks, options):
+    def train(world, **options):
+        model = nn.Sequential(nn.Linear(3, 3), Twice(), nn.Linear(3, 3))
+        with Trainer(world, model, models.NUMBERS, Padded(), lr=0.5, global_batch=4, epochs=3, **options) as trainer:
+            return [trainer.step().loss for _ in range(3)]
+
+    assert error(nn.Sequential(nn.Linear(3, 3), Twice())) < 1e-6
+    found = virtual.run(lambda world: train(world, **options), ranks).results[0]
+    np.testing.assert_allclose(found, virtual.run(train, 1).results[0], rtol=1e-5)
