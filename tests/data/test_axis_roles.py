@@ -148,11 +148,11 @@ def test_samples_and_parts_are_no_tiles(tmp_path, options):
 
 @thorough
 def test_the_line_of_the_changelog_gives_oblong_maps_the_shape_and_scale_of_series(tmp_path):
-    path = saved(tmp_path / "a.nc", fields := waves())
+    path = saved(tmp_path / "a.nc", waves())
     assert load(path, inputs="u", target="v").shape == (4, 6, 1)
     series = load(path, inputs="u", target="v", kinds=("series",))
     assert series.shape == (4, 6)
-    np.testing.assert_allclose(series.schema.mean, fields.u[: series.count].mean(("time", "lat")), atol=1e-5)
+    np.testing.assert_allclose(series.batch(np.arange(series.count))[0].mean(axis=(0, 1)), np.zeros(6), atol=1e-5)
 
 
 def test_a_first_axis_that_is_labelled_as_space_is_not_the_time(tmp_path):
