@@ -9,6 +9,7 @@ import pytest
 from deadlines import LIMIT
 from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 from stored_sweeps import trial_results, trial_states
+from suites import FULL
 
 from mpitrain import virtual
 from mpitrain.collectives import ring
@@ -55,9 +56,11 @@ ONE_OF_EACH_FORMAT = [
     "931fe60/runs/table",
     "format12/runs/mesh_sharded",
     "db81d23/runs/hybrid",
+    "format14/runs/fit_marks",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
+KILLED = [run for run, entry in RUNS.items() if entry["killed_after"]]
 
 
 def is_slow(run):
@@ -142,16 +145,22 @@ def assert_resumed_whole(stored, run, out):
     assert final_metrics(run) == up_to_rounding(expected["final"])
 
 
-@pytest.mark.parametrize("stored", [run for run in ONE_OF_EACH_FORMAT if run not in OF_PROGRAMS])
+@pytest.mark.filterwarnings("ignore:.*mask=")  # gaps.py leaves its masks to the layers
+@pytest.mark.thorough(except_for=[run for run in ONE_OF_EACH_FORMAT if run not in OF_PROGRAMS])
+@pytest.mark.parametrize("stored", KILLED)
 def test_a_run_resumes_to_the_same_end_on_virtual_ranks(here, stored, expected, tmp_path):
-    code, out, err = here("--resume", "runs/stored", "--virtual", expected["ranks"])
+    made_by, ranks = expected["made_by"], expected["ranks"]
+    if made_by.endswith(".py"):
+        code, out, err = here("exec", "--virtual", ranks, made_by, "runs/stored")
+    else:
+        code, out, err = here("--resume", "runs/stored", "--virtual", ranks)
+        out = out.partition("\n")[2]  # the first line describes the virtual ranks
     assert code == 0, err
-    out = out.partition("\n")[2]  # the first line describes the virtual ranks
     assert_resumed_whole(stored, tmp_path / "runs/stored", out)
 
 
 @pytest.mark.thorough(except_for=OF_PROGRAMS)
-@pytest.mark.parametrize("stored", cases("killed_after"))
+@pytest.mark.parametrize("stored", KILLED if FULL else ONE_OF_EACH_FORMAT)
 def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
     made_by = expected["made_by"]
     command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")

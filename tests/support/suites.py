@@ -3,12 +3,15 @@
 `@pytest.mark.thorough(except_for=["fp32"])` moves a test into that suite, except for the cases with "fp32" in their id.
 """
 
+import os
 import re
 import zlib
 from collections import defaultdict
 from pathlib import Path
 
 PLAIN = "plain"
+FULL = os.environ.get("FULL") == "1"
+"""Whether to run the cases that only repeat others in another size, with another seed or on other ranks."""
 SETUP = Path(__file__).parents[2] / "setup.cfg"
 SUITES = tuple(re.findall(r"^ *(\w+): \(suite\) ", SETUP.read_text(encoding="utf-8"), re.MULTILINE))
 
