@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from coverage_by_folder import table
-from suites import PLAIN, SUITES
 
 HERE = Path(__file__).parent
 MOVED = """
@@ -62,32 +61,6 @@ def test_the_shares_have_every_case_once(collect):
     shares = [re.findall(r"test_it\[(\d+)", collect(text, "plain", f"--share={k}/3")[1]) for k in (1, 2, 3)]
     assert all(shares) and sorted(int(case) for cases in shares for case in cases) == list(range(31))
     assert "invalid share value: '4/3'" in collect(text, "plain", "--share=4/3")[1]
-
-
-@pytest.fixture
-def run_parts(tmp_path):
-    """Runs .ci/all with a make that only prints its arguments, and fails for test-asan."""
-    (tmp_path / "make").write_text('#!/bin/sh\necho "made $*"\n[ "$1" != test-asan ]')
-    (tmp_path / "make").chmod(0o755)
-    variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    return lambda *part: subprocess.run([HERE.parent / ".ci/all", *part], env=variables, text=True, capture_output=True)
-
-
-def test_the_eight_parts_have_every_suite_once_and_go_on_after_a_failure(run_parts):
-    whole, *parts = [run_parts(), *map(run_parts, "12345678")]
-    made = re.findall("^made (.*)", whole.stdout, re.MULTILINE)
-    assert made == [line for part in parts for line in re.findall("^made (.*)", part.stdout, re.MULTILINE)]
-    for suite in (PLAIN, *SUITES):
-        shares = sorted(line.partition(" SHARE=")[2] or "1/1" for line in made if line.split()[0] == f"test-{suite}")
-        assert shares and shares == [f"{k + 1}/{len(shares)}" for k in range(len(shares))], suite
-    assert whole.returncode == sum(part.returncode for part in parts) == 1
-    assert " s  make test-asan  FAILED" in whole.stdout
-
-
-@pytest.mark.parametrize("part", ["0", "9", "12", "one"])
-def test_a_part_that_does_not_exist_is_refused(run_parts, part):
-    done = run_parts(part)
-    assert (done.returncode, done.stdout) == (2, "") and f"PART={part}: expected a number from 1 to 8" in done.stderr
 
 
 def test_coverage_is_summed_by_folder():

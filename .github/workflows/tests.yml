@@ -1,4 +1,4 @@
-# The gate for every change, and the eight parts of `make test-all` once a week.
+# The gate for every change, and all of `make test-all FULL=1` once a week, in parts of about equal time.
 name: tests
 
 on:
@@ -11,6 +11,10 @@ on:
 
 permissions:
   contents: read
+
+# PyTorch's build for CPUs is some gigabytes smaller, and pip prefers it to the same version without "+cpu".
+env:
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 
 concurrency:
   group: ${{ github.event_name }}-${{ github.ref }}
@@ -52,4 +56,4 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make test-all PART=${{ matrix.part }}
+      - run: make test-all FULL=1 PART=${{ matrix.part }}/${{ strategy.job-total }}

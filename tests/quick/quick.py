@@ -84,7 +84,7 @@ def main(root, since=None):
     if alone := [test for test in chosen if not on_ranks(test)]:
         code = run(root, "test-plain", "ONLY=not rebuilds", f"ARGS=--suite=kernels {options} {shlex.join(alone)}")
     if launched := [test for test in chosen if on_ranks(test)]:
-        code = code or run(root, "test-mpi-3", f"MPI_TESTS={shlex.join(launched)}", f"ARGS={options}")
+        code = code or run(root, "test-mpi", "RANKS=3", f"MPI_TESTS={shlex.join(launched)}", f"ARGS={options}")
     print(f"quick: changed files: {len(changed)}; test files taken: {len(chosen)}")
     for why, tests in (("for lack of time", omitted), ("in slower suites", elsewhere)):
         if tests:
