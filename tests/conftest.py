@@ -9,7 +9,7 @@ import sys
 import tempfile
 
 import pytest
-from suites import PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of
+from suites import FULL, PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of, thinned_out
 
 from mpitrain.errors import UsageError
 from mpitrain.garbage import collector_paused
@@ -55,11 +55,17 @@ def pytest_collection_modifyitems(config, items):
     if chosen := config.getoption("--suite"):
         if not any("::" in argument for argument in config.args) and (faults := list(misplaced(items))):
             raise pytest.UsageError("\n".join(faults))
-        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in chosen])
-        items[:] = [item for item in items if suite_of(item) in chosen]
+        deselect(config, items, [item for item in items if suite_of(item) not in chosen])
+        deselect(config, items, [] if FULL else thinned_out(items))
     if wanted := config.getoption("--share"):
-        config.hook.pytest_deselected(items=[item for item in items if not is_in_share(item, *wanted)])
-        items[:] = [item for item in items if is_in_share(item, *wanted)]
+        deselect(config, items, [item for item in items if not is_in_share(item, *wanted)])
+
+
+def deselect(config, items, omitted):
+    """Remove the `omitted` cases from the collected `items`."""
+    config.hook.pytest_deselected(items=omitted)
+    omitted = set(omitted)
+    items[:] = [item for item in items if item not in omitted]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -28,10 +28,10 @@ def collect(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = thorough\n")
     variables = os.environ | {"PYTHONPATH": str(HERE / "support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
-    def run(text, suite, *options):
+    def run(text, suite, *options, full=""):
         (tmp_path / "test_a.py").write_text(text)
         command = sys.executable, "-m", "pytest", "--collect-only", "--quiet", f"--suite={suite}", *options
-        done = subprocess.run(command, cwd=tmp_path, env=variables, text=True, capture_output=True)
+        done = subprocess.run(command, cwd=tmp_path, env=variables | {"FULL": full}, text=True, capture_output=True)
         return done.returncode, done.stdout + done.stderr
 
     return run
@@ -61,6 +61,20 @@ def test_the_shares_have_every_case_once(collect):
     shares = [re.findall(r"test_it\[(\d+)", collect(text, "plain", f"--share={k}/3")[1]) for k in (1, 2, 3)]
     assert all(shares) and sorted(int(case) for cases in shares for case in cases) == list(range(31))
     assert "invalid share value: '4/3'" in collect(text, "plain", "--share=4/3")[1]
+
+
+@pytest.mark.thorough
+def test_a_thinned_grid_keeps_each_value_of_each_argument_and_is_whole_with_full(collect):
+    text = """
+import pytest
+@pytest.mark.thorough(one_in=3)
+@pytest.mark.parametrize("letter", [["a"], ["b"], ["c"]], ids="abc")
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5])
+def test_it(ranks, letter): pass
+"""
+    thinned, whole = (re.findall(r"test_it\[(.)-(.)", collect(text, "thorough", full=full)[1]) for full in ("", "1"))
+    assert (len(thinned), len(whole)) == (4, 12)
+    assert [set(values) for values in zip(*thinned, strict=True)] == [set("1235"), set("abc")]
 
 
 def test_coverage_is_summed_by_folder():

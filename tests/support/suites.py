@@ -1,12 +1,14 @@
 """Which suite a test belongs to. setup.cfg names the suites; a test without such a marker is plain.
 
 `@pytest.mark.thorough(except_for=["fp32"])` moves a test into that suite, except for the cases with "fp32" in their id.
+`@pytest.mark.thorough(one_in=3)` runs a third of its slow cases, unless FULL=1. Any suite's marker takes both.
 """
 
+import math
 import os
 import re
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 
 PLAIN = "plain"
@@ -20,6 +22,32 @@ def suite_of(item):
     """Return the suite of a collected test: the one whose marker is closest to the test, and does not except it."""
     marks = (mark for mark in item.iter_markers() if mark.name in SUITES)
     return next((mark.name for mark in marks if not any(part in _case_id(item) for part in _exceptions(mark))), PLAIN)
+
+
+def thinned_out(items):
+    """Return the cases that run only with FULL=1. Those of the gate and the plain ones always run."""
+    tests = defaultdict(list)
+    for item in items:
+        one_in = next((mark.kwargs["one_in"] for mark in item.iter_markers() if "one_in" in mark.kwargs), 1)
+        if one_in > 1 and suite_of(item) != PLAIN and not item.get_closest_marker("gate"):
+            tests[item.nodeid.partition("[")[0], one_in].append(item)
+    return [item for (_, one_in), cases in tests.items() for item in _least_new(cases, math.ceil(len(cases) / one_in))]
+
+
+def _least_new(cases, kept):
+    """Return the cases that are left if so many are `kept`: in turn the one whose arguments were used least so far."""
+    left, uses = sorted(cases, key=lambda item: zlib.crc32(item.nodeid.encode())), Counter()
+    for _ in range(kept):
+        chosen = min(left, key=lambda item: sum(uses[argument] for argument in _arguments(item)))
+        uses.update(_arguments(chosen))
+        left.remove(chosen)
+    return left
+
+
+def _arguments(item):
+    """Return the name and the value of each argument of a case; for a value that is no number or text, its address."""
+    arguments = item.callspec.params.items()
+    return [(name, value if isinstance(value, int | float | str) else id(value)) for name, value in arguments]
 
 
 def share(text):
