@@ -61,8 +61,9 @@ def file_hashes(root):
 
 
 def hash_of(step, root, hashes, is_full):
-    """Return a hash of the step's command, of Python's version, and of all files but the tests of other steps."""
-    digest = hashlib.sha256(repr((step.command, is_full, sys.version)).encode())
+    """Return a hash of the step's command, Python's version, our variables, and all files but other steps' tests."""
+    variables = sorted(pair for pair in os.environ.items() if pair[0].startswith("MPITRAIN_"))
+    digest = hashlib.sha256(repr((step.command, is_full, sys.version, variables)).encode())
     for path, content in hashes.items():
         if _depends_on(step, root, path):
             digest.update(os.fsencode(path) + b"\0" + content)

@@ -97,6 +97,12 @@ def test_a_thinned_pass_does_not_count_as_a_full_one(run, monkeypatch):
     assert run() == (0, ["a", "b N=2", "c", "d"])
 
 
+def test_a_pass_with_other_kernels_does_not_count(run, monkeypatch):
+    run()
+    monkeypatch.setenv("MPITRAIN_KERNELS", "another")
+    assert run() == (0, ["a", "b N=2", "c"])
+
+
 def test_a_damaged_record_is_forgotten(run):
     run()
     Path(RECORD).write_text("{")
