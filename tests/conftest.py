@@ -9,6 +9,7 @@ import sys
 import tempfile
 
 import pytest
+from deadlines import LIMIT
 from suites import FULL, PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of, thinned_out
 
 from mpitrain.errors import UsageError
@@ -130,12 +131,13 @@ def launch(tmp_path):
     room = tempfile.mkdtemp(prefix="mpi-")
     started = []
     yield start
+    grace = 5  # seconds from SIGTERM to SIGKILL; no test fails by it
     for process in started:  # a test that failed may have left it running
         for end in (process.terminate, process.kill):
             if process.poll() is None:
                 end()
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(5)
+                    process.wait(grace)
         process.stdout.close()
         process.stderr.close()
     shutil.rmtree(room, ignore_errors=True)
@@ -147,7 +149,7 @@ def mpitrain(launch):
 
     def run(*arguments, ranks=0, **environment):
         process = launch(ranks, "-m", "mpitrain", *map(str, arguments), **environment)
-        out, err = process.communicate(timeout=60)
+        out, err = process.communicate(timeout=LIMIT)
         return process.returncode, out, err
 
     return run

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain import allowance, virtual
 from mpitrain.engines.cores import cores_of_rank
@@ -245,7 +246,7 @@ def test_with_the_dev_shm_of_a_container(tmp_path, words, code, told):
     if subprocess.run([*private, mount], capture_output=True).returncode:
         pytest.skip("needs namespaces")
     done = subprocess.run(
-        [*private, f'{mount} && exec "$0" -m mpitrain {words}', sys.executable], cwd=tmp_path, text=True, timeout=120,
+        [*private, f'{mount} && exec "$0" -m mpitrain {words}', sys.executable], cwd=tmp_path, text=True, timeout=LIMIT,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         env=os.environ,  # without the variables that the start of MPI in an earlier test has set
     )  # fmt: skip

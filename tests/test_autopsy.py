@@ -5,7 +5,7 @@ import re
 import signal
 
 import pytest
-from watching import wait_until
+from deadlines import LIMIT, wait_until
 
 from mpitrain.cli import main
 from mpitrain.engines.watch.autopsy import read
@@ -36,7 +36,7 @@ for step in range(30):
 """
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_STALL_WARN="1", MPITRAIN_STALL_ABORT="3", MPITRAIN_CHECK="0")
-    told = "".join(process.communicate(timeout=60))
+    told = "".join(process.communicate(timeout=LIMIT))
     assert process.returncode != 0
     assert re.search(
         rf"collective \d+ was the first that ranks called from different lines: ranks 0, 2 at program.py:{FIRST + 3}, "
@@ -57,7 +57,7 @@ def test_what_killed_ranks_have_called_last(launch, tmp_path, capfd):
     """Rank 1 first, then, since the launcher ends the job, all others."""
     program = "for step in range(40):\n    world.allreduce(gradient)\nif odd:\n    time.sleep(0.5)\n    os.abort()\n"
     (tmp_path / "program.py").write_text(f"{HEAD}{program}world.barrier()\n")
-    launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), MPITRAIN_CHECK="0").communicate(timeout=60)
+    launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), MPITRAIN_CHECK="0").communicate(timeout=LIMIT)
     code, told = autopsy(capfd, tmp_path / "calls")
     assert code == 0
     assert re.fullmatch(
@@ -71,7 +71,7 @@ def test_what_killed_ranks_have_called_last(launch, tmp_path, capfd):
 @pytest.mark.parametrize(("a_node", "files"), [(1, 5), (2, 3), (5, 1)])
 def test_a_node_has_one_file(launch, tmp_path, a_node, files):
     (tmp_path / "program.py").write_text(f"{HEAD}for _ in range(3):\n    world.allreduce(gradient)\n")
-    launch(5, "program.py", MPITRAIN_RECORD="calls", MPITRAIN_RANKS_PER_NODE=str(a_node)).communicate(timeout=60)
+    launch(5, "program.py", MPITRAIN_RECORD="calls", MPITRAIN_RANKS_PER_NODE=str(a_node)).communicate(timeout=LIMIT)
     assert len([*(tmp_path / "calls").iterdir()]) == files
     numbers = {rank: [one.number for one in flight.records] for rank, flight in read(tmp_path / "calls").items()}
     assert numbers == {rank: [1, 2, 3] for rank in range(5)}
@@ -81,26 +81,26 @@ def test_a_run_that_hangs_is_looked_at_while_it_does(launch, tmp_path, capfd):
     """Its records are in its folder, and go when it ends well."""
     options = ("-m", "mpitrain", "--global-batch", "3", "--hidden", "8", "--progress", "none", "--steps", "99999")
     process = launch(3, *options)
-    assert wait_until(lambda: any(path.stat().st_size > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")), 30)
+    assert wait_until(lambda: any(path.stat().st_size > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")))
     (run,) = tmp_path.glob("runs/*")
     assert len([*(run / "calls").iterdir()]) == 1 and list(read(run / "calls")) == [0, 1, 2]
     code, told = autopsy(capfd, run)
     assert code == 0 and told.count("the process is running") >= 1 and "mpitrain/" in told
     process.send_signal(signal.SIGTERM)
-    process.communicate(timeout=30)
-    launch(3, *options[:-1], "5").communicate(timeout=60)
+    process.communicate(timeout=LIMIT)
+    launch(3, *options[:-1], "5").communicate(timeout=LIMIT)
     finished = max(tmp_path.glob("runs/*"))
     assert (finished / "summary.json").exists() and not (finished / "calls").exists()
 
 
 @pytest.mark.parametrize(
-    "absent", ["time.sleep(60)", "os.kill(os.getpid(), signal.SIGSTOP)"], ids=["asleep", "stopped"]
+    "absent", ["time.sleep(3600)", "os.kill(os.getpid(), signal.SIGSTOP)"], ids=["asleep", "stopped"]
 )
 def test_why_the_job_ended_is_said_again(launch, tmp_path, capfd, absent):
     """A rank that was stopped goes on while its launcher ends it."""
     (tmp_path / "program.py").write_text(f"{HEAD}if odd:\n    {absent}\nworld.barrier()\n")
     limits = {"MPITRAIN_STALL_WARN": "1", "MPITRAIN_STALL_ABORT": "2", "MPITRAIN_CHECK": "0"}
-    launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), **limits).communicate(timeout=60)
+    launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), **limits).communicate(timeout=LIMIT)
     code, told = autopsy(capfd, tmp_path / "calls")
     assert code == 0 and told.startswith("the last report was:\nmpitrain: rank 0 of 3 has waited for")
     report, _, recorded = told.partition("as recorded:")
@@ -136,9 +136,9 @@ work.wait()
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), MPITRAIN_STALL_WARN="1")
     waiting = re.compile(rb"\n\d stalled .*4,000 bytes")  # not in `init`, which may take long on a busy machine
-    assert wait_until(lambda: any(waiting.search(path.read_bytes()) for path in tmp_path.glob("calls/*")), 30)
+    assert wait_until(lambda: any(waiting.search(path.read_bytes()) for path in tmp_path.glob("calls/*")))
     os.kill(read(tmp_path / "calls")[1].pid, signal.SIGKILL)
-    process.communicate(timeout=60)
+    process.communicate(timeout=LIMIT)
     code, told = autopsy(capfd, tmp_path / "calls")
     assert code == 0 and "; rank 1 has not arrived\n" in told.partition("as recorded:")[0], told
 

@@ -11,6 +11,7 @@ import termios
 import time
 
 import pytest
+from deadlines import LIMIT
 from failing_hosts import SETTINGS, SSH, has_namespaces
 
 pytestmark = pytest.mark.jobs
@@ -46,7 +47,7 @@ class Terminal:
         self.seen, self._read = "", 0
 
     def expect(self, pattern):
-        deadline = time.monotonic() + 90
+        deadline = time.monotonic() + LIMIT
         while not (found := re.compile(pattern).search(self.seen, self._read)):
             assert select.select([self.fd], [], [], max(0, deadline - time.monotonic()))[0], self.seen
             try:
@@ -61,7 +62,7 @@ class Terminal:
 
     def close(self):
         self.process.terminate()
-        self.process.wait(30)
+        self.process.wait(LIMIT)
         os.close(self.fd)
 
 
@@ -84,7 +85,7 @@ def test_ranks_take_turns_in_a_terminal_and_nothing_stalls(terminal, tmp_path, w
         seen.add(screen.expect(rf"(4100{rank})\s+\(Pdb rank {rank}\)")[1])
         screen.type("c")
     screen.expect(r"(?s)ended.*ended.*ended")
-    assert screen.process.wait(30) == 0 and seen == {"41001", "41002"} and "mpitrain:" not in screen.seen
+    assert screen.process.wait(LIMIT) == 0 and seen == {"41001", "41002"} and "mpitrain:" not in screen.seen
 
 
 @pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")
@@ -101,7 +102,7 @@ def test_a_rank_on_another_host_gets_the_terminal(terminal, tmp_path, monkeypatc
     screen.expect(r"\(41001, 'h3'\)")
     screen.type("c")
     screen.expect(r"(?s)ended.*ended")
-    assert screen.process.wait(30) == 0
+    assert screen.process.wait(LIMIT) == 0
 
 
 def test_a_step_over_a_collective_lets_the_next_rank_have_its_turn(terminal, tmp_path):
@@ -114,24 +115,24 @@ def test_a_step_over_a_collective_lets_the_next_rank_have_its_turn(terminal, tmp
     screen.expect(rf"\(Pdb rank {first}\)")
     screen.type("q")
     screen.expect(f"rank {first} of 3 has quit the debugger")
-    assert screen.process.wait(30) == 1 and "Traceback" not in screen.seen
+    assert screen.process.wait(LIMIT) == 1 and "Traceback" not in screen.seen
 
 
 @pytest.mark.parametrize("way", ["mpirun", "run", "virtual"])
 def test_commands_may_come_from_a_pipe_and_without_input_one_line_is_printed(launch, tmp_path, way):
     (tmp_path / "job.py").write_text(STOPS)
     job = launch(*WAYS[way], "2", "1", stdin=subprocess.PIPE)
-    out, err = job.communicate("p value\nc\n", timeout=60)
+    out, err = job.communicate("p value\nc\n", timeout=LIMIT)
     assert job.returncode == 0 and "41002" in out and out.count("ended") == 3, err
     job = launch(*WAYS[way], "012", "5")
-    out, err = job.communicate(timeout=60)
+    out, err = job.communicate(timeout=LIMIT)
     assert (job.returncode, out) == (0, "ended\n" * 3)
     assert re.fullmatch(r"mpitrain: rank \d: the breakpoint at job.py:7 is skipped, since the job has no input\n", err)
 
 
 def test_commands_that_the_program_has_read_ahead_reach_the_debugger(launch, tmp_path):
     (tmp_path / "job.py").write_text("import mpitrain\nmpitrain.init()\nname = input()\nbreakpoint()\nprint('ended')")
-    out, _ = launch(0, "job.py", stdin=subprocess.PIPE).communicate("bob\np name * 2\nc\n", timeout=60)
+    out, _ = launch(0, "job.py", stdin=subprocess.PIPE).communicate("bob\np name * 2\nc\n", timeout=LIMIT)
     assert "'bobbob'" in out and "ended" in out
 
 
@@ -139,7 +140,7 @@ def test_a_forked_worker_says_that_it_skips_its_breakpoint(launch, tmp_path):
     worker = "multiprocessing.get_context('fork').Process(target=lambda: breakpoint())"
     program = f"import mpitrain, multiprocessing\nmpitrain.init()\n(worker := {worker}).start()\nworker.join()"
     (tmp_path / "job.py").write_text(program)
-    assert "job.py:3 is skipped in a worker process" in launch(0, "job.py").communicate(timeout=60)[1]
+    assert "job.py:3 is skipped in a worker process" in launch(0, "job.py").communicate(timeout=LIMIT)[1]
 
 
 def test_a_bare_mpirun_in_a_terminal_warns_of_the_end_of_input(tmp_path):
@@ -155,7 +156,7 @@ def test_a_bare_mpirun_in_a_terminal_warns_of_the_end_of_input(tmp_path):
     try:
         screen.expect(r"(?s)After Ctrl-D, mpirun passes on no input.*\(Pdb rank 1\)")
         screen.type("c")
-        assert screen.process.wait(60) == 0
+        assert screen.process.wait(LIMIT) == 0
     finally:
         screen.close()
 
@@ -183,7 +184,7 @@ mpitrain.fit(mpitrain.Trainer(world, Net(), models.CLASSES, samples, lr=0.1, glo
 def test_an_error_of_all_ranks_is_printed_once_and_without_our_frames(launch, tmp_path, ranks):
     (tmp_path / "job.py").write_text(FAILS)
     job = launch(ranks, "job.py", "bug")
-    err = job.communicate(timeout=60)[1]
+    err = job.communicate(timeout=LIMIT)[1]
     assert job.returncode == 1 and err.count("KeyError") == 1 and " frames in mpitrain]" in err
     assert re.findall(r'File ".*/(.*)", line (\d+)', err) == [("job.py", "16"), ("job.py", "11")]
 
@@ -191,6 +192,6 @@ def test_an_error_of_all_ranks_is_printed_once_and_without_our_frames(launch, tm
 def test_a_refusal_takes_three_lines_without_a_launcher(launch, tmp_path):
     (tmp_path / "job.py").write_text(FAILS)
     job = launch(0, "job.py", "refused")
-    first, *others = job.communicate(timeout=60)[1].splitlines()
+    first, *others = job.communicate(timeout=LIMIT)[1].splitlines()
     assert job.returncode == 2 and re.match(r"mpitrain: .*job.py:11: np.asarray\(x\)", first)
     assert [re.match(r"  at .*job.py:(\d+): ", line)[1] for line in others] == ["11", "16"]

@@ -7,6 +7,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain import __version__
 
@@ -37,6 +38,6 @@ def test_it_installs_and_trains_with_compiled_kernels(source, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "env"], check=True)
     subprocess.run([tmp_path / "env/bin/pip", "install", "--quiet", f"mpitrain[openmpi] @ {url}"], check=True)
     command = [tmp_path / "env/bin/mpitrain", "run", "-n", "2", "--steps", "3"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
     assert (done.returncode, done.stderr) == (0, "")
     assert re.search(r"kernels +│ (avx|portable)", done.stdout), done.stdout

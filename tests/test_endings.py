@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from deadlines import LIMIT, wait_until
 from safetensors.numpy import load_file
-from watching import alive, shared_files, wait_until
+from watching import alive, shared_files
 
 from mpitrain.launch.launcher import survey
 
@@ -47,14 +48,14 @@ main(sys.argv[1:])
 def test_a_rank_that_raises_ends_the_whole_job(launch, tmp_path):
     (tmp_path / "fails.py").write_text(FAILS_IN_THE_MIDDLE)
     process = launch(3, "fails.py", *QUICK)
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     told = out + err
     assert told.count("mpitrain: rank 1 of 3 failed:") == 1
     assert told.count("RuntimeError: out of paper") == 1
     pids = next(line for line in told.splitlines() if line.startswith("pids")).split()[1:]
     assert len(pids) == 3
-    assert wait_until(lambda: not any(map(alive, pids)), 10)
+    assert wait_until(lambda: not any(map(alive, pids)))
 
 
 ON_A_COMMUNICATOR = """
@@ -70,7 +71,7 @@ comm.Allreduce(MPI.IN_PLACE, np.ones(1000))
 def test_a_rank_that_raises_ends_a_job_on_our_communicator(launch, tmp_path):
     (tmp_path / "fails.py").write_text(ON_A_COMMUNICATOR)
     process = launch(2, "fails.py")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     assert (out + err).count("mpitrain: rank 1 of 2 failed:") == 1
 
@@ -91,7 +92,7 @@ def test_what_all_ranks_raise_is_told_by_the_first(launch, tmp_path):
     """The launcher's SIGTERM reaches the others while they let it speak."""
     (tmp_path / "fails.py").write_text(ALL_FAIL)
     process = launch(3, "fails.py")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 2
     assert (out + err).count("mpitrain: rank 0 of 3: no more paper\n") == (out + err).count("no more paper") == 1
     assert "Traceback" not in out + err
@@ -105,9 +106,9 @@ def test_a_signal_leaves_whole_files_with_the_metrics_so_far(launch, tmp_path, r
     def steps():
         return [line for path in tmp_path.glob("runs/*/metrics.jsonl") for line in path.read_text().splitlines()]
 
-    assert wait_until(lambda: any(tmp_path.glob("runs/*/checkpoints/*/manifest.json")), 30)
+    assert wait_until(lambda: any(tmp_path.glob("runs/*/checkpoints/*/manifest.json")))
     process.send_signal(ending)
-    process.communicate(timeout=20)
+    process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     records = [json.loads(line) for line in steps()]
     numbers = [record["step"] for record in records if record["kind"] == "step"]
@@ -125,8 +126,8 @@ class Job(NamedTuple):
     files: set[str]
 
     def leaves_nothing(self):
-        gone = wait_until(lambda: not any(map(alive, self.pids)), 10)
-        return gone and wait_until(lambda: not any(Path(file).exists() for file in self.files), 10)
+        gone = wait_until(lambda: not any(map(alive, self.pids)))
+        return gone and wait_until(lambda: not any(Path(file).exists() for file in self.files))
 
 
 SCRIPT = """
@@ -151,7 +152,7 @@ def job(launch, tmp_path):
         (tmp_path / "script.py").write_text(SCRIPT + lines)
         process = launch(3, *words, "script.py")
         notes = [tmp_path / f"{rank}.pid" for rank in range(3)]
-        assert wait_until(lambda: all(note.exists() for note in notes), 30)
+        assert wait_until(lambda: all(note.exists() for note in notes))
         pids = [int(note.read_text()) for note in notes]
         return Job(process, pids, set().union(*map(shared_files, pids)))
 
@@ -169,7 +170,7 @@ def test_a_signal_to_the_launcher_leaves_nothing_of_a_users_script(job, lines, e
     assert running.files
     time.sleep(0.3)  # into the loop
     running.launcher.send_signal(ending)
-    running.launcher.communicate(timeout=20)
+    running.launcher.communicate(timeout=LIMIT)
     assert running.launcher.returncode not in (0, None)
     assert running.leaves_nothing()
 
@@ -178,7 +179,7 @@ def test_a_signal_to_the_launcher_leaves_nothing_of_a_users_script(job, lines, e
 def test_a_rank_that_is_killed_leaves_nothing(job):
     running = job(LOOPING)
     os.kill(running.pids[1], signal.SIGKILL)
-    running.launcher.communicate(timeout=20)
+    running.launcher.communicate(timeout=LIMIT)
     assert running.launcher.returncode not in (0, None)
     assert running.leaves_nothing()
 
@@ -189,7 +190,7 @@ AS_A_CHILD = ("-c", "import os, sys; os.spawnv(os.P_WAIT, sys.executable, [sys.e
 @pytest.mark.parametrize(
     ("lines", "words"),
     [
-        ("ctypes.CDLL(None).sleep(100)", ()),
+        ("ctypes.CDLL(None).sleep(3600)", ()),
         ("while True: pass", ()),
         (DEADLOCKED, AS_A_CHILD),
     ],
@@ -209,7 +210,7 @@ mpitrain.init("mpi").close()
 print(*re.findall(r"/dev/shm/\\S+", open("/proc/self/maps").read()))
 """
     (tmp_path / "script.py").write_text(lines)
-    out, err = launch(0, "script.py").communicate(timeout=30)
+    out, err = launch(0, "script.py").communicate(timeout=LIMIT)
     assert err == ""
     assert not any(Path(file).exists() for file in out.split())
 
@@ -224,7 +225,7 @@ if world.rank == 1:
 """
     (tmp_path / "script.py").write_text(SCRIPT + raising + waiting)
     process = launch(3, "script.py")
-    out, err = process.communicate(timeout=30)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     told = out + err
     assert told.count("mpitrain: rank 1 of 3, thread Thread-") == 1
@@ -235,7 +236,7 @@ def test_a_thread_that_ends_itself_ends_nothing(launch, tmp_path):
     ending = "threading.Thread(target=lambda: (_ for _ in ()).throw(SystemExit)).start()\nworld.close()\n"
     (tmp_path / "script.py").write_text(SCRIPT + ending)
     process = launch(3, "script.py")
-    assert process.communicate(timeout=30) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 0
 
 
@@ -248,10 +249,13 @@ world.close()
     before = "import signal\nheard = []\nsignal.signal(signal.SIGINT, lambda *_: heard.append(1))\n"
     (tmp_path / "script.py").write_text(before + SCRIPT + own)
     process = launch(3, "script.py")
-    assert process.communicate(timeout=30) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 0
     assert [(tmp_path / f"{rank}.heard").read_text() for rank in range(3)] == ["[1]"] * 3
 
+
+NO_STALLS = {"MPITRAIN_STALL_WARN": "3600"}
+"""A wait for a rank that has ended is found by itself, and not only when it has become a stall."""
 
 OPENMPI = survey(os.environ).launcher is None or survey(os.environ).launcher.family == "openmpi"
 
@@ -273,8 +277,8 @@ OPENMPI = survey(os.environ).launcher is None or survey(os.environ).launcher.fam
 )
 def test_to_wait_for_a_rank_that_has_ended_ends_the_job(launch, tmp_path, ends, waits, call, code, check):
     (tmp_path / "script.py").write_text(f"{SCRIPT}if world.rank == 1:\n    {ends}\nelse:\n    world.{waits}\n")
-    process = launch(3, "script.py", MPITRAIN_CHECK=check)
-    out, err = process.communicate(timeout=20)
+    process = launch(3, "script.py", MPITRAIN_CHECK=check, **NO_STALLS)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == (code if OPENMPI else 1)
     assert (
         "mpitrain: the job ends: rank 1 of 3 has ended, and ranks 0, 2 wait for it\n"
@@ -287,15 +291,15 @@ def test_the_exit_code_is_1_if_mpi4py_came_first(launch, tmp_path):
     """MPI_Finalize, which it calls then, would wait for the others."""
     lines = "world.rank == 1 and sys.exit(3)\nworld.barrier()\n"
     (tmp_path / "script.py").write_text(f"from mpi4py import MPI\n{SCRIPT}{lines}")
-    process = launch(3, "script.py", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=20)
+    process = launch(3, "script.py", MPITRAIN_CHECK="0", **NO_STALLS)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 1
     assert "rank 1 of 3 has ended, and ranks 0, 2 wait for it\n" in out + err
 
 
 def test_a_rank_that_leaves_without_a_word_ends_the_job(job):
     running = job("if world.rank == 1:\n    time.sleep(1)\n    os._exit(0)\nworld.barrier()\n")
-    running.launcher.communicate(timeout=20)
+    running.launcher.communicate(timeout=LIMIT)
     assert running.launcher.returncode == 1 or not OPENMPI
     assert running.leaves_nothing()
 
@@ -319,7 +323,7 @@ def test_a_rank_may_end_while_others_work_without_it(launch, tmp_path):
     goes_on = "time.sleep(1.5 * (world.rank == 1))\nworld.reduce(numbers, root=2, algorithm='linear')"
     (tmp_path / "script.py").write_text(SCRIPT + AT_WORK.format(ends=ends, goes_on=goes_on))
     process = launch(3, "script.py", MPITRAIN_CHECK="0")
-    assert process.communicate(timeout=30) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 0
 
 
@@ -350,7 +354,7 @@ def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_
     """If the ranks' thread levels differ, MPICH 5 aborts in its own broadcast through shared memory: that is off."""
     (tmp_path / "script.py").write_text(ONE_THREAD)
     process = launch(2, "script.py", ranks, MPIR_CVAR_BCAST_POSIX_INTRA_ALGORITHM="mpir")
-    assert process.communicate(timeout=30) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 0
 
 
@@ -368,15 +372,15 @@ if world.rank == 0:
 """
     (tmp_path / "script.py").write_text(SCRIPT + own)
     process = launch(2, "script.py")
-    assert process.communicate(timeout=60) == ("ready\n", "")
+    assert process.communicate(timeout=LIMIT) == ("ready\n", "")
     assert process.returncode == 0
 
 
 def test_a_rank_that_has_ended_ends_the_job_once_others_wait_for_it(launch, tmp_path):
     program = AT_WORK.format(ends="world.rank == 0 and sys.exit(3)", goes_on="print('worked')\nworld.barrier()")
     (tmp_path / "script.py").write_text(SCRIPT + program)
-    process = launch(3, "script.py", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=30)
+    process = launch(3, "script.py", MPITRAIN_CHECK="0", **NO_STALLS)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == (3 if OPENMPI else 1)
     assert out.count("worked") == 2
     assert "rank 0 of 3 has ended, and ranks 1, 2 wait for it\n" in out + err
@@ -397,7 +401,7 @@ world.barrier()
 """
     (tmp_path / "script.py").write_text(SCRIPT + torch)
     process = launch(3, "script.py")
-    out, err = process.communicate(timeout=30)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 1
     assert (out + err).count("RuntimeError: out of paper") == 1
 
@@ -414,7 +418,7 @@ with mpitrain.init() as world:
 """
     (tmp_path / "program.py").write_text(program)
     process = launch(3, "program.py")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     text = (
         "mpitrain: rank 0 of 3 makes another call than the others; expected the same calls in the same order on every "
@@ -428,7 +432,7 @@ with mpitrain.init() as world:
 def test_a_world_that_nobody_closed_is_no_fault(launch, tmp_path):
     (tmp_path / "program.py").write_text("import mpitrain\nmpitrain.init().barrier()\n")
     process = launch(3, "program.py")
-    assert process.communicate(timeout=60) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 0
 
 
@@ -463,7 +467,7 @@ print("done", flush=True)
 
 def test_what_a_rank_has_started_comes_to_its_end_without_its_program(launch, tmp_path):
     (tmp_path / "program.py").write_text(ENDS_EARLY)
-    out, err = (process := launch(3, "program.py", MPITRAIN_CHECK="0")).communicate(timeout=25)
+    out, err = (process := launch(3, "program.py", MPITRAIN_CHECK="0")).communicate(timeout=LIMIT)
     assert (process.returncode, out.count("done"), err) == (0, 3, "")
 
 
@@ -471,7 +475,7 @@ def test_what_a_rank_has_started_comes_to_its_end_without_its_program(launch, tm
 def test_a_program_ends_in_peace_with_works_under_way(launch, tmp_path, waits):
     (tmp_path / "program.py").write_text(WITH_WORKS)
     process = launch(3, "program.py", waits, MPITRAIN_PROGRESS="thread")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert (process.returncode, out.count("done")) == (0, 3), err
 
 
@@ -479,7 +483,7 @@ def test_calls_are_counted_alike_however_a_program_is_started(launch, tmp_path):
     (tmp_path / "script.py").write_text(f"{SCRIPT}world.barrier()\nworld.rank == 1 and sys.exit(3)\nworld.barrier()\n")
     told = []
     for command in (("script.py",), ("-m", "mpitrain", "exec", "script.py")):
-        out, err = launch(2, *command, MPITRAIN_CHECK="0").communicate(timeout=20)
+        out, err = launch(2, *command, MPITRAIN_CHECK="0").communicate(timeout=LIMIT)
         told.append(re.findall(r"collective \d+|after \d+ collective", out + err))
     assert told[0] == told[1] != []
 
@@ -489,7 +493,7 @@ def test_an_error_that_nobody_has_waited_for_ends_a_job_whose_world_stays_open(l
     own = "work = world.split(0).background(lambda: 1 / 0)\nwhile not work.test(): pass"
     (tmp_path / "script.py").write_text(SCRIPT + own)
     process = launch(*how, "script.py")
-    assert "ZeroDivisionError" in process.communicate(timeout=30)[1]
+    assert "ZeroDivisionError" in process.communicate(timeout=LIMIT)[1]
     assert process.returncode != 0
 
 
@@ -513,6 +517,6 @@ def test_a_difference_in_the_last_call_between_nodes_fails_the_job(launch, tmp_p
     """Two roots hear of nobody, and the world is never closed."""
     (tmp_path / "script.py").write_text(LAST_CALL)
     process = launch(2, "-m", "mpitrain", "exec", "script.py", how, MPITRAIN_RANKS_PER_NODE="1", MPITRAIN_CHECK="0")
-    errors = process.communicate(timeout=60)[1]
+    errors = process.communicate(timeout=LIMIT)[1]
     assert re.findall(r"the 2 ranks differ in (\w+)", errors)[:1] == [difference] * bool(difference)
     assert (process.returncode != 0) == bool(difference)

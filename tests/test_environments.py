@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 UNSHARE = "unshare", "--pid", "--fork", "--kill-child"
 
@@ -33,7 +34,7 @@ def test_ranks_in_pid_namespaces_of_their_own(launch, options, engine):
     program = f"import os; os.execvp('unshare', {[*UNSHARE, *options, sys.executable, '-c', SUMS]})"
     libraries = {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo", "UCX_TLS": "tcp,self"}
     job = launch(3, "-c", program, **libraries, MPIR_CVAR_CH4_CMA_ENABLE="0")
-    out, err = job.communicate(timeout=60)
+    out, err = job.communicate(timeout=LIMIT)
     assert (job.returncode, out) == (0, f"{engine}\n"), err
     assert err.count("the ranks cannot share memory, so they send messages") == (engine == "mpi")
 
@@ -45,14 +46,14 @@ def test_a_communicator_prints_nothing_without_our_settings_of_the_library(launc
     job = launch(
         2, "-c", f"import os; os.environ.pop('OMPI_MCA_osc', 0); {program}", OMPI_MCA_mca_base_param_files=os.devnull
     )
-    assert (*job.communicate(timeout=60), job.returncode) == ("", "", 0)
+    assert (*job.communicate(timeout=LIMIT), job.returncode) == ("", "", 0)
 
 
 @pytest.mark.busy
 @pytest.mark.skipif(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 20 << 30, reason="needs 20 GiB")
 def test_every_call_takes_more_than_2_gib(launch):
     job = launch(2, Path(__file__).parent / "support/any_size.py")
-    _, err = job.communicate(timeout=600)
+    _, err = job.communicate(timeout=3 * LIMIT)
     assert job.returncode == 0, err
 
 
@@ -63,5 +64,5 @@ def test_collectives_on_arm_need_no_shared_window(launch, has_extension):
     program = "import platform, sys; platform.machine = lambda: 'aarch64'"
     program += "" if has_extension else "; sys.modules['mpitrain.kernels._native'] = None"
     job = launch(3, "-c", program + SUMS, OMPI_MCA_osc="rdma", MPITRAIN_KERNELS="auto")
-    out, err = job.communicate(timeout=60)
+    out, err = job.communicate(timeout=LIMIT)
     assert (job.returncode, out) == (0, "shared\n"), err

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.errors import UsageError
 from mpitrain.launch import handshake
@@ -27,7 +28,7 @@ def listener():
 
 
 def call(listener):
-    return socket.create_connection((HERE, listener.address.port), timeout=60)
+    return socket.create_connection((HERE, listener.address.port), timeout=LIMIT)
 
 
 def test_the_key_is_not_sent_and_a_recorded_handshake_opens_nothing(listener, monkeypatch):
@@ -36,7 +37,7 @@ def test_the_key_is_not_sent_and_a_recorded_handshake_opens_nothing(listener, mo
     monkeypatch.setattr(socket.socket, "recv", lambda *given: arrived.append(found := receive(*given)) or found)
     with connect(listener.address, KEY) as line:
         line.sendall(b"hello")
-        with listener.admitted.get(timeout=60) as other_end:
+        with listener.admitted.get(timeout=LIMIT) as other_end:
             other_end.setblocking(True)
             assert other_end.recv(99) == b"hello"
     nonce, answer, proof, _, _ = arrived

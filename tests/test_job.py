@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from watching import wait_until
+from deadlines import LIMIT, wait_until
 
 from mpitrain.launch.launcher import survey
 
@@ -87,17 +87,17 @@ def test_another_mpis_launcher_is_named(launch):
     if not by_open_mpi():
         pytest.skip("MPICH's library understands MPICH's launcher")
     process = launch(0, "-m", "mpitrain", *QUICK, PMI_RANK="0", PMI_SIZE="4")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert (process.returncode, out) == (2, "")
     assert err.splitlines()[-1] == (
         "mpitrain: a launcher like MPICH's mpiexec started 4 processes, but in each of them Open MPI sees only itself "
         "(rank 0 of 1): launch with Open MPI's own mpirun, or with `mpitrain run -n 4`, which finds the right one"
     )
     communicator = "from mpi4py import MPI; import mpitrain; mpitrain.Communicator(MPI.COMM_WORLD)"
-    _, err = launch(0, "-c", communicator, PMI_RANK="0", PMI_SIZE="4").communicate(timeout=60)
+    _, err = launch(0, "-c", communicator, PMI_RANK="0", PMI_SIZE="4").communicate(timeout=LIMIT)
     assert "WrongLauncher: a launcher like MPICH's mpiexec started 4 processes, but in each" in err
     process = launch(0, "-m", "mpitrain", *QUICK, PMI_RANK="2", PMI_SIZE="4")
-    assert process.communicate(timeout=60) == ("", "")
+    assert process.communicate(timeout=LIMIT) == ("", "")
     assert process.returncode == 2
 
 
@@ -118,7 +118,7 @@ def test_a_fault_that_one_rank_sees_is_told_once_and_ends_all(launch, tmp_path):
         "main(['--config', 'run.toml', '--hidden', '8', '--progress', 'plain'])\n"
     )
     process = launch(3, "start.py")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     told = out + err
     if "KeyError" in told:
         pytest.skip("tells ranks apart by a variable of Open MPI's")
@@ -141,14 +141,14 @@ def test_commands_without_mpi_speak_once_under_a_launcher(mpitrain):
 
 def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):
     process = launch(0, "-m", "mpitrain", "--epochs", "2000", "--progress", "plain", "--hidden", "8", "--batch", "500")
-    assert wait_until(lambda: any(tmp_path.glob("runs/*/checkpoints/*/manifest.json")), 30)
+    assert wait_until(lambda: any(tmp_path.glob("runs/*/checkpoints/*/manifest.json")))
     (run,) = runs_of(tmp_path)
     code, out, err = mpitrain("--resume", run)
     assert (code, out) == (2, "")
     remedy = f"wait until it ends, or stop it first; if its node has failed, remove {run}/.lock"
     assert err == f"mpitrain: {run} is still running: {remedy}\n"
     process.send_signal(signal.SIGINT)
-    _, err = process.communicate(timeout=20)
+    _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 130
     step = re.fullmatch(rf"mpitrain: saved at step (\d+); continue with --resume runs/{run.name}\n", err)
     assert step is not None, err
@@ -159,11 +159,9 @@ def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):
 def test_a_signal_that_comes_while_python_starts_is_not_lost(launch):
     process = launch(0, "-m", "mpitrain", "--global-batch", "1", "--progress", "plain")
     status = Path(f"/proc/{process.pid}/status")
-    assert wait_until(
-        lambda: int(re.search(r"SigBlk:\s*(\w+)", status.read_text())[1], 16) >> signal.SIGUSR1 - 1 & 1, 10
-    )
+    assert wait_until(lambda: int(re.search(r"SigBlk:\s*(\w+)", status.read_text())[1], 16) >> signal.SIGUSR1 - 1 & 1)
     process.send_signal(signal.SIGUSR1)
-    _, err = process.communicate(timeout=30)
+    _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 75
     assert re.match("mpitrain: (saved at step 1;|interrupted while the run was prepared)", err)  # on a busy machine
 
@@ -185,10 +183,10 @@ def test_a_signal_that_comes_after_the_end_changes_nothing(launch, ranks):
 def test_sigterm_may_come_twice(launch, tmp_path):
     """As from SLURM, which sends it to the script of a job and to its ranks."""
     process = launch(0, "-m", "mpitrain", "--global-batch", "1", "--progress", "plain")
-    assert wait_until(lambda: any(path.read_text() for path in tmp_path.glob("runs/*/metrics.jsonl")), 30)
+    assert wait_until(lambda: any(path.read_text() for path in tmp_path.glob("runs/*/metrics.jsonl")))
     for _ in range(5):
         process.send_signal(signal.SIGTERM)
-    _, err = process.communicate(timeout=30)
+    _, err = process.communicate(timeout=LIMIT)
     assert (process.returncode, err[:23]) == (143, "mpitrain: saved at step")
 
 
@@ -225,7 +223,7 @@ def test_ctrl_z_stops_a_run_on_a_terminal_and_ctrl_c_saves_it(launch, tmp_path):
         pytest.skip("other launchers wait for their ranks")
     (tmp_path / "terminal.py").write_text(ON_A_TERMINAL)
     process = launch(0, "terminal.py", "--model", "gpt", "--global-batch", "128", "--folder", "it")
-    out, _ = process.communicate(timeout=60)
+    out, _ = process.communicate(timeout=LIMIT)
     assert "stopped: True" in out
     assert out.count("asked the ranks to save the run and to end") == 1
     assert re.search(r"mpitrain: saved at step \d+; continue with --resume it", out)
@@ -248,7 +246,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
 
 def test_a_job_in_the_background_of_a_terminal_is_not_stopped(launch, tmp_path):
     (tmp_path / "empty.py").touch()
-    assert launch(0, "-c", IN_THE_BACKGROUND).wait(60) == 0
+    assert launch(0, "-c", IN_THE_BACKGROUND).wait(LIMIT) == 0
 
 
 OWN = f"""
@@ -271,9 +269,9 @@ def test_what_mpitrain_has_launched_is_saved_on_any_signal(launch, tmp_path, end
         pytest.skip("other launchers pass signals on, and wait for their ranks")
     (tmp_path / "own.py").write_text(OWN)
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", *program.split())
-    assert wait_until(lambda: any(path.read_text() for path in tmp_path.glob("runs/*/metrics.jsonl")), 60)
+    assert wait_until(lambda: any(path.read_text() for path in tmp_path.glob("runs/*/metrics.jsonl")))
     process.send_signal(ending)
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 128 + ending, out + err
     assert re.search(r"mpitrain: saved at step \d+", out + err)
     assert "non-zero status" not in out + err
@@ -302,9 +300,9 @@ def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, endin
         pytest.skip("other launchers pass signals on")
     (tmp_path / "saves.py").write_text(SAVES)
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "saves.py", own)
-    assert wait_until(lambda: len([*tmp_path.glob("ready*")]) == 2, 30)
+    assert wait_until(lambda: len([*tmp_path.glob("ready*")]) == 2)
     process.send_signal(ending)
-    out, err = process.communicate(timeout=30)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, out + err
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
 
@@ -324,7 +322,7 @@ asyncio.run(main())
 
 def test_an_event_loop_hears_that_it_is_asked_to_end(launch, tmp_path):
     (tmp_path / "loop.py").write_text(ASYNCIO)
-    assert launch(1, "-m", "mpitrain", "exec", "loop.py").communicate(timeout=30) == ("saved\n", "")
+    assert launch(1, "-m", "mpitrain", "exec", "loop.py").communicate(timeout=LIMIT) == ("saved\n", "")
 
 
 SLOW = """
@@ -345,7 +343,7 @@ main(["--batch", "500", "--hidden", "8", "--progress", "plain"])
 def test_a_run_saves_itself_though_one_rank_is_slow(launch, tmp_path):
     """The others wait for it inside the MPI library, where no handler runs, for longer than Ctrl-C would grant them."""
     (tmp_path / "slow.py").write_text(SLOW)
-    out, err = launch(2, "slow.py").communicate(timeout=60)
+    out, err = launch(2, "slow.py").communicate(timeout=LIMIT)
     assert re.search(r"mpitrain: saved at step \d+; continue with --resume", out + err)
 
 
@@ -356,18 +354,16 @@ def test_a_job_that_is_told_to_end_saves_itself_and_is_found_again(launch, tmp_p
     for _ in range(3):  # Open MPI's mpirun kills its ranks half a second after Ctrl-C: on a busy machine, too soon
         shutil.rmtree(tmp_path / "runs", ignore_errors=True)
         process = launch(2, *map(str, options))
-        assert wait_until(
-            lambda: any(len(path.read_text()) > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")), 30
-        )
+        assert wait_until(lambda: any(len(path.read_text()) > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")))
         process.send_signal(ending)
-        out, err = process.communicate(timeout=20)
+        out, err = process.communicate(timeout=LIMIT)
         (run,) = runs_of(tmp_path)
         told = re.search(rf"mpitrain: saved at step (\d+); continue with --resume runs/{run.name}\n", out + err)
         if told is not None or ending != signal.SIGINT:
             break
     assert told is not None, out + err
     assert (process.returncode == 75) == (ending == signal.SIGUSR1)
-    out, err = launch(3, *map(str, options), "--steps", str(int(told[1]) + 1)).communicate(timeout=60)
+    out, err = launch(3, *map(str, options), "--steps", str(int(told[1]) + 1)).communicate(timeout=LIMIT)
     assert f"runs/{run.name} continues at step {told[1]} of {int(told[1]) + 1}\n" in out + err
     assert runs_of(tmp_path) == [run]
 
@@ -376,14 +372,16 @@ def test_run_passes_on_what_is_for_python(launch, tmp_path):
     """The line is one write: with -u, the pieces of two ranks' `print` may mix."""
     (tmp_path / "program.py").write_text("import sys\nsys.stdout.write(f'{sys.flags.optimize} {sys.argv}\\n')\n")
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "python", "-u", "-O", "program.py", "-x")
-    assert process.communicate(timeout=60)[0].splitlines() == ["1 ['program.py', '-x']"] * 2
+    assert process.communicate(timeout=LIMIT)[0].splitlines() == ["1 ['program.py', '-x']"] * 2
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "python", "-c", "1")
-    assert process.communicate(timeout=60)[1] == "mpitrain: python: expected a program in a file, or -m and a module\n"
+    assert (
+        process.communicate(timeout=LIMIT)[1] == "mpitrain: python: expected a program in a file, or -m and a module\n"
+    )
 
 
 def test_a_python_that_was_built_for_an_old_linux(launch, tmp_path):
     """As conda-forge's, which lacks some of the system's calls."""
     (tmp_path / "sitecustomize.py").write_text("import os\ndel os.memfd_create, os.pidfd_open\n")
     process = launch(2, "-m", "mpitrain", "--steps", "1", "--hidden", "8", PYTHONPATH=str(tmp_path))
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0 and "│ engine            │ shared" in out, out + err

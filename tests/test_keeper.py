@@ -10,8 +10,8 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
+from deadlines import LIMIT, wait_until
 from python_steps import steps_of_python
-from watching import wait_until
 
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.handshake import Address
@@ -76,16 +76,16 @@ def test_the_hub_knows_whether_a_keeper_lives_and_ends_it(fault):
         variables, here = Attempt("job", 1, 1, "key", hub.address, 30, True).variables, socket.gethostname()
         keeper = subprocess.Popen([sys.executable, "-m", "mpitrain.launch.host_keeper"], env=os.environ | variables)
         try:
-            assert wait_until(lambda: here in hub, 60)
+            assert wait_until(lambda: here in hub)
             if fault:
                 keeper.send_signal(fault)
                 os.waitid(os.P_PID, keeper.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
-            answers = hub.roll_call(0.2 if fault == signal.SIGSTOP else 60)
+            answers = hub.roll_call(0.2 if fault == signal.SIGSTOP else LIMIT)
             assert answers == ([here] * (fault == signal.SIGKILL), [here] * (fault == signal.SIGSTOP))
         finally:
             keeper.send_signal(signal.SIGCONT)
-        assert fault == signal.SIGKILL or wait_until(lambda: here in hub, 60)  # one that was silent joins again
-    assert keeper.wait(60) == (-signal.SIGKILL if fault == signal.SIGKILL else 0)
+        assert fault == signal.SIGKILL or wait_until(lambda: here in hub)  # one that was silent joins again
+    assert keeper.wait(LIMIT) == (-signal.SIGKILL if fault == signal.SIGKILL else 0)
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 5, 8])

@@ -8,6 +8,7 @@ import sys
 import termios
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import LaunchedRank, environment_rank, ranks_on_host, stdout_terminal
@@ -129,7 +130,7 @@ def test_right_launcher_is_no_mismatch(environment, size):
 @pytest.mark.jobs
 def test_a_process_that_only_knows_its_rank_does_not_train_alone(tmp_path):
     command, environment = (sys.executable, "-m", "mpitrain"), os.environ | {"MV2_COMM_WORLD_RANK": "1"}
-    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 2 and "MVAPICH's mpirun_rsh started several processes, but in each" in done.stderr
 
 
@@ -167,7 +168,7 @@ def launch():
             pytest.skip(str(error))
         environment = os.environ | dict(launch.environment)
         del environment["MPITRAIN_TERMINAL"]
-        return {"args": launch.command, "env": environment, "timeout": 60, "check": True}
+        return {"args": launch.command, "env": environment, "timeout": LIMIT, "check": True}
 
     return command
 

@@ -7,12 +7,14 @@ its processes by a variable.
 import os
 import re
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT, wait_until
 from failing_hosts import has_namespaces, send
-from watching import alive, wait_until
+from watching import alive
 
 from mpitrain.launch.launcher import survey
 
@@ -51,7 +53,7 @@ while how == "talk":
     world.Barrier()
     time.sleep(0.1)
 if how == "sleep" or (how == "late" and rank == 1):
-    time.sleep(600)
+    time.sleep(3600)
 if how == "_exit":
     os._exit(0)
 if how == "exec":
@@ -59,7 +61,7 @@ if how == "exec":
 if how == "abort" and rank == 1:
     world.Abort(7)
 if how == "abort":
-    time.sleep(600)
+    time.sleep(3600)
 if how == "save":
     sys.exit(75)
 """
@@ -90,18 +92,18 @@ class Job:
         return [pid for pid in self.processes(host) if Path(f"/proc/{pid}/comm").read_text().strip() in DAEMONS]
 
     def await_ranks(self, count):
-        assert wait_until(lambda: len([*self.folder.glob("rank?")]) == count, 90), self.outcome()
+        assert wait_until(lambda: len([*self.folder.glob("rank?")]) == count), self.outcome()
         return [int((self.folder / f"rank{rank}").read_text()) for rank in range(count)]
 
     def await_steps(self):
         metrics = self.folder / "run" / "metrics.jsonl"
-        assert wait_until(lambda: metrics.exists() and metrics.stat().st_size, 90), self.outcome()
+        assert wait_until(lambda: metrics.exists() and metrics.stat().st_size), self.outcome()
 
     def outcome(self):
         """Return the exit code and our lines, once nothing of the job is left."""
-        out, err = self.process.communicate(timeout=120)
+        out, err = self.process.communicate(timeout=LIMIT)
         print(out, err)
-        assert wait_until(lambda: not self.processes(), 20)
+        assert wait_until(lambda: not self.processes())
         lines = [line.partition("mpitrain: ")[2] for line in err.splitlines() if "mpitrain: " in line]
         return self.process.returncode, lines
 
@@ -168,13 +170,13 @@ def test_the_middle_one_of_three_hosts_is_named(start, victims, number):
 def test_a_host_that_is_lost_after_the_end_of_mpi_had_work_left(start):
     job = start(TWO, "program.py", "late")
     first, _ = job.await_ranks(2)
-    assert wait_until(lambda: not alive(first), 30)
+    assert wait_until(lambda: not alive(first))
     send(job.processes("host2"), signal.SIGKILL)
     code, lines = job.outcome()
     assert code == 69 and len(losses(lines)) == 1
 
 
-@pytest.mark.parametrize("fault", ["exit 0", "exit 255", "exec sleep 600"])
+@pytest.mark.parametrize("fault", ["exit 0", "exit 255", "exec sleep 3600"])
 def test_a_host_that_is_lost_while_the_job_starts(start, fault):
     code, lines = start(TWO, "program.py", "end", BEFORE_DAEMON=f"[ $host != host2 ] || {fault}").outcome()
     (line,) = lines
@@ -223,9 +225,10 @@ def test_a_job_that_was_stopped_as_a_whole_has_lost_nothing(start):
     job = start(TWO, "program.py", "sleep", MPITRAIN_STALL_ABORT="1")
     job.await_ranks(2)
     send(processes := job.processes(), signal.SIGSTOP)
-    assert not wait_until(lambda: job.process.poll() is not None, 13)  # longer than a host may be silent
+    time.sleep(13)  # longer than a host may be silent
     send(processes, signal.SIGCONT)
-    assert not wait_until(lambda: job.process.poll() is not None, 5)
+    time.sleep(5)
+    assert job.process.poll() is None
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,12 @@
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.jobs
 
 CONFTEST = Path(__file__).parent / "mpi" / "conftest.py"
-HEAD = "import ctypes\nimport pytest\nfrom mpi4py import MPI\nworld = MPI.COMM_WORLD\n"
+HEAD = "import ctypes\nimport pytest\nfrom mpi4py import MPI\n(world := MPI.COMM_WORLD).barrier()\n"
 
 FAILS = {
     "a rank that raises": (
@@ -33,7 +34,7 @@ def test_left_alone():
         """
 def test_unmatched():
     if world.rank == 1:
-        ctypes.PyDLL(None).sleep(100)
+        ctypes.PyDLL(None).sleep(3600)
     world.barrier()
 """,
         "line 8 in test_unmatched\n",
@@ -45,11 +46,12 @@ def test_unmatched():
 @pytest.mark.parametrize("fault", FAILS)
 def test_the_first_failure_ends_the_launch_and_is_told(launch, tmp_path, fault):
     tests, *told = FAILS[fault]
-    (tmp_path / "conftest.py").write_text(CONFTEST.read_text() + "\nTIME_LIMIT = 2\n")
+    (tmp_path / "conftest.py").write_text(CONFTEST.read_text())
+    (tmp_path / "deadlines.py").write_text(f"LIMIT = {2 if 'deadlock' in fault else LIMIT}\n")
     (tmp_path / "test_it.py").write_text(HEAD + tests)
     quiet = ("-p", "no:cacheprovider", "-p", "no:hypothesispytest")
     process = launch(3, "-m", "pytest", "--with-mpi", *quiet, "test_it.py")
-    printed = "".join(process.communicate(timeout=60))
+    printed = "".join(process.communicate(timeout=LIMIT))
     assert process.returncode != 0
     for text in told:
         assert text in printed

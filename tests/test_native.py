@@ -7,6 +7,7 @@ import sys
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 from mpitrain import nn
 from mpitrain.allowance import cores
@@ -133,7 +134,7 @@ main(["--steps", "5", "--clip", "0.1", *sys.argv[2:]])
 )
 def test_replicas_on_unlike_paths_stay_identical(launch, tmp_path, paths, options):
     process = launch(3, "-c", UNLIKE, paths, *options)
-    _, err = process.communicate(timeout=120)
+    _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, err
     assert summary_in(tmp_path)["replicas_alike"] and "portable" in summary_in(tmp_path)["kernels"]
 
@@ -142,7 +143,7 @@ def test_replicas_on_unlike_paths_stay_identical(launch, tmp_path, paths, option
 @pytest.mark.parametrize("option", ["--optimiser muon", "--compress powersgd"])
 def test_ranks_that_multiply_in_different_ways_are_refused(launch, option):
     process = launch(2, "-c", UNLIKE, "auto,numpy", *option.split())
-    _, err = process.communicate(timeout=120)
+    _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 2
     named = option.replace("--optimiser muon", "the optimiser Muon")
     assert f"mpitrain: {named}: ranks multiply matrices in different ways (compiled kernels; " in err

@@ -14,6 +14,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from own_files import HEADER, plants, write_photos, write_table
 from published import write_data, write_model
 from safetensors.numpy import load_file
@@ -111,7 +112,7 @@ def commands():
                 yield command
 
 
-def shell(command, folder, seconds=120):
+def shell(command, folder, seconds=LIMIT):
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -298,7 +299,7 @@ def test_the_guide_leads_to_a_forecast_that_beats_persistence(tmp_path):
             shell("python page.py", tmp_path)
         for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
             command, _, output = example.partition("\n")
-            printed = shell(command.replace("run -n 4 ", ""), tmp_path, seconds=600)  # the same batches on one core
+            printed = shell(command.replace("run -n 4 ", ""), tmp_path, 3 * LIMIT)  # the same batches on one core
             own, found = (re.sub(r"\d\.\d+", "0", text) for text in (output, printed))
             assert OutputChecker().check_output(own, found, ELLIPSIS | NORMALIZE_WHITESPACE), printed
     for run, share in (("waves", 0.35), ("own-waves", 0.7)):

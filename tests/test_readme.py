@@ -9,6 +9,7 @@ from doctest import ELLIPSIS, OutputChecker
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.install
 
@@ -20,7 +21,7 @@ def shell(commands, folder):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTHONPATH"))}
     environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     done = subprocess.run(
-        ["bash", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True, timeout=1200
+        ["bash", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True, timeout=3 * LIMIT
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr

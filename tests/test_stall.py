@@ -1,6 +1,7 @@
 """The stall report in whole jobs: who has not arrived, where the others wait, and how the job ends then."""
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.jobs
 
@@ -10,13 +11,14 @@ import numpy as np
 import mpitrain
 """
 LIMITS = dict(MPITRAIN_STALL_WARN="1", MPITRAIN_STALL_ABORT="4", MPITRAIN_CHECK="0")
+NO_STALLS = dict(MPITRAIN_STALL_WARN="3600", MPITRAIN_CHECK="0")
 RING = "allreduce of 80 bytes (algorithm ring, engine shared)"
 
 SCENARIOS = {
     "a rank asleep in the program": (
         """
 def read_a_batch():
-    time.sleep(100)
+    time.sleep(3600)
 
 world = mpitrain.init()
 for step in range(3):
@@ -58,7 +60,7 @@ world.allreduce(np.ones(10), algorithm="ring")
 time.sleep(0.5 * world.rank)  # rank 0 finds nobody there, and so does not get far when it starts
 work = world.start_allreduce(np.ones(10), algorithm="ring")
 if world.rank == 0:
-    time.sleep(100)
+    time.sleep(3600)
 work.wait()
 """,
         f"in start_{RING}; what rank 0 started makes progress only in calls of mpitrain\n"
@@ -119,11 +121,11 @@ world.barrier()
 @pytest.mark.parametrize("scenario", DIFFER)
 @pytest.mark.gate
 def test_ranks_that_call_different_things_are_named_and_the_job_ends(launch, tmp_path, scenario):
-    """Long before a stall is reported."""
+    """Without waiting for the report of a stall."""
     program, text = DIFFER[scenario]
     (tmp_path / "program.py").write_text(HEAD + program)
-    process = launch(3, "program.py", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=25)
+    process = launch(3, "program.py", **NO_STALLS)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 1
     assert (out + err).count(text) == (out + err).count("mpitrain: ") == 1, out + err
 
@@ -141,8 +143,8 @@ except mpitrain.CollectiveMismatch as error:
     open(f"rank{{world.rank}}", "w").write(f"{{str(error).partition(';')[0]}} {{error.first}} {{total}}")
 """
     )
-    process = launch(3, "program.py", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=25)
+    process = launch(3, "program.py", **NO_STALLS)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, out + err
     line = "rank 2 of 3 differs from the others in count"
     told = sorted(path.read_text() for path in tmp_path.glob("rank*"))
@@ -158,7 +160,7 @@ def test_the_report_and_the_end_of_the_job(launch, tmp_path, scenario):
     program, text = SCENARIOS[scenario]
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", **LIMITS)
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     begin = f"mpitrain: rank {speaker(text)} of 3 has waited for more than "
     told = out + err
@@ -183,7 +185,7 @@ time.sleep(2.5 * (world.rank == 0))
 """
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_STALL_WARN="1", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0
     assert out + err == (
         "mpitrain: rank 2 of 3 has waited for more than 1 s in barrier; ranks 0, 1 have not arrived\n"
@@ -199,11 +201,11 @@ def test_in_checked_mode_ranks_wait_in_the_check(launch, tmp_path):
     program = """
 world = mpitrain.init(stall_warn=1, stall_abort=2)
 if world.rank == 1:
-    time.sleep(100)
+    time.sleep(3600)
 world.barrier()
 """
     (tmp_path / "program.py").write_text(HEAD + program)
-    out, err = launch(3, "program.py").communicate(timeout=60)
+    out, err = launch(3, "program.py").communicate(timeout=LIMIT)
     assert (
         "mpitrain: rank 0 of 3 has waited for more than 1 s in barrier; "
         "rank 1 has not arrived\n"
@@ -220,14 +222,14 @@ from mpitrain.training.trainer import Trainer
 step = Trainer.step
 def slow(self, asked):
     if self.world.rank == 1 and self.done == 5:
-        time.sleep(100)
+        time.sleep(3600)
     return step(self, asked)
 Trainer.step = slow
 main(["--hidden", "8", "--progress", "plain", "--stall-warn", "1", "--stall-abort", "2.5"])
 """
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     told = out + err
     assert process.returncode not in (0, None)
     assert "mpitrain: rank 0 of 3 has waited for more than 1 s in allreduce of " in told
@@ -240,7 +242,7 @@ NEVER = """
 import os, time
 from mpitrain.launch.environment import environment_rank
 if environment_rank(os.environ).rank == 2:
-    time.sleep(60)
+    time.sleep(3600)
 import mpitrain
 mpitrain.init()
 """
@@ -250,7 +252,7 @@ def test_a_rank_that_never_starts(launch, tmp_path):
     """The others wait inside MPI_Init."""
     (tmp_path / "program.py").write_text(NEVER)
     process = launch(3, "program.py", MPITRAIN_STALL_WARN="1", MPITRAIN_STALL_ABORT="2")
-    out, err = process.communicate(timeout=40)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode != 0
     late = "mpitrain: rank 0 of 3 has waited for more than 11 s for all ranks to start: is one of them stopped, or "
     assert late in out + err and "mpitrain: the job ends because stall-abort is 2 s\n" in out + err

@@ -11,8 +11,9 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT, wait_until
 from failing_hosts import SurvivingJob, has_namespaces, send, undisturbed
-from watching import alive, wait_until
+from watching import alive
 
 from mpitrain.errors import UsageError
 from mpitrain.training.store.metric_fields import FIELDS
@@ -142,7 +143,7 @@ def test_a_run_ends_with_a_snapshot_under_way(tmp_path):
     """It begins before the last step. Rank 1 has nothing to save, so no keeper will answer it."""
     with SurvivingJob(tmp_path, "-n", "2", *RUN, "--steps", "3", "--stall-warn", "20") as job:
         (tmp_path / "slow").write_text("3")
-        assert job.process.wait(90) == 0 and "has waited" not in job.output, job.output
+        assert job.process.wait(LIMIT) == 0 and "has waited" not in job.output, job.output
 
 
 def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path, digest):
@@ -160,7 +161,7 @@ def test_a_frozen_host_with_rank_0_never_writes_again(tmp_path, digest):
         job.wait(lambda: len(job.metrics()) > 25)
         job.freeze(job.ranks()[0][1])
         (tmp_path / "slow").unlink()
-        assert job.process.wait(120) == 0, job.output
+        assert job.process.wait(LIMIT) == 0, job.output
         files = {path: path.stat().st_mtime_ns for path in job.run.rglob("*")}
         (told,) = ends_undisturbed(job, digest, 1)
         assert "it has not answered for " in told["event"]
@@ -315,7 +316,7 @@ def test_a_run_gives_up_on_its_disk(tmp_path, digest):
     with SurvivingJob(tmp_path, "-n", "1", *RUN, MPITRAIN_TIME_SCALE="0.05") as job:
         job.await_snapshot()
         (tmp_path / "full").touch()
-        assert job.process.wait(120) == 2 and "the disk has failed for 30 s: cannot write run/" in job.output
+        assert job.process.wait(LIMIT) == 2 and "the disk has failed for 30 s: cannot write run/" in job.output
         resumes_undisturbed(job, digest)
 
 
@@ -375,7 +376,7 @@ class Fault(Callback):
                 time.sleep(9)
             if how == "hangs" and not os.path.exists("hung"):
                 os.mkdir("hung")
-                time.sleep(600)
+                time.sleep(3600)
         if done.step == 5 and how == "deadlocks":
             run.world.recv(np.zeros(1), 1 - run.world.rank)
 
@@ -517,8 +518,9 @@ def test_a_signal_to_run_ends_the_job(tmp_path, number, code):
     with SurvivingJob(tmp_path, *RUN, hosts=(1, 1)) as job:
         job.await_snapshot()
         job.process.send_signal(number)
-        assert wait_until(lambda: not job.processes(), 30) and job.process.wait() == code, job.output
+        assert wait_until(lambda: not job.processes()) and job.process.wait() == code, job.output
         assert "goes on" not in job.output and (number == signal.SIGKILL or "saved at step" in job.output)
+        assert not (job.run / "summary.json").exists()
 
 
 @pytest.mark.busy  # Open MPI leaves the ranks half a second, so they need the cores
@@ -528,7 +530,7 @@ def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
         job.wait(lambda: len(job.metrics()) > 10)
         taken = len(job.metrics())
         send(job.processes(), signal.SIGTERM)
-        assert wait_until(lambda: not job.processes(), 30) and job.process.wait() == 143, job.output
+        assert wait_until(lambda: not job.processes()) and job.process.wait() == 143, job.output
         saved = [int(path.parent.name) for path in job.run.glob("checkpoints/*/manifest.json")]
         assert max(saved, default=0) >= taken, job.output
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.launch import slurm, supervisor
 from mpitrain.launch.handshake import Address, connect
@@ -23,7 +24,7 @@ HERE = "127.0.0.1"
 def say_hello(variable, rank):
     """Return the connection of a rank to the board with this variable."""
     _, key, _, port, identity, *addresses = variable.split(",")
-    line = connect(Address("", int(port), addresses, identity), key, 60)
+    line = connect(Address("", int(port), addresses, identity), key, LIMIT)
     line.sendall(f"hello {rank} a 1\n".encode())
     return line
 
@@ -76,7 +77,7 @@ def test_more_ranks_than_files(hard, watched):
         for rank in range(60):
             with suppress(ConnectionError):
                 ranks.enter_context(say_hello(variable, rank))
-        out, err = run.communicate("\n", timeout=60)
+        out, err = run.communicate("\n", timeout=LIMIT)
     members, wakeups, code = map(int, out.split())
     assert (members, code) == (watched, 0) and wakeups < 5 * 60
     assert err == (watched < 60) * (
@@ -85,18 +86,20 @@ def test_more_ranks_than_files(hard, watched):
     )
 
 
-LIMIT = "import resource, mpitrain\nmpitrain.init().barrier()\nprint(resource.getrlimit(resource.RLIMIT_NOFILE)[0])"
+FILE_LIMIT = (
+    "import resource, mpitrain\nmpitrain.init().barrier()\nprint(resource.getrlimit(resource.RLIMIT_NOFILE)[0])"
+)
 
 
 @pytest.mark.jobs
 @pytest.mark.parametrize("spare", [0, 198, 1 << 30], ids=["soft limit", "hard limit", "no room at all"])
 def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tmp_path, spare):
     """`run` is made to keep most of its files for itself, since launchers need several for each rank."""
-    (tmp_path / "limit.py").write_text(LIMIT)
+    (tmp_path / "limit.py").write_text(FILE_LIMIT)
     run = f"from mpitrain import cli; import mpitrain.launch.listener as s; s.SPARE_FILES = {spare or 150}; cli.main()"
     done = subprocess.run(
         [sys.executable, "-c", run, "run", "-n", "3", "limit.py"], cwd=tmp_path, capture_output=True, text=True,
-        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=120, input="",
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=LIMIT, input="",
         env=os.environ,  # without what Open MPI 4 has set behind Python's back, if a test has started it here
     )  # fmt: skip
     assert done.returncode == 0 and done.stdout.count("150") == 3, done.stderr

@@ -3,6 +3,7 @@
 import subprocess
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.jobs
 
@@ -20,7 +21,7 @@ def run(launch, tmp_path):
     def run_program(ranks, program, **environment):
         (tmp_path / "program.py").write_text(HEAD + program)
         process = launch(ranks, "program.py", MPITRAIN_CHECK="0", **environment)
-        told = "".join(process.communicate(timeout=90))
+        told = "".join(process.communicate(timeout=LIMIT))
         return process.returncode, told
 
     return run_program
@@ -56,9 +57,9 @@ world.barrier()
 if world.rank == 0:
     time.sleep(0.5) or os.kill(os.getpid(), signal.SIGSTOP)
 if world.rank == 1:
-    time.sleep(0.5) or ctypes.PyDLL(None).sleep(100)
+    time.sleep(0.5) or ctypes.PyDLL(None).sleep(3600)
 if world.rank % 2 or world.rank == 2:
-    time.sleep(100)
+    time.sleep(3600)
 part.barrier()
 """
 
@@ -98,7 +99,7 @@ def test_without_threads_a_rank_that_has_ended_ends_the_job(run, call):
 
 
 def test_without_threads_a_rank_inside_the_library_reports_on_itself(run):
-    program = f"{ONE_THREAD}world.rank and time.sleep(100)\nmpitrain.init()"
+    program = f"{ONE_THREAD}world.rank and time.sleep(3600)\nmpitrain.init()"
     code, told = run(2, program, MPI4PY_RC_THREAD_LEVEL="funneled", MPITRAIN_STALL_ABORT="4")
     assert code != 0 and "mpitrain: the job ends because stall-abort is 4 s\n" in told, told
 

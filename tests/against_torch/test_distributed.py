@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.torch
 
@@ -21,7 +22,7 @@ def run(folder, *command, **environment):
         "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1", "TMPDIR": str(folder),
         "GLOO_SOCKET_IFNAME": "lo",
     }  # fmt: skip
-    return subprocess.run(command, env=os.environ | known | environment, text=True, capture_output=True, timeout=240)
+    return subprocess.run(command, env=os.environ | known | environment, text=True, capture_output=True, timeout=LIMIT)
 
 
 def results(ranks, program, folder, *arguments):
@@ -169,4 +170,6 @@ def test_ranks_that_the_job_does_not_have_are_refused(tmp_path, arguments, per_n
 
 def test_the_watch_passes_over_an_operation_that_is_still_being_built():
     code = "from mpitrain.torch.engine import Operation, waits; print(waits({'self': Operation.__new__(Operation)}))"
-    assert subprocess.run([sys.executable, "-c", code], text=True, capture_output=True, timeout=120).stdout == "None\n"
+    assert (
+        subprocess.run([sys.executable, "-c", code], text=True, capture_output=True, timeout=LIMIT).stdout == "None\n"
+    )

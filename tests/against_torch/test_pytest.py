@@ -8,6 +8,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.torch
 
@@ -22,7 +23,7 @@ def run(folder, ranks, *arguments, **environment):
     known |= {"TMPDIR": str(folder), "MPITRAIN_STALL_WARN": "3", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(
         [*(ours if ranks else [sys.executable]), "-m", "pytest", "--junitxml=marks.xml", "--color=no", *arguments],
-        cwd=folder, env=os.environ | known | environment, text=True, capture_output=True, timeout=600,
+        cwd=folder, env=os.environ | known | environment, text=True, capture_output=True, timeout=LIMIT,
     )  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from failing_hosts import SurvivingJob, has_namespaces
 from safetensors.numpy import load_file
 from slurm_cluster import Cluster
@@ -31,7 +32,7 @@ def in_a_folder(tmp_path, monkeypatch):
 def run(ranks, *words, codes=(0,)):
     """Run a program on so many ranks; on 0, without a launcher."""
     command = [sys.executable, *["-m", "mpitrain", "run", "-n", ranks] * bool(ranks), *words]
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=600)
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode in codes, done.stdout + done.stderr
     return done
 
@@ -94,11 +95,11 @@ def test_a_requeue_changes_no_bit(tmp_path, tmp_path_factory):
             PWD=str(tmp_path),
         )
         job, log = re.fullmatch(r"job (\d+): its output is (.*)\n", said).groups()
-        cluster.wait(lambda: metrics.exists() and metrics.read_text(), 120, Path(log))
+        cluster.wait(lambda: metrics.exists() and metrics.read_text(), Path(log))
         cluster("scancel", "--batch", "--signal=USR1", job)
-        cluster.wait(lambda: "saved at step" in Path(log).read_text(), 60, Path(log))
+        cluster.wait(lambda: "saved at step" in Path(log).read_text(), Path(log))
         Path("slow").unlink()
-        cluster.wait(lambda: not cluster("squeue", "-h"), 180, Path(log))
+        cluster.wait(lambda: not cluster("squeue", "-h"), Path(log))
     finally:
         cluster.close()
     assert [digest("cnn")] == expected
@@ -187,7 +188,7 @@ def test_the_breakpoint_of_torch_distributed_stops_the_rank_that_it_names():
         "dist.breakpoint(rank=1)\nprint('ended')\n"
     )
     command = [sys.executable, "-m", "mpitrain", "run", "-n", "2", "exec", "--torch", "job.py"]
-    done = subprocess.run(command, input="p value\nc\n", capture_output=True, text=True, timeout=300)
+    done = subprocess.run(command, input="p value\nc\n", capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 0 and re.search(r"\(Pdb rank 1\)\s+41001", done.stdout), done.stdout + done.stderr
     assert done.stdout.count("ended") == 2
 
@@ -197,6 +198,6 @@ def test_the_loop_of_the_guide_outlives_a_rank():
     program, commands = re.search(r"`loop.py`:\s+```python\n(.*?)```\s+```\n(.*?)```", page, re.DOTALL).groups()
     Path("loop.py").write_text(program)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    done = subprocess.run(["bash", "-ec", commands], env=environment, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(["bash", "-ec", commands], env=environment, capture_output=True, text=True, timeout=LIMIT)
     alone, killed = re.findall(r"SHA-256 of its weights: (\w+)", done.stdout + done.stderr)
     assert done.returncode == 0 and alone == killed and Path("runs/once").exists()

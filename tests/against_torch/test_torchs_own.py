@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.torch
 
@@ -29,7 +30,7 @@ def test_all_others_pass(tmp_path):
     environment = os.environ | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     command = Path(sys.executable).parent / "mpirun", "-n", "3", sys.executable, SUITE
     done = subprocess.run(
-        command, env=environment | {"TMPDIR": str(tmp_path)}, text=True, capture_output=True, timeout=400
+        command, env=environment | {"TMPDIR": str(tmp_path)}, text=True, capture_output=True, timeout=3 * LIMIT
     )
     found = dict(re.findall(r"^(test_\w+): (passed|skipped|failed.*|hangs)", done.stdout, re.MULTILINE))
     assert done.returncode == 0, done.stderr[-3000:]

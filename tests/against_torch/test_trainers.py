@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.trainers
 
@@ -19,7 +20,7 @@ def learnt(folder, *command):
     root = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     environment = os.environ | root | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
     folder.mkdir()
-    done = subprocess.run(command, cwd=folder, env=environment, text=True, capture_output=True, timeout=240)
+    done = subprocess.run(command, cwd=folder, env=environment, text=True, capture_output=True, timeout=LIMIT)
     assert done.returncode == 0, done.stderr
     (line,) = (line for line in done.stdout.splitlines() if line.startswith('["'))
     return json.loads(line)

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.busy
 
@@ -22,7 +23,7 @@ def run(*command, **environment):
         env=os.environ | environment,
         text=True,
         capture_output=True,
-        timeout=300,
+        timeout=LIMIT,
     )
     return done.returncode, done.stdout, done.stderr
 

@@ -4,6 +4,7 @@ import json
 import os
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import survey
@@ -92,11 +93,11 @@ def test_a_rank_that_never_comes_does_not_hang_it(launch, tmp_path, launcher):
         "from mpitrain.launch.environment import environment_rank\n"
         "import mpitrain.cli.doctor\n"
         "mpitrain.cli.doctor.PATIENCE = 3.0\n"
-        "if environment_rank(os.environ).rank == 1: time.sleep(40)\n"
+        "if environment_rank(os.environ).rank == 1: time.sleep(3600)\n"
         "main(['doctor'])\n"
     )
     process = launch(3, "start.py")
-    out, err = process.communicate(timeout=30)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode not in (0, None)
     silent = [f"mpitrain: doctor: rank {rank} of 3 got no answer from the others within 3 s" for rank in (0, 2)]
     assert any(text in out + err for text in silent)  # on a busy machine rank 0 may start much later than rank 2

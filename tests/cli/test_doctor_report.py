@@ -5,6 +5,7 @@ import re
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.interconnect import read
 from mpitrain.measure.contenders import BENCHED
@@ -45,7 +46,7 @@ def report(launch, tmp_path):
     def run(ranks, fault="pass", **environment):
         (tmp_path / "program.py").write_text(PROGRAM.format(fault=fault))
         process = launch(ranks, "program.py", **environment)
-        out, err = process.communicate(timeout=240)
+        out, err = process.communicate(timeout=LIMIT)
         print(out, err)
         parts = json.loads((tmp_path / "it.json").read_text())["parts"]
         return process.returncode, {part["name"]: part for part in parts}
@@ -103,7 +104,7 @@ def test_a_rank_that_raises_alone_is_a_row_without_anything_private(report, tmp_
 
 @pytest.mark.parametrize("per_node", ["3", "1"])
 def test_a_part_that_waits_in_vain_is_interrupted(report, per_node):
-    code, parts = report(3, "time.sleep(100 * (world.rank == 2))", MPITRAIN_RANKS_PER_NODE=per_node)
+    code, parts = report(3, "time.sleep(3600 * (world.rank == 2))", MPITRAIN_RANKS_PER_NODE=per_node)
     assert (code, parts["meshes"]["verdict"]) == (1, "OK")
     assert parts["nodes"]["text"].startswith("interrupted after 3 s")
 

@@ -5,6 +5,7 @@ import re
 import subprocess
 
 import pytest
+from deadlines import LIMIT
 
 LOST = """\
 import sys
@@ -299,7 +300,7 @@ def test_each_rank_has_what_it_has_under_mpirun(launch, write, tmp_path):
     found = {}
     for name, ranks, before in (("mpirun", 3, ()), ("real", 3, exec_), ("virtual", 0, (*exec_, "--virtual", "3"))):
         job = launch(ranks, *before, tmp_path / "program.py", tmp_path / name, stdin=subprocess.PIPE)
-        _, errors = job.communicate("for rank 0\n", timeout=60)
+        _, errors = job.communicate("for rank 0\n", timeout=LIMIT)
         assert job.returncode == 0, errors
         found[name] = [(tmp_path / name / str(rank) / "found").read_text() for rank in range(3)]
         assert (tmp_path / name / "2/open").read_text() == "never closed\n"

@@ -7,6 +7,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from PIL import Image
 from stored_runs import files_in
 
@@ -125,7 +126,7 @@ def test_real_ranks_refuse_together(launch, folder, tmp_path, line):
     shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
     before = files_in(tmp_path)
     job = launch(2, "-m", "mpitrain", *line.split())
-    _, err = job.communicate(timeout=120)
+    _, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 2 and err.count("expected another") == 1 and "Traceback" not in err, err
     assert before.items() <= files_in(tmp_path).items()
 

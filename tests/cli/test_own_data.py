@@ -8,6 +8,7 @@ import tomllib
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from own_files import HEADER, plants, write_photos, write_table, write_tokenizer
 from safetensors.numpy import load_file
 
@@ -233,7 +234,7 @@ def test_ranks_share_a_table_agree_on_its_first_fault_and_do_not_stall(launch, t
         tmp_path / "wrong.csv", [HEADER, *([n, "<0.5" if n in (130, 170, 290) else h, *rest] for n, h, *rest in ROWS)]
     )
     job = launch(3, "-c", PIECES)
-    _, err = job.communicate(timeout=60)
+    _, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "own"))
     for rank in range(3):

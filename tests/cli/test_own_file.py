@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 from wrong_programs import DOUBLING, HEAD, RING, WRONG, source
 
 from mpitrain.analysis.prove import proved
@@ -182,7 +183,7 @@ def test_on_real_ranks(mpitrain, tmp_path):
 @pytest.mark.parametrize(("ranks", "total"), [(0, "1, sum: [1. 1. 1. 1. 1.]"), (3, "3, sum: [6. 6. 6. 6. 6.]")])
 def test_the_example_runs_with_and_without_mpi(launch, ranks, total):
     process = launch(ranks, str(EXAMPLE))
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert (process.returncode, out, err) == (0, f"ranks: {total}\n", "")
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from commands_on_ranks import on_ranks
+from deadlines import LIMIT
 from published import write_data, write_model
 from task_data import write_task_data
 
@@ -286,7 +287,7 @@ def test_ranks_with_commands_of_their_own_work_alone(command, launch, words):
         f"os.execv(sys.executable, [sys.executable, *f'-m mpitrain {words} -o {{rank(os.environ).rank}}.out'.split()])"
     )
     job = launch(2, "-c", program)
-    assert job.wait(60) == 0, job.stderr.read()
+    assert job.wait(LIMIT) == 0, job.stderr.read()
     assert Path("0.out").read_bytes() == Path("1.out").read_bytes()
 
 
@@ -299,5 +300,5 @@ def test_the_script_of_one_rank_runs_commands_without_the_others(command, launch
         f"    subprocess.run([sys.executable, *'-m mpitrain {words} -o'.split(), name], check=True)"
     )
     job = launch(2, "-c", program)
-    assert job.wait(60) == 0, job.stderr.read()
+    assert job.wait(LIMIT) == 0, job.stderr.read()
     assert Path("a.out").read_bytes() == Path("b.out").read_bytes()

@@ -4,6 +4,7 @@ import re
 import subprocess
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.cli import COMMANDS
 
@@ -14,7 +15,7 @@ def loading(launch):
 
     def run(*arguments, **environment):
         process = launch(0, "-v", "-m", "mpitrain", *arguments, **environment)
-        out, err = process.communicate(timeout=120)
+        out, err = process.communicate(timeout=LIMIT)
         assert process.returncode == 0, err
         return out, {line.split("'")[1] for line in err.splitlines() if line.startswith("import '")}
 

@@ -7,12 +7,12 @@ import re
 import shlex
 import signal
 import statistics
-import time
 import tomllib
 from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT, wait_until
 
 from mpitrain.cli.sweep import sweep_options
 from mpitrain.data.readers import arrays
@@ -344,12 +344,11 @@ def test_real_ranks_that_are_done_do_not_stall(mpitrain, ranks, each):
 def test_under_run_a_signal_saves_all_running_trials(launch, number, code):
     options = "--data", "disc.npz", "--folder", "F", "--hidden", "4"
     process = launch(0, "-m", "mpitrain", "run", "-n", "3", "sweep", "--vary", "epochs=1,99998,99999", *options)
-    deadline = time.monotonic() + 100
-    while not (summaries() and len(list(Path("F").glob("*/checkpoints"))) == 3):
-        assert process.poll() is None and time.monotonic() < deadline
-        time.sleep(0.1)
+    assert wait_until(
+        lambda: process.poll() is not None or (summaries() and len([*Path("F").glob("*/checkpoints")]) == 3)
+    )
     process.send_signal(number)
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == code and "saved, with 2 of 3 trials left" in err, err
     assert out.count("stopped, saved at step") == 2 and "--resume" not in err
 

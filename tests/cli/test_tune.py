@@ -5,6 +5,7 @@ import os
 import re
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.launch.launcher import survey
 from mpitrain.measure.search import between
@@ -125,7 +126,7 @@ def test_rank_0_reads_for_all_and_for_worlds_that_are_split_off(launch, tmp_path
         place |= {"ranks": ranks, "ranks_per_node": ranks, "crowded": len(os.sched_getaffinity(0)) < 4}
     (tmp_path / "t0.json").write_text(json.dumps(table))
     process = launch(4, "-c", RANK_0_READS)
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, err
     found = re.findall(r"(\d): (mpi \w+) \(0\.0 us\): measured .*? \| (mpi \w+) \(0\.0 us\): measured ", out)
     assert sorted(found) == [(str(rank), "mpi direct", "mpi ring") for rank in range(4)]
@@ -183,7 +184,7 @@ def peers_of_rank_0(launch, argument, program=PROGRAM, **environment):
         4, "-c", program, str(argument), OMPI_MCA_pml_monitoring_enable="2", OMPI_MCA_pml_monitoring_enable_output="1",
         OMPI_MCA_mpi_yield_when_idle="1", **environment,
     )  # fmt: skip
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, err
     lines = re.findall(r"^I\t0\t(\d+)\t\d+ bytes\t(\d+) msgs sent", out + err, re.MULTILINE)
     return {int(peer): int(messages) for peer, messages in lines}

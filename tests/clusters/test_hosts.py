@@ -11,8 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT, wait_until
 from failing_hosts import undisturbed
-from watching import alive, wait_until
+from watching import alive
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "hosts"))
 import hosts as emulated
@@ -67,25 +68,25 @@ def launcher_below(pid):
 
 
 def test_a_job_on_three_hosts_with_any_library(run):
-    out, _ = run("--hosts", "h1:2,h2:2,h3", "--preflight", *SHORT).communicate(timeout=60)
+    out, _ = run("--hosts", "h1:2,h2:2,h3", "--preflight", *SHORT).communicate(timeout=LIMIT)
     assert "preflight: 5 ranks on 3 nodes are alike, links carry" in out
     assert re.search(r"ranks +│ 5, global batch 500", out), out
 
 
 def test_two_hosts_share_weights_within_each_and_train_what_one_rank_does(run, tmp_path):
     shared = ("--mesh", "data=2,shard=2", "--weights", "shared", "--folder", "run")
-    out, _ = run("--hosts", "h1:2,h2:2", *SHORT, *shared).communicate(timeout=120)
+    out, _ = run("--hosts", "h1:2,h2:2", *SHORT, *shared).communicate(timeout=LIMIT)
     assert (tmp_path / "run" / "summary.json").exists(), out
     found = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert found["test_loss"] == pytest.approx(undisturbed(tmp_path, *SHORT)["test_loss"], rel=1e-5)
 
 
 def test_a_job_ends_everywhere_with_its_launcher(run, hosts):
-    process = run("--hosts", "h1:2,h2:2,h3:2", "--hidden", "8", "--global-batch", "1", "--progress", "none")
-    assert wait_until(lambda: len(ranks(hosts)) == 6, 30)
+    process = run("--hosts", "h1:2,h2:2,h3:2", "--hidden", "8", "--epochs", "99999", "--progress", "none")
+    assert wait_until(lambda: len(ranks(hosts)) == 6)
     os.kill(launcher_below(process.pid), signal.SIGKILL)
-    assert wait_until(lambda: not ranks(hosts), 15)
-    process.communicate(timeout=15)
+    assert wait_until(lambda: not ranks(hosts))
+    process.communicate(timeout=LIMIT)
 
 
 def cut_h2_from_h3():
@@ -98,21 +99,21 @@ def cut_h2_from_h3():
 
 def test_a_link_that_is_cut_is_named(run, hosts):
     cut_h2_from_h3()
-    out, _ = run("--hosts", "h1,h2,h3", "--preflight", *SHORT).communicate(timeout=120)
+    out, _ = run("--hosts", "h1,h2,h3", "--preflight", *SHORT).communicate(timeout=LIMIT)
     assert "mpitrain: preflight: no messages pass between h2 and h3" in out, out
     assert "OMPI_MCA_btl_tcp_if_include" in out
 
 
 def test_a_host_whose_cable_is_pulled_is_named(run, hosts, tmp_path):
-    (tmp_path / "sleeps.py").write_text("import os, time\nopen(f'{os.getpid()}.pid', 'w')\ntime.sleep(600)\n")
+    (tmp_path / "sleeps.py").write_text("import os, time\nopen(f'{os.getpid()}.pid', 'w')\ntime.sleep(3600)\n")
     process = run("--hosts", "h1,h2,h3", "sleeps.py")
-    assert wait_until(lambda: len([*tmp_path.glob("*.pid")]) == 3, 90)
+    assert wait_until(lambda: len([*tmp_path.glob("*.pid")]) == 3)
     space = f"mpitrain{os.getpid()}-h2"
     subprocess.run(["ip", "-n", space, "link", "set", "eth0", "down"], check=True)
-    out, _ = process.communicate(timeout=120)
+    out, _ = process.communicate(timeout=LIMIT)
     assert process.returncode == 69 and out.count("mpitrain: ") == 1, out
     assert "mpitrain: host h2 was lost, with rank 1: it has not answered for 30 s" in out
-    assert wait_until(lambda: not any(alive(path.stem) for path in tmp_path.glob("*.pid")), 60)
+    assert wait_until(lambda: not any(alive(path.stem) for path in tmp_path.glob("*.pid")))
 
 
 @pytest.mark.parametrize(
@@ -125,7 +126,7 @@ def test_a_host_whose_cable_is_pulled_is_named(run, hosts, tmp_path):
 )
 def test_hosts_that_cannot_be(run, words, told):
     process = run(*words, *SHORT)
-    out, _ = process.communicate(timeout=60)
+    out, _ = process.communicate(timeout=LIMIT)
     assert process.returncode == 2 and out.startswith("mpitrain: ") and told in out, out
 
 
@@ -143,7 +144,7 @@ def test_the_report_of_the_doctor_names_a_slow_link(run, hosts, tmp_path):
         f"filter add dev eth0 parent 1: protocol ip u32 match ip dst {emulated.NETWORK}.2 flowid 1:1",
     ):
         subprocess.run(["tc", "-n", h3, *words.split()], check=True)
-    out, _ = run("--hosts", "h1:2,h2,h3", "doctor", "--report", "it.html").communicate(timeout=420)
+    out, _ = run("--hosts", "h1:2,h2,h3", "doctor", "--report", "it.html").communicate(timeout=LIMIT)
     parts = parts_of(tmp_path / "it.json")
     assert parts["links"]["verdict"] == "note" and "(h2 and h3)" in parts["links"]["text"], out
     assert [node["host"] for node in parts["nodes"]["records"]] == ["h1", "h2", "h3"]
@@ -152,6 +153,6 @@ def test_the_report_of_the_doctor_names_a_slow_link(run, hosts, tmp_path):
 
 def test_the_report_of_the_doctor_names_a_cut_link(run, hosts, tmp_path):
     cut_h2_from_h3()
-    out, _ = run("--hosts", "h1,h2,h3", "doctor", "--report", "it.html").communicate(timeout=120)
+    out, _ = run("--hosts", "h1,h2,h3", "doctor", "--report", "it.html").communicate(timeout=LIMIT)
     assert parts_of(tmp_path / "it.json")["links"]["text"] == "messages do not pass on 1 link: h2 and h3", out
     assert json.loads((tmp_path / "it.json").read_text())["job"]["nodes"] == 3

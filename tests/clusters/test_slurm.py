@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 from failing_hosts import send, undisturbed
 from slurm_cluster import Cluster
 
@@ -44,7 +45,7 @@ def submit(cluster, tmp_path):
     """Submits a training; gives the number of the job, the folder of its run and the file of its output."""
 
     def submit(*options, **environment):
-        cluster.wait(cluster.idle, 60)
+        cluster.wait(cluster.idle)
         told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", *options, PWD=str(tmp_path), **environment)
         number, run, log = re.match(r"job (\d+): its run is (.*), its output (.*)\n", told).groups()
         return number, tmp_path / run, tmp_path / log
@@ -60,7 +61,7 @@ def chained(cluster, submit):
     settings.write_text('[submit]\nrequeue = false\nexport = "NONE"\n')
     job, run, log = submit("--nodes", "1", "--no-preflight", *LONG)
     settings.unlink()
-    cluster.wait(lambda: steps(run) > 20, 40, log)
+    cluster.wait(lambda: steps(run) > 20, log)
     return job, run, log
 
 
@@ -100,12 +101,12 @@ def processes_with(marks):
 
 def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, submit):
     job, run, log = submit("--nodes", "2-3", "--time", "5", *SHORT)
-    cluster.wait(lambda: cluster.state(job), 60, log)
+    cluster.wait(lambda: cluster.state(job), log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
     assert "preflight: 6 ranks on 3 nodes are alike, links carry" in log.read_text()
     assert (summary(run)["ranks"], summary(run)["steps"]) == (6, 10)
     job, again, log = submit("--nodes", "1", "--resume", str(run), "--epochs", "2")
-    cluster.wait(lambda: cluster.state(job), 60, log)
+    cluster.wait(lambda: cluster.state(job), log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
     assert (again, summary(run)["ranks"], summary(run)["steps"]) == (run, 2, 20)
 
@@ -113,7 +114,7 @@ def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, 
 def test_shards_within_nodes_and_diloco_between_them(cluster, submit):
     between = ("--strategy", "diloco(every=2)", "--compress", "bf16")
     job, run, log = submit("--nodes", "2", "--mesh", "data=2,shard=2", "--shard", "parameters", *between, *SHORT)
-    cluster.wait(lambda: cluster.state(job), 120, log)
+    cluster.wait(lambda: cluster.state(job), log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
     assert (summary(run)["mesh"], summary(run)["steps"]) == ("data=2,shard=2", 10)
 
@@ -133,7 +134,7 @@ def test_what_no_nodes_could_ever_run_is_refused(cluster, options, fault):
 def test_an_array_of_runs(cluster, submit):
     job, run, log = submit("--nodes", "1", "--array", "lr=0.1,0.02", "--no-preflight", *SHORT)
     runs = [run.with_name(f"mlp-{job}-{task}") for task in range(2)]
-    cluster.wait(lambda: all((each / "summary.json").exists() for each in runs), 60, log)
+    cluster.wait(lambda: all((each / "summary.json").exists() for each in runs), log)
     assert "lr = 0.1\n" in (runs[0] / "config.toml").read_text()
     assert "lr = 0.02\n" in (runs[1] / "config.toml").read_text()
 
@@ -145,11 +146,11 @@ def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submi
     settings.write_text('[submit]\nsignal = "B:USR1@20"\nsetup = "echo set up"\n')
     job, run, log = submit("--nodes", "2-4", "--time", "1", *LONG[:-2], "--epochs", "100")
     settings.unlink()
-    cluster.wait(lambda: log.exists() and "preflight: " in log.read_text(), 40, log)
+    cluster.wait(lambda: log.exists() and "preflight: " in log.read_text(), log)
     cluster("scontrol", "update", "nodename=n3", "state=drain", "reason=test")
     try:
-        cluster.wait(lambda: "start 1:" in log.read_text(), 90, log)
-        cluster.wait(lambda: f"{run.parent.name}/{run.name} continues at step" in log.read_text(), 40, log)
+        cluster.wait(lambda: "start 1:" in log.read_text(), log)
+        cluster.wait(lambda: f"{run.parent.name}/{run.name} continues at step" in log.read_text(), log)
     finally:  # the next tests need all nodes
         cluster("scancel", job)
         cluster("scontrol", "update", "nodename=n3", "state=resume")
@@ -161,11 +162,11 @@ def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submi
 
 def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, submit):
     job, run, log = submit("--nodes", "2-3", "--time", "9", "--no-preflight", *LONG)
-    cluster.wait(lambda: steps(run) > 100, 40, log)
+    cluster.wait(lambda: steps(run) > 100, log)
     cluster("scontrol", "update", "nodename=n2", "state=down", "reason=test")
-    cluster.wait(lambda: "continues at step" in log.read_text(), 60, log)
+    cluster.wait(lambda: "continues at step" in log.read_text(), log)
     cluster("scontrol", "update", "nodename=n2", "state=resume", code=None)  # it may be back already
-    cluster.wait(lambda: cluster.state(job) == "COMPLETED", 120, log)
+    cluster.wait(lambda: cluster.state(job) == "COMPLETED", log)
     step = int(re.search(r"continues at step (\d+) of 1000", log.read_text())[1])
     assert step >= 50  # the ranks that are left may save themselves once more
     assert (summary(run)["steps"], steps(run)) == (1000, 1000)
@@ -173,10 +174,10 @@ def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, s
 
 def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_failure(cluster, submit):
     job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
-    cluster.wait(lambda: steps(run) > 100, 90, log)
+    cluster.wait(lambda: steps(run) > 100, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
     send(processes_with(marks), signal.SIGKILL)
-    cluster.wait(lambda: "continues at step" in log.read_text(), 120, log)
+    cluster.wait(lambda: "continues at step" in log.read_text(), log)
     assert re.search(r"mpitrain: host n\d was lost, with ranks? ", log.read_text())
     cluster("scancel", job)
 
@@ -187,14 +188,14 @@ def test_a_job_that_survives_goes_on_within_its_nodes_with_any_library(cluster, 
     training = ("--hidden", "8", "--global-batch", "4", "--epochs", "1", "--reproducible", "--reproducible-parts", "4")
     options = ("--nodes", "2", "--survive", "--spare-nodes", "1", "--no-preflight", "--shard", "optimiser")
     job, run, log = submit(*options, *training, "--progress", "plain")
-    cluster.wait(lambda: sum(line["seconds"] for line in lines_of(run)) > 6 or steps(run) > 900, 90, log)
+    cluster.wait(lambda: sum(line["seconds"] for line in lines_of(run)) > 6 or steps(run) > 900, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}"}
     marks |= {"SLURMD_NODENAME=n2", "SLURM_PROCID=3"} if failure == "rank" else {"SLURMD_NODENAME=n2"}
     if failure == "down":
         cluster("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     send(processes_with(marks), signal.SIGKILL)
     try:
-        cluster.wait(lambda: cluster.state(job) not in ("", "RESIZING"), 180, log)
+        cluster.wait(lambda: cluster.state(job) not in ("", "RESIZING"), log)
     finally:
         cluster("scontrol", "update", "nodename=n2", "state=resume", code=None)
     text, found = log.read_text(), summary(run)
@@ -202,27 +203,27 @@ def test_a_job_that_survives_goes_on_within_its_nodes_with_any_library(cluster, 
     assert (found["ranks"], steps(run), len(found["failures"])) == (4, 1250, 1) and found["resumed_at"] > 0, text
     assert failure != "down" or found["failures"][0].endswith(", also on host n3"), text
     assert found["parameters_sha256"] == undisturbed(tmp_path, *training)["parameters_sha256"]
-    cluster.wait(lambda: not processes_with(marks - {"SLURMD_NODENAME=n2"}), 20, log)
+    cluster.wait(lambda: not processes_with(marks - {"SLURMD_NODENAME=n2"}), log)
 
 
 def test_a_job_that_survives_is_requeued_if_its_first_node_is_lost(cluster, submit):
     job, run, log = submit("--nodes", "2", "--survive", "--no-preflight", *LONG[:-1], "99")
-    cluster.wait(lambda: steps(run) > 100, 90, log)
+    cluster.wait(lambda: steps(run) > 100, log)
     try:
         cluster("scontrol", "update", "nodename=n1", "state=down", "reason=test")
-        cluster.wait(lambda: "Restarts=1" in cluster("scontrol", "show", "job", job), 60, log)
+        cluster.wait(lambda: "Restarts=1" in cluster("scontrol", "show", "job", job), log)
     finally:
         cluster("scancel", job)
         cluster("scontrol", "update", "nodename=n1", "state=resume", code=None)
-        cluster.wait(cluster.idle, 90)
+        cluster.wait(cluster.idle)
 
 
 def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit):
     job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
-    cluster.wait(lambda: steps(run) > 100, 40, log)
+    cluster.wait(lambda: steps(run) > 100, log)
     cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=sleep 2")
-    cluster.wait(lambda: "continues at step" in log.read_text(), 60, log)
-    cluster.wait(lambda: cluster.state(job) == "COMPLETED", 90, log)
+    cluster.wait(lambda: "continues at step" in log.read_text(), log)
+    cluster.wait(lambda: cluster.state(job) == "COMPLETED", log)
     assert int(re.search(r"continues at step (\d+) of 1000", log.read_text())[1]) >= 50
     assert (summary(run)["steps"], steps(run)) == (1000, 1000)
 
@@ -230,17 +231,17 @@ def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit
 def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained):
     job, run, log = chained
     cluster("scancel", "--batch", "--signal=USR1", job)  # as before the limit
-    cluster.wait(lambda: (run / "summary.json").exists(), 90, log)
+    cluster.wait(lambda: (run / "summary.json").exists(), log)
     assert cluster.state(job) == "FAILED" and summary(run)["steps"] == 1000
     assert list(run.parent.iterdir()) == [run]
-    cluster.wait(lambda: not cluster("squeue", "-h"), 20)  # the one after that is gone, too
+    cluster.wait(lambda: not cluster("squeue", "-h"))  # the one after that is gone, too
 
 
 def test_a_cancelled_job_takes_the_next_one_along(cluster, chained):
     job, run, log = chained
     assert len(cluster("squeue", "-h").splitlines()) == 2
     cluster("scancel", job)
-    cluster.wait(lambda: not cluster("squeue", "-h"), 30, log)
+    cluster.wait(lambda: not cluster("squeue", "-h"), log)
     assert not (run / "summary.json").exists()
 
 
@@ -255,12 +256,12 @@ def test_adpsgd_across_nodes_with_any_library(cluster, submit):
     options, settings = ("--nodes", "2", "--strategy", "adpsgd", "--no-preflight", *SHORT), {}
     if description().startswith("Open MPI v4"):
         job, _, log = submit(*options)
-        cluster.wait(lambda: cluster.state(job), 60, log)
+        cluster.wait(lambda: cluster.state(job), log)
         assert "use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm" in log.read_text()
         assert "Traceback" not in log.read_text()
         settings = {"OMPI_MCA_osc": "ucx,sm"}
     job, run, log = submit(*options, **settings)
-    cluster.wait(lambda: cluster.state(job), 60, log)
+    cluster.wait(lambda: cluster.state(job), log)
     assert (cluster.state(job), summary(run)["ranks"]) == ("COMPLETED", 4), log.read_text()
 
 
@@ -269,9 +270,9 @@ def test_the_last_task_of_an_array_comes_back_alone(cluster, submit, site, tmp_p
     site(f"requeue = {requeue}")
     job, run, _ = submit("--nodes", "1", "--array", "global-batch=2500,5", "--no-preflight", *LONG)
     first, last = (run.with_name(f"mlp-{job}-{task}") for task in range(2))
-    cluster.wait(lambda: (first / "summary.json").exists() and steps(last) > 20, 40)
+    cluster.wait(lambda: (first / "summary.json").exists() and steps(last) > 20)
     cluster("scancel", "--batch", "--signal=USR1", f"{job}_1")
-    cluster.wait(lambda: (last / "summary.json").exists() and not cluster("squeue", "-h"), 90)
+    cluster.wait(lambda: (last / "summary.json").exists() and not cluster("squeue", "-h"))
     starts = [line for log in tmp_path.glob("*.out") for line in log.read_text().splitlines() if ", start " in line]
     assert sorted(re.search(r"runs/\S+-(\d) ", line)[1] for line in starts) == ["0", "1", "1"]
     assert steps(last) == 1000
@@ -281,7 +282,7 @@ def test_what_is_typed_beats_variables_also_in_the_next_job(cluster, submit, sit
     site("requeue = false\ncontiguous = true")
     variables = {"SBATCH_PARTITION": "urgent", "SBATCH_TIMELIMIT": "7", "SBATCH_OUTPUT": "no", "SBATCH_EXCLUSIVE": ""}
     job, run, log = submit("-p", "all", "-t", "9", "--no-exclusive", "--no-preflight", *LONG, **variables)
-    cluster.wait(lambda: steps(run) > 0, 40)
+    cluster.wait(lambda: steps(run) > 0)
     found = cluster("squeue", "-h", "-o", "%P %l %C %O").splitlines()
     cluster("scancel", job)
     assert found == ["all 9:00 2 1"] * 2 and log.exists()
@@ -296,7 +297,7 @@ world, saved = MPI.COMM_WORLD, Path("saved")
 if saved.exists():
     print("continued on", world.size, sys.argv[1:])
     sys.exit()
-loader = multiprocessing.Process(target=time.sleep, args=(100,), daemon=True)
+loader = multiprocessing.Process(target=time.sleep, args=(3600,), daemon=True)
 loader.start()
 
 def save(*_):
@@ -308,7 +309,7 @@ def save(*_):
 signal.signal(signal.SIGTERM, save)
 world.Barrier()
 print("at work", flush=True)
-time.sleep(100)
+time.sleep(3600)
 """
 
 
@@ -318,10 +319,10 @@ def test_a_program_comes_back_only_if_it_has_saved_with_any_library(cluster, sit
     (tmp_path / "own.py").write_text(PROGRAM_OF_ONES_OWN)
     told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", "own.py", "--time", code, PWD=str(tmp_path))
     job, log = re.fullmatch(r"job (\d+): its output is (.*)\n", told).groups()
-    cluster.wait(lambda: (tmp_path / log).exists() and (tmp_path / log).read_text().count("at work") == 2, 40)
+    cluster.wait(lambda: (tmp_path / log).exists() and (tmp_path / log).read_text().count("at work") == 2)
     assert "Requeue=0" in cluster("scontrol", "show", "job", job)
     cluster("scancel", "--batch", "--signal=USR1", job)
-    cluster.wait(lambda: not cluster("squeue", "-h"), 60, tmp_path / log)
+    cluster.wait(lambda: not cluster("squeue", "-h"), tmp_path / log)
     text = "".join(path.read_text() for path in tmp_path.glob("own-*.out"))
     assert text.count(f"continued on 2 ['--time', '{code}']") == 2 * (code == 75), text
     assert (f"exit code {code} after SIGUSR1" in text) == (code != 75), text
@@ -362,17 +363,17 @@ def test_in_an_interactive_shell_of_two_tasks(cluster, tmp_path, kind):
         env=cluster.environment, cwd=tmp_path,
     ) as shell:  # fmt: skip
         os.write(ours, f"{{ {'; '.join(lines)}; }} </dev/null >log 2>&1; exit\n".encode())
-        shell.wait(60)
+        shell.wait(LIMIT)
     os.close(ours)
     os.close(theirs)
-    cluster.wait(lambda: (tmp_path / "job/summary.json").exists(), 40, tmp_path / "log")
+    cluster.wait(lambda: (tmp_path / "job/summary.json").exists(), tmp_path / "log")
     assert [summary(tmp_path / name)["ranks"] for name in ways] == [1, 2, 3]
 
 
 def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
     """SIGALRM brings the time limit forward. SIGTERM would make srun kill its ranks."""
-    cluster.wait(cluster.idle, 60)
-    training = shlex.join(["timeout", "90", *PROGRAM, "run", "--folder", "run", *LONG, "--save-every", "9999"])
+    cluster.wait(cluster.idle)
+    training = shlex.join(["timeout", str(LIMIT), *PROGRAM, "run", "--folder", "run", *LONG, "--save-every", "9999"])
     script = f"{training} & until [ -s run/metrics.jsonl ] || ! kill -0 $!; do sleep 0.1; done; kill -ALRM $!; wait $!"
     told = cluster("salloc", "-N2", "-n2", "bash", "-c", script, code=124, PWD=str(tmp_path))
     assert "mpitrain: saved at step" in told and any(tmp_path.glob("run/checkpoints/*/manifest.json")), told
@@ -383,7 +384,7 @@ def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
 )
 def test_a_whole_node_comes_with_its_memory_unless_the_site_has_a_limit(cluster, submit, options, memory):
     job, _, log = submit("--no-preflight", *options, *SHORT)
-    cluster.wait(lambda: cluster.state(job), 60, log)
+    cluster.wait(lambda: cluster.state(job), log)
     assert cluster.state(job) == "COMPLETED" and f",mem={memory}," in cluster("scontrol", "show", "job", job)
 
 
@@ -400,24 +401,24 @@ while not Path("resumed").exists():
 @pytest.mark.parametrize("start", ["salloc", "sbatch"])
 def test_a_job_that_is_suspended_has_lost_no_host(cluster, tmp_path, start):
     """After `salloc`, `run` is outside the job, and goes on. Here a host may be silent for 11 s."""
-    cluster.wait(cluster.idle, 60)
+    cluster.wait(cluster.idle)
     (tmp_path / "waits.py").write_text(WAITING)
     (tmp_path / "job").write_text(f"#!/bin/sh\n{shlex.join(PROGRAM)} run waits.py >log 2>&1; echo $? >code\n")
     (tmp_path / "job").chmod(0o755)
     environment = cluster.environment | {"MPITRAIN_STALL_ABORT": "1"}
     with subprocess.Popen([start, "-N2", "-n2", "./job"], env=environment, cwd=tmp_path, stdin=subprocess.DEVNULL):
-        cluster.wait(lambda: len([*tmp_path.glob("*.rank")]) == 2, 60)
+        cluster.wait(lambda: len([*tmp_path.glob("*.rank")]) == 2)
         job = cluster("squeue", "-h", "-o", "%A").strip()
         cluster("scontrol", "suspend", job)
         time.sleep(20)
         cluster("scontrol", "resume", job, code=None)
         (tmp_path / "resumed").touch()
-        cluster.wait(lambda: not cluster("squeue", "-h"), 60, tmp_path / "log")
+        cluster.wait(lambda: not cluster("squeue", "-h"), tmp_path / "log")
     assert (tmp_path / "code").read_text() == "0\n", (tmp_path / "log").read_text()
 
 
 def test_a_heterogeneous_job_is_refused_with_a_command_that_uses_it_whole(cluster, tmp_path):
-    cluster.wait(cluster.idle, 60)
+    cluster.wait(cluster.idle)
     job = ("salloc", "-N1", "-n2", ":", "-N1", "-n1")
     told = cluster(*job, *PROGRAM, "run", *SHORT, code=2, PWD=str(tmp_path))
     remedy = re.search(r"is heterogeneous.* start all with (srun .*) python -m mpitrain\n", told)[1].split()
@@ -429,18 +430,18 @@ def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
     cluster = Cluster(tmp_path / "slurm", nodes=2, cores=3, threads=2)
     try:
         cluster(*PROGRAM, "submit", "--nodes", "2", "--folder", "run", *SHORT, PWD=str(tmp_path))
-        cluster.wait(lambda: cluster.state("1") or cluster.state("2"), 60)
+        cluster.wait(lambda: cluster.state("1") or cluster.state("2"))
     finally:
         cluster.close()
     assert summary(tmp_path / "run")["ranks"] == 6
 
 
 def test_the_report_of_the_doctor(cluster, tmp_path):
-    cluster.wait(cluster.idle, 60)
+    cluster.wait(cluster.idle)
     words = ("submit", "--nodes", "2", "--ranks-per-node", "2", "doctor", "--report", "it.html")
     told = cluster(*PROGRAM, *words, PWD=str(tmp_path), OMPI_MCA_mpi_yield_when_idle="1")  # the nodes share cores
     job, log = re.match(r"job (\d+): its output is (.*)\n", told).groups()
-    cluster.wait(lambda: cluster.state(job), 420, tmp_path / log)
+    cluster.wait(lambda: cluster.state(job), tmp_path / log)
     assert cluster.state(job) == "COMPLETED", (tmp_path / log).read_text()
     report = json.loads((tmp_path / "it.json").read_text())
     assert (report["job"]["nodes"], report["job"]["ranks"]) == (2, 4)

@@ -23,7 +23,7 @@ from mpitrain.launch.hosts import Host
 SHOW = "sh", "-c", "echo $SLURMD_NODENAME:$CUDA_VISIBLE_DEVICES"
 
 def gpus_of_tasks(command, environment=None):
-    return sorted(subprocess.check_output(command, env=environment, text=True, timeout=60).split())
+    return sorted(subprocess.check_output(command, env=environment, text=True, timeout=LIMIT).split())
 
 machine = launcher.survey(os.environ)
 plain = gpus_of_tasks(launcher.plan(os.environ, machine, None, SHOW).command)
@@ -58,5 +58,5 @@ def cluster(tmp_path_factory):
     ],
 )
 def test_ranks_get_the_gpus_of_a_plain_run_and_keepers_get_none(cluster, options):
-    cluster.wait(cluster.idle, 60)
+    cluster.wait(cluster.idle)
     cluster("salloc", "--nodes=3", *options.split(), sys.executable, "-c", STEPS)

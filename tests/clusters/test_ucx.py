@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.launch.launcher import plan, survey
 
@@ -13,12 +14,12 @@ pytestmark = [
     pytest.mark.slurm,
     pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2"),
 ]
-NETWORK = """
+NETWORK = f"""
 ip link add e0 type veth peer name e1
 ip address add 192.0.2.1/24 dev e0
 for link in lo e0 e1; do ip link set $link up; done
 mount -t sysfs sysfs /sys
-exec timeout 90 "$@"
+exec timeout {LIMIT} "$@"
 """
 VARIABLES = {
     "OMPI_MCA_osc": "ucx", "OMPI_MCA_pml": "ucx", "OMPI_MCA_pml_ucx_tls": "any", "OMPI_MCA_pml_ucx_devices": "any",

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 from refusals import refused
 
 import mpitrain.emulated as xp
@@ -41,7 +42,7 @@ def test_many_processes_build_once(cache, tmp_path):
     program = f"import mpitrain.emulated as xp; xp.RawModule(code={EMPTY!r}).get_function('nothing')((1,), (1,), ())"
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     ranks = [subprocess.Popen([sys.executable, "-c", program], env=environment) for _ in range(3)]
-    assert [rank.wait(60) for rank in ranks] == [0, 0, 0]
+    assert [rank.wait(LIMIT) for rank in ranks] == [0, 0, 0]
     assert len(count.read_text()) == 2  # the preprocessor, then the compiler
     assert len(list(cache.glob("*.so"))) == 1
 

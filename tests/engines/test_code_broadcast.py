@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.launch.installation import PACKAGE
 from mpitrain.launch.library import description, name_of
@@ -36,7 +37,7 @@ def job(launch, tmp_path):
     def run(ranks, before, *arguments, **environment):
         (tmp_path / "command.py").write_text(COMMAND.format(before))
         process = launch(ranks, "command.py", *arguments, **environment)
-        said = "".join(process.communicate(timeout=120))
+        said = "".join(process.communicate(timeout=LIMIT))
         return process.returncode, said
 
     return run
@@ -72,7 +73,7 @@ def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, 
 
 
 @pytest.mark.parametrize(
-    "stuck", ["rank == 0 and time.sleep(100)", "rank == 2 and on_import('numpy', lambda: time.sleep(100))"]
+    "stuck", ["rank == 0 and time.sleep(3600)", "rank == 2 and on_import('numpy', lambda: time.sleep(3600))"]
 )
 def test_a_rank_that_is_stuck_while_it_loads_ends_the_job(job, stuck):
     code, said = job(3, stuck, *SHORT, "--stall-abort", "2")
@@ -119,7 +120,7 @@ if rank in {0}:
     os.environ["MPI4PY_LIBMPI"] = "/nowhere/libmpi.so"
 if 0 in {0}:  # rank 0 reports it, and may be seconds late on a busy machine
     from mpitrain.launch import environment
-    environment.HEAD_START = 60
+    environment.HEAD_START = 3600
 """
 
 
@@ -159,7 +160,7 @@ except kind as error:
 
 
 def test_a_program_catches_a_missing_mpi_library_as_the_error_of_mpi4py():
-    assert subprocess.run([sys.executable, "-c", CATCHING], timeout=60).returncode == 7
+    assert subprocess.run([sys.executable, "-c", CATCHING], timeout=LIMIT).returncode == 7
 
 
 LIBRARY = """
@@ -185,5 +186,5 @@ with mpitrain.init("mpi") as world:
 def test_a_program_gets_the_thread_level_of_mpi4py_and_no_import_hook(launch, tmp_path, setting, level):
     (tmp_path / "program.py").write_text(LIBRARY)
     process = launch(2, "program.py", setting, level)
-    said = process.communicate(timeout=60)
+    said = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, said

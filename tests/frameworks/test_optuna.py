@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.frameworks
 
@@ -15,7 +16,7 @@ EXAMPLE = str(Path(__file__).parents[2] / "examples" / "optuna_search.py")
 def test_optuna_finds_the_best_of_its_runs_and_trains_none_twice(tmp_path, launch, ranks):
     def best():
         process = launch(ranks, EXAMPLE)
-        out, err = process.communicate(timeout=200)
+        out, err = process.communicate(timeout=LIMIT)
         assert process.returncode == 0, err
         return re.search(r"^best of 16 trials: accuracy ([\d.]+)% with .*", out, re.MULTILINE)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.frameworks
 
@@ -18,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 def run(ranks, *command):
     environment = os.environ | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     launch = Path(sys.executable).parent / "mpirun", "-n", str(ranks), sys.executable, *command
-    done = subprocess.run(launch, cwd=ROOT, env=environment, text=True, capture_output=True, timeout=240)
+    done = subprocess.run(launch, cwd=ROOT, env=environment, text=True, capture_output=True, timeout=LIMIT)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -10,6 +10,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from cases import CALLED
+from deadlines import LIMIT
 from kernel_paths import ROOT, every_path, forced
 from one_node import BUFFER_BYTES, WAYS, channels, layout_of, parts
 
@@ -117,7 +118,7 @@ def run_sanitized(program, size, kinds):
         command[:0] = "setarch", "-R"  # older sanitizers do not know all of today's random addresses
     given = b"".join(struct.pack("q", len(blob)) + blob for blob in blobs)
     done = subprocess.run(
-        command, input=given, capture_output=True, timeout=120, env={"TSAN_OPTIONS": "halt_on_error=1"}
+        command, input=given, capture_output=True, timeout=LIMIT, env={"TSAN_OPTIONS": "halt_on_error=1"}
     )
     return done.returncode, (done.stdout + done.stderr).decode(), len(calls)
 

@@ -1,7 +1,7 @@
 """Real ranks: mpirun -n 5 python -m pytest tests/mpi --with-mpi. The first failure, on any rank, ends the launch.
 
 Every rank runs the same tests, and rank 0 alone reports those that pass. A rank that fails prints its report and
-aborts, since others may wait for it for ever. After TIME_LIMIT seconds in one test every rank shows where it is, and
+aborts, since others may wait for it for ever. After LIMIT seconds in one test every rank shows where it is, and
 the launch ends. Tests must be alike on all ranks: no random order, and no hypothesis here.
 """
 
@@ -12,6 +12,7 @@ import tempfile
 import time
 
 import pytest
+from deadlines import LIMIT
 
 pytest.register_assert_rewrite(
     *(
@@ -19,8 +20,6 @@ pytest.register_assert_rewrite(
         for name in ("collectives", "device", "parallel", "parameters", "training", "update", "works", "world")
     )
 )
-
-TIME_LIMIT = 50  # seconds that one test may take
 
 
 class FirstFailure:
@@ -34,8 +33,8 @@ class FirstFailure:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self):
-        faulthandler.dump_traceback_later(TIME_LIMIT, file=self.stderr)
-        signal.alarm(TIME_LIMIT + 2)  # which ends this process, even in a library that holds Python's lock
+        faulthandler.dump_traceback_later(LIMIT, file=self.stderr)
+        signal.alarm(LIMIT + 2)  # which ends this process, even in a library that holds Python's lock
         try:
             return (yield)
         finally:

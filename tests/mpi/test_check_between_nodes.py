@@ -5,6 +5,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from mpi4py import MPI
 
 import mpitrain
@@ -28,7 +29,7 @@ def nodes(request, monkeypatch):
     monkeypatch.setenv("MPITRAIN_CHECK", "0")
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(request.param))
     monkeypatch.setattr(inquiry, "SUSPICION", 0.01)
-    monkeypatch.setattr(inquiry, "PATIENCE", 20)
+    monkeypatch.setattr(inquiry, "PATIENCE", LIMIT)
 
 
 @pytest.fixture

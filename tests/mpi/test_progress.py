@@ -6,6 +6,7 @@ import time
 
 import numpy as np
 import pytest
+from deadlines import wait_until
 from mpi4py import MPI
 
 from mpitrain.collectives.catalogue import LIBRARY
@@ -38,11 +39,12 @@ def moved_by(monkeypatch):
 
 def ends_by_itself(work, meanwhile=lambda: None):
     """Whether it ends with nobody waiting for it."""
-    deadline = time.monotonic() + 20
-    while work.event.ended is None and time.monotonic() < deadline:
+
+    def has_ended():
         meanwhile()
-        time.sleep(0.001)
-    return work.event.ended is not None
+        return work.event.ended is not None
+
+    return wait_until(has_ended, pause=0.001)
 
 
 ENGINES = ("mpi", "shared")

@@ -6,6 +6,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.mpi4py
 
@@ -29,7 +30,7 @@ def their_tests():
 
 def finish(job):
     """Return the exit code of a job, and all that it has printed."""
-    printed = "".join(job.communicate(timeout=1200))
+    printed = "".join(job.communicate(timeout=3 * LIMIT))
     return job.returncode, printed
 
 

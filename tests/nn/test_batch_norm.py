@@ -5,6 +5,7 @@ from threading import Barrier
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -107,7 +108,7 @@ class Ranks:
     """Threads that sum in each other's company, as `Call.reduce` does."""
 
     def __init__(self, size):
-        self.size, self.barrier, self.given, self.sums = size, Barrier(size, timeout=20), {}, 0
+        self.size, self.barrier, self.given, self.sums = size, Barrier(size, timeout=LIMIT), {}, 0
 
     def reduce(self, rank):
         def summed(array):

@@ -6,6 +6,7 @@ import sys
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.nn import Call, Layout, Linear, ReLU, Sequential, Slot
 from mpitrain.nn.initialise import he_normal
@@ -97,7 +98,7 @@ print(vector.tobytes().hex())
             env=os.environ | {"PYTHONHASHSEED": salt},
             check=True,
             capture_output=True,
-            timeout=60,
+            timeout=LIMIT,
         ).stdout
         for salt in ("1", "2")
     }

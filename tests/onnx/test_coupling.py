@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 import mpitrain
 
@@ -29,7 +30,7 @@ def test_both_simulations_get_the_numbers_of_predict(tmp_path, monkeypatch):
     found = []
     for program in ("./rod_c", "./rod_fortran"):
         command = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "3", program]
-        printed = subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True, timeout=60)
+        printed = subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True, timeout=LIMIT)
         found.append(cells := np.array(sorted(np.loadtxt(printed.stdout.splitlines()).tolist()), np.float32))
         np.testing.assert_allclose(cells[:, 3:], network.predict(cells[:, 1:3]), rtol=1e-5)
         assert cells[:, 0].tolist() == list(range(24)) and cells[:, 1].min() > 301  # the heat has reached all ranks

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 PROGRAM = """
 import pathlib, sys, time
@@ -29,4 +30,4 @@ def test_one_of_three_processes_compiles(tmp_path):
     assert [rank.stdout.readline() for rank in ranks] == ["ready\n"] * 3
     for rank in ranks:
         print(file=rank.stdin, flush=True)
-    assert sorted(rank.communicate(timeout=60)[0] for rank in ranks) == ["", "", "compiled\n"]
+    assert sorted(rank.communicate(timeout=LIMIT)[0] for rank in ranks) == ["", "", "compiled\n"]

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from random_modules import POINTS, assert_same, tangled, trained
 
 from mpitrain import virtual
@@ -92,11 +93,11 @@ SUPPORT = str(Path(__file__).parents[1] / "support")
 @pytest.mark.jobs
 def test_real_ranks_compute_what_one_rank_computes(launch):
     process = launch(3, "-c", ON_REAL_RANKS, "agree", SUPPORT)
-    assert (process.communicate(timeout=200)[1], process.returncode) == ("", 0)
+    assert (process.communicate(timeout=LIMIT)[1], process.returncode) == ("", 0)
 
 
 @pytest.mark.jobs
 def test_a_stage_whose_ranks_differ_ends_the_whole_job(launch):
     process = launch(4, "-c", ON_REAL_RANKS, "differ", SUPPORT)
-    assert "rank 0 at a.norm, rank 2 at the end of a" in process.communicate(timeout=200)[1]
+    assert "rank 0 at a.norm, rank 2 at the end of a" in process.communicate(timeout=LIMIT)[1]
     assert process.returncode

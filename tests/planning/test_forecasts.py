@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from planner import MEMORY, VIRTUAL, drawn, planned, second_step
 
 from mpitrain import memory, virtual
@@ -208,7 +209,7 @@ def test_memory_is_what_a_trainer_takes(networks, monkeypatch, name, precision, 
 def test_memory_is_what_real_ranks_take(launch, tmp_path, case):
     ranks = Arrangement.of(MEMORY[case][1]).sides.size()
     process = launch(ranks, BENCHMARK, "case", str(case), "--out", "case.json", MPITRAIN_CHECK="0")
-    assert process.communicate(timeout=200)[1] == ""
+    assert process.communicate(timeout=LIMIT)[1] == ""
     forecast, measured = json.loads((tmp_path / "case.json").read_text())
     assert forecast == pytest.approx(measured, rel=0.15)
 

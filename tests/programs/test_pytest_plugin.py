@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.jobs
 
@@ -123,7 +124,7 @@ def outcome(launch, tmp_path, tests, *options, ranks=0):
     (tmp_path / "test_program.py").write_text(tests)
     (tmp_path / "helper.py").write_text("from mpi4py import MPI\nmine = MPI.COMM_WORLD.rank\n")
     process = launch(ranks, "-m", "pytest", "-p", "no:cacheprovider", "--color=no", "test_program.py", *options)
-    return process.communicate(timeout=60)[0]
+    return process.communicate(timeout=LIMIT)[0]
 
 
 def test_each_number_of_ranks(launch, tmp_path):
@@ -158,14 +159,14 @@ def test_ranks_collect_and_make_their_fixtures_themselves(launch, tmp_path):
 
 def test_a_wrong_number(launch, tmp_path):
     process = launch(0, "-m", "pytest", "--ranks", "0")
-    _, err = process.communicate(timeout=60)
+    _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 4
     assert "argument --ranks: invalid numbers value: '0'" in err
 
 
 def test_it_costs_nothing_to_others(launch):
     program = "import sys, mpitrain.programs.pytest_plugin; print({'numpy', 'mpi4py'} & {*sys.modules})"
-    assert launch(0, "-c", program).communicate(timeout=60)[0] == "set()\n"
+    assert launch(0, "-c", program).communicate(timeout=LIMIT)[0] == "set()\n"
 
 
 ONLY_ALONE = """

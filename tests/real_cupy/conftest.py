@@ -4,9 +4,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 SUPPORT = Path(__file__).parents[1] / "support"
-LONGEST = 1800  # seconds of a job, while nothing is compiled yet
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def python(launch):
     def run(ranks, *arguments, **environment):
         path = os.pathsep.join(filter(None, (str(SUPPORT), os.environ.get("PYTHONPATH"))))
         job = launch(ranks, *map(str, arguments), PYTHONPATH=path, **environment)
-        out, errors = job.communicate(timeout=LONGEST)
+        out, errors = job.communicate(timeout=3 * LIMIT)  # nothing may be compiled yet
         return job.returncode, out, errors
 
     return run

@@ -233,7 +233,7 @@ def hang(how):
         GPUS.nccl_error = 6 * (how == "error")
         world.allreduce(gradients)
         gradients.get()
-    time.sleep(60)
+    time.sleep(3600)
 
 
 def fault(transport):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.device import find
 from mpitrain.ops.attention import attention, attention_backward
@@ -50,7 +51,7 @@ def measure(width):
 def test_a_causal_head_takes_ten_instructions_or_fewer_for_each_mma(launch, width):
     path = os.pathsep.join(filter(None, (str(SUPPORT), os.environ.get("PYTHONPATH"))))
     job = launch(0, "-m", "mock_cuda", __file__, str(width), PYTHONPATH=path)
-    out, complaints = job.communicate(timeout=300)
+    out, complaints = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, complaints
     errors, counts = json.loads(out)
     assert all(error < 0.0025 for error in errors), errors  # rounding the exact result to bfloat16 gives 0.0017

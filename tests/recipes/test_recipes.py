@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.data import load
 
@@ -21,7 +22,7 @@ def trained(tmp_path):
 
     def train(ranks, *options):
         command = [sys.executable, "-m", "mpitrain", "run", "-n", str(ranks), *options, "--run-dir", tmp_path]
-        subprocess.run(command, check=True, timeout=600, cwd=tmp_path)
+        subprocess.run(command, check=True, timeout=3 * LIMIT, cwd=tmp_path)
         (run,) = tmp_path.iterdir()
         return json.loads((run / "summary.json").read_text())
 

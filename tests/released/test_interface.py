@@ -9,6 +9,7 @@ from pathlib import Path
 import command_lines
 import methods
 import pytest
+from deadlines import LIMIT
 from python_names import broken_call, fault, find, parse_signature
 
 HERE = Path(__file__).parent
@@ -35,7 +36,7 @@ def test_python_names_work(module, tmp_path):
     names = tmp_path / "names.txt"
     names.write_text("\n".join(released("names.txt")))
     command = sys.executable, HERE / "python_names.py", names, *module
-    done = subprocess.run(command, text=True, capture_output=True, timeout=120)
+    done = subprocess.run(command, text=True, capture_output=True, timeout=LIMIT)
     assert done.returncode == 0, done.stdout + done.stderr
     assert int(done.stdout.split()[0]) > 0
 
@@ -75,7 +76,7 @@ def test_commands_and_flags_are_accepted():
 )
 def test_the_examples_of_dc2c79a_run(launch, example, arguments, printed):
     job = launch(0 if example.startswith(("virtual", "paper")) else 3, HERE / "dc2c79a/examples" / example, *arguments)
-    out, err = job.communicate(timeout=120)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert printed in out
 
@@ -86,7 +87,7 @@ def test_the_examples_of_dc2c79a_run(launch, example, arguments, printed):
 )
 def test_the_examples_of_d70d923_run(launch, example, ranks, printed):
     job = launch(ranks, HERE / "d70d923/examples" / example)
-    out, err = job.communicate(timeout=120)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert printed in out
 
@@ -105,7 +106,7 @@ def test_the_examples_of_d70d923_run(launch, example, ranks, printed):
 def test_the_examples_of_a2523c3_run(launch, example, printed):
     """Its other examples are those of dc2c79a, but for ring.py, which shows a deadlock."""
     job = launch(3, HERE / "a2523c3/examples" / example)
-    out, err = job.communicate(timeout=300)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert printed in out
 
@@ -127,7 +128,7 @@ def test_the_examples_of_a2523c3_run(launch, example, printed):
 def test_the_examples_of_931fe60_run(launch, example, printed):
     """These write only the forward. Its optuna_search.py needs Optuna, and its others are those of a2523c3."""
     job = launch(2, HERE / "931fe60/examples" / example)
-    out, err = job.communicate(timeout=300)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert printed in out
 
@@ -139,7 +140,7 @@ def test_the_examples_of_931fe60_run(launch, example, printed):
 def test_the_examples_of_3887757_run(launch, example, printed):
     """Its other programs that train are those of 931fe60, but for coupling/, which needs compilers."""
     job = launch(2, HERE / "3887757/examples" / example)
-    out, err = job.communicate(timeout=300)
+    out, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert printed in out
 
@@ -148,7 +149,7 @@ def test_the_examples_of_3887757_run(launch, example, printed):
 def test_the_pytorch_loop_of_db81d23_learns(launch, tmp_path):
     """Its other examples are those of 3887757, but for one declaration in own_strategy.py."""
     job = launch(2, HERE / "db81d23/examples/pytorch_loop.py")
-    _, err = job.communicate(timeout=300)
+    _, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err
     assert json.loads((tmp_path / "runs/spirals/summary.json").read_text())["test_accuracy"] > 0.9
 

@@ -6,6 +6,7 @@ from importlib import import_module
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 
 import mpitrain
 from mpitrain import nn, virtual
@@ -21,7 +22,7 @@ def warns(new):
 
 
 def python(*arguments):
-    return subprocess.run([sys.executable, *arguments], text=True, capture_output=True, timeout=60, check=True)
+    return subprocess.run([sys.executable, *arguments], text=True, capture_output=True, timeout=LIMIT, check=True)
 
 
 MOVED = [(old, new) for old, new in old_names.MODULES.items() if "mpi." not in new and old not in old_names.SHORT_PATHS]

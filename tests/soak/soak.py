@@ -20,6 +20,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE.parent / "support")]
 
+from deadlines import LIMIT  # noqa: E402
 from soak_training import soak  # noqa: E402
 from soak_virtual import play  # noqa: E402
 
@@ -37,7 +38,6 @@ SETTINGS[2:2] = [
     (5, "auto", {"MPITRAIN_CHECK": "1", "MPITRAIN_RANKS_PER_NODE": "2"}),
 ]
 STALL = {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4"}
-PATIENCE = 60.0  # seconds that a launch may take beyond those it is asked to run
 NAMED = re.compile(r"^mpitrain: .*(differ|other call|different calls|has waited|for it$)", re.MULTILINE)
 
 
@@ -55,10 +55,10 @@ def launch(ranks: int, engine: str, settings: dict[str, str], seed: int, *option
         ) as process,
     ):  # fmt: skip
         try:
-            out, _ = process.communicate(timeout=PATIENCE + float(options[-1] if "--seconds" in options else 0))
+            out, _ = process.communicate(timeout=LIMIT + float(options[-1] if "--seconds" in options else 0))
         except subprocess.TimeoutExpired:
             process.kill()
-            out = f"{process.communicate()[0]}\nno end within {PATIENCE:g} s"
+            out = f"{process.communicate()[0]}\nno end within {LIMIT} s"
     return process.returncode, out, str(found)
 
 

@@ -16,6 +16,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from deadlines import LIMIT
+
 from mpitrain.launch.launcher import plan, survey
 
 RANKS, EVENTS = 8, ("kill", "freeze", "slow down") * 3
@@ -72,14 +74,15 @@ def soak(seconds: float, seed: int) -> str:
     """What happened; `AssertionError` if anything was lost, or left behind."""
     generator, before = random.Random(seed), set(os.listdir("/dev/shm"))
     epochs = max(1, round(seconds / 3 * STEPS_A_SECOND * 64 / 5000))
+    limit = 10 * seconds + LIMIT
     with tempfile.TemporaryDirectory(prefix="soak-") as room:
         folder = Path(room)
         (folder / "tmp").mkdir()
-        assert start(folder, "undisturbed", epochs).wait(10 * seconds) == 0, (folder / "output").read_text()[-3000:]
+        assert start(folder, "undisturbed", epochs).wait(limit) == 0, (folder / "output").read_text()[-3000:]
         told, starts, began, events = dict.fromkeys(EVENTS, 0), 1, time.monotonic(), iter(())
         job, due = start(folder, "disturbed", epochs), time.monotonic()
         while summary(folder, "disturbed") is None or job.poll() is None:
-            assert time.monotonic() - began < 10 * seconds + 60, (folder / "output").read_text()[-3000:]
+            assert time.monotonic() - began < limit, (folder / "output").read_text()[-3000:]
             if job.poll() is not None:
                 job, starts = start(folder, "disturbed", epochs), starts + 1
             living = ranks(folder)

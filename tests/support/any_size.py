@@ -4,6 +4,7 @@ mpirun -n 2 python tests/support/any_size.py        on more than 2 GiB: needs 7 
 """
 
 import numpy as np
+from deadlines import LIMIT
 
 import mpitrain
 
@@ -84,10 +85,10 @@ if __name__ == "__main__":
 
     large = (1 << 31) + 8
     for engine, algorithms in (("auto", ("auto", "library")), ("mpi", ("auto",))):
-        with mpitrain.init(engine, stall_warn=300) as world:
+        with mpitrain.init(engine, stall_warn=LIMIT) as world:
             for name in algorithms:
                 check_collectives(world, large, name)
-    with mpitrain.init(stall_warn=300) as world:
+    with mpitrain.init(stall_warn=LIMIT) as world:
         check_messages(world, large)
         check_window(world, large)
     comm, array = mpitrain.Communicator(MPI.COMM_WORLD), marked(large, world.rank + 1)

@@ -16,7 +16,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from watching import alive, wait_until
+from deadlines import wait_until
+from watching import alive
 
 SSH = """#!/bin/sh
 while [ "${1#-}" != "$1" ]; do case $1 in -o) shift;; esac; shift; done
@@ -46,7 +47,7 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
         from mpitrain.training.trainer import Trainer
 
         job, host = Path(os.environ["OF_JOB"]), os.environ.get("ON_HOST", "h1")
-        time.sleep(600 * (job / f"late-{host}").exists())
+        time.sleep(3600 * (job / f"late-{host}").exists())
         forward, step, finish = Linear.forward, Trainer.step, SnapshotWriter.finish
 
         def wrong_forward(self, x, call):
@@ -90,7 +91,7 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
         def held_finish(self):
             if (job / f"hold-{host}").exists():
                 (job / f"hold-{host}").rename(job / f"held-{host}")
-                time.sleep(600)
+                time.sleep(3600)
             found = finish(self)
             if self.world.rank == 0 and not found[1]:
                 (job / "snapshots" / f"{time.time()}-{os.getpid()}").mkdir(parents=True)
@@ -214,8 +215,8 @@ class SurvivingJob:
     def _has(self, name):
         return (self.folder / name).exists()
 
-    def wait(self, holds, seconds=120):
-        assert wait_until(lambda: holds() or self.process.poll() is not None, seconds) and holds(), self.output
+    def wait(self, holds):
+        assert wait_until(lambda: holds() or self.process.poll() is not None) and holds(), self.output
 
     def await_snapshot(self):
         """Wait until one more is complete."""
@@ -236,13 +237,13 @@ class SurvivingJob:
 
         self.wait(has_stepped)
 
-    def outcome(self, seconds=240):
+    def outcome(self):
         """Let the job take its steps at full speed, and return its exit code once it has left nothing behind."""
         (self.folder / "slow").unlink(missing_ok=True)
-        assert wait_until(lambda: self.process.poll() is not None, seconds), self.output
+        assert wait_until(lambda: self.process.poll() is not None), self.output
         for down in self.folder.glob("down-*"):
             self.bring_back(down.name.removeprefix("down-"))
-        assert wait_until(lambda: not self.processes(), 60), f"processes are left: {self.processes()}"
+        assert wait_until(lambda: not self.processes()), f"processes are left: {self.processes()}"
         assert not [*self.folder.rglob(".lock*")] or self.process.returncode, self.output
         return self.process.returncode
 

@@ -9,6 +9,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from deadlines import LIMIT, wait_until
+
 CONFIGURATION = """\
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
@@ -81,7 +83,7 @@ class Cluster:
         for node in range(1, nodes + 1):
             start = f"hostname n{node}; mount --bind {folder}/hosts /etc/hosts; exec slurmd -N n{node}"
             self("unshare", "--uts", "--mount", "sh", "-c", start)
-        self.wait(self.idle, 30)
+        self.wait(self.idle)
 
     def idle(self) -> bool:
         """Whether no node has anything to do."""
@@ -91,16 +93,13 @@ class Cluster:
         """What it prints, errors included; `options` are further variables of the environment."""
         done = subprocess.run(
             [*map(str, command)], env=self.environment | options, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True, timeout=120, cwd=options.get("PWD"),
+            text=True, timeout=LIMIT, cwd=options.get("PWD"),
         )  # fmt: skip
         assert code is None or done.returncode == code, done.stdout
         return done.stdout
 
-    def wait(self, holds, seconds: float, log: Path | None = None) -> None:
-        deadline = time.monotonic() + seconds
-        while not holds():
-            assert time.monotonic() < deadline, f"{self('squeue', code=None)}\n{log.read_text() if log else ''}"
-            time.sleep(0.2)
+    def wait(self, holds, log: Path | None = None) -> None:
+        assert wait_until(holds, pause=0.2), f"{self('squeue', code=None)}\n{log.read_text() if log else ''}"
 
     def state(self, job: str) -> str:
         """Such as COMPLETED, of a job that has ended for good."""

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 import torch.distributed.nn.functional as differentiable
+from deadlines import LIMIT
 from torch.autograd import forward_ad
 from torch.distributed import ReduceOp
 
@@ -374,8 +375,8 @@ def agree(ours, theirs, tolerance):
 def main(cases, first=0):
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
-    dist.init_process_group("mpitrain", timeout=timedelta(seconds=60))
-    gloo, differences, answered = dist.new_group(backend="gloo", timeout=timedelta(seconds=60)), [], Counter()
+    dist.init_process_group("mpitrain", timeout=timedelta(seconds=LIMIT))
+    gloo, differences, answered = dist.new_group(backend="gloo", timeout=timedelta(seconds=LIMIT)), [], Counter()
     for seed in range(first, first + cases):
         try:
             expected, refused = in_mode(Case(seed, gloo, strided=False)), torch.zeros(1)

@@ -6,13 +6,14 @@ from datetime import timedelta
 
 import torch
 import torch.distributed as dist
+from deadlines import LIMIT
 from torch import nn
 
 import mpitrain.torch  # noqa: F401 - makes the backend known
 
 torch.set_num_threads(1)
 fault = sys.argv[1]
-dist.init_process_group("mpitrain", timeout=timedelta(seconds=3 if fault == "late" else 60))
+dist.init_process_group("mpitrain", timeout=timedelta(seconds=3 if fault == "late" else LIMIT))
 rank = dist.get_rank()
 model = nn.parallel.DistributedDataParallel(nn.Linear(9, 9))
 
@@ -24,7 +25,7 @@ def learn():
 if fault == "differ":
     dist.barrier() if rank else learn()
 if fault == "late":
-    time.sleep(20 * rank)
+    time.sleep(3600 * rank)
     learn()
 if fault == "ended" and rank == 0:
     learn()

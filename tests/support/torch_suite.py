@@ -13,6 +13,7 @@ import warnings
 import numpy as np
 import torch
 import torch.distributed as dist
+from deadlines import LIMIT
 from mpi4py import MPI
 
 import mpitrain.torch
@@ -26,9 +27,6 @@ os.environ.update(BACKEND="gloo", TEMP_DIR=bytes(WORLD.bcast(folder)).rstrip(b"\
 
 from torch.testing._internal.common_utils import TestCase  # noqa: E402
 from torch.testing._internal.distributed import distributed_test as theirs  # noqa: E402 - reads the environment
-
-LIMIT = 60
-"""Seconds for one test."""
 
 
 class Test(theirs.DistributedTest._DistTestBase, TestCase):
@@ -48,7 +46,7 @@ def main() -> None:
         alarm = threading.Timer(LIMIT, lambda name=name: (print(f"{name}: hangs", flush=True), os._exit(3)))
         alarm.start()
         store = dist.FileStore(os.path.join(os.environ["TEMP_DIR"], name), WORLD.size)
-        limit = theirs.timedelta(seconds=theirs.CUSTOM_PG_TIMEOUT.get(name, 30))
+        limit = theirs.timedelta(seconds=theirs.CUSTOM_PG_TIMEOUT.get(name, LIMIT))
         dist.init_process_group("gloo", store=store, rank=WORLD.rank, world_size=WORLD.size, timeout=limit)
         dist.barrier()
         theirs.Barrier.barrier_id = 0

@@ -17,7 +17,7 @@ optimiser = torch.optim.SGD(model.parameters(), lr=0.1)
 torch.manual_seed(rank)
 for step in range(5):
     if sys.argv[1:] == ["late"] and rank == 1 and step == 2:
-        time.sleep(60)
+        time.sleep(3600)
     optimiser.zero_grad()
     model(torch.randn(4, 8)).square().mean().backward()
     optimiser.step()

@@ -1,16 +1,6 @@
 """Watching processes from outside."""
 
-import time
 from pathlib import Path
-
-
-def wait_until(condition, seconds):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True
 
 
 def alive(pid):

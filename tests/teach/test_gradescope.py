@@ -8,6 +8,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.teach.gradescope import results, write_autograder
 
@@ -32,6 +33,6 @@ def test_the_scripts_run_by_themselves(tmp_path):
     clean = {"PATH": f"{python}:/usr/bin:/bin", "HOME": str(tmp_path), "AUTOGRADER": str(tmp_path)}
     clean |= {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "XDG_CONFIG"))}
     for script in ("setup.sh", "run_autograder"):
-        subprocess.run(["bash", tmp_path / "source" / script], env=clean, cwd="/", check=True, timeout=300)
+        subprocess.run(["bash", tmp_path / "source" / script], env=clean, cwd="/", check=True, timeout=LIMIT)
     found = json.loads((tmp_path / "results/results.json").read_text())
     assert [test["score"] for test in found["tests"]] == [4, 3, 3]

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 
 pytestmark = pytest.mark.course
 
@@ -17,7 +18,7 @@ COURSE = Path(__file__).parents[2] / "docs/course"
 def test_a_notebook_runs(path, tmp_path):
     notebook = nbformat.read(path, as_version=4)
     nbformat.validate(notebook)
-    nbclient.NotebookClient(notebook, timeout=120, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    nbclient.NotebookClient(notebook, timeout=LIMIT, resources={"metadata": {"path": str(tmp_path)}}).execute()
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", [])]
     assert not [output for output in outputs if output.get("name") == "stderr"]
     pages = [output for output in outputs if "<iframe" in output.get("data", {}).get("text/html", "")]
@@ -32,7 +33,7 @@ def test_a_notebook_runs(path, tmp_path):
 def test_the_cells_of_the_tutorial_run_again_and_fit_shows_its_curve(tmp_path):
     cells = re.findall(r"^```python\n(.*?)^```$", (COURSE.parent / "tutorial.md").read_text("utf-8"), re.M | re.S)
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(one) for one in (*cells, cells[-1])])
-    nbclient.NotebookClient(notebook, timeout=120, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    nbclient.NotebookClient(notebook, timeout=LIMIT, resources={"metadata": {"path": str(tmp_path)}}).execute()
     for cell in notebook.cells[-2:]:
         (picture,) = [one.data["image/svg+xml"] for one in cell.outputs if "image/svg+xml" in one.get("data", {})]
         assert picture.count("<polyline") == 2 and cell.outputs[-1].text.endswith("True\n")

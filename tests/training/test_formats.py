@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from deadlines import LIMIT
 from stored_runs import files_in, parse_eval, weights_digest
 
 from mpitrain.data import Form, load
@@ -75,7 +76,7 @@ def test_the_list_of_runs_names_it(here, newer):
 def test_of_several_ranks_one_says_so(launch, newer, name, command):
     refusal = newer(name, 26)
     job = launch(3, *command.split())
-    _, err = job.communicate(timeout=60)
+    _, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 2 and err.count(refusal) == 1 and "Traceback" not in err, err
 
 
@@ -110,7 +111,7 @@ def test_a_folder_with_the_results_of_another_run_is_not_written_to(here, launch
     refusal = f"run holds {name.removesuffix('/other.bin')}, but no checkpoint that this mpitrain can continue"
     code, _, err = here("--folder", "run", "--hidden", 2, "--steps", 1)
     assert code == 2 and refusal in err
-    assert refusal in launch(0, RELEASED / "inputs/disc.py", "run").communicate(timeout=60)[1]
+    assert refusal in launch(0, RELEASED / "inputs/disc.py", "run").communicate(timeout=LIMIT)[1]
     assert files_in(tmp_path / "run") == before
 
 

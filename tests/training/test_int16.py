@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from kernel_paths import INSTALLED, forced, load
 
 import mpitrain
@@ -143,11 +144,11 @@ def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, shar
     monkeypatch.setattr(integer_gain, "_speed_up", lambda side: gain)
     trainer = trainer_of(SoloWorld(), "fp32", epochs=2)
     trainer.step()
-    trainer._products.seconds += 100  # before `fit`, so it does not count
+    trainer._products.seconds += LIMIT  # before `fit`, so it does not count
 
     class Timed(mpitrain.callbacks.Callback):
         def after_step(self, run, done):
-            assert 0 < trainer._products.seconds < 100
+            assert 0 < trainer._products.seconds < LIMIT
             trainer._products.seconds = share * (done.ended - done.begun)
 
     found = mpitrain.fit(trainer, tmp_path, callbacks=[Timed()]).get("gain_by_int16")

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from safetensors.numpy import load_file
 
 import mpitrain
@@ -197,7 +198,7 @@ def test_a_requeued_job_that_comes_no_further_is_not_requeued_again(tmp_path, mo
     assert [train(SoloWorld(), tmp_path, step)[0] for step in (5, 5, 10)] == [75, 138, 75]
 
 
-# Real signals, to real ranks. Whatever they interrupt would take longer than the test waits.
+# Real signals, to real ranks. Whatever they interrupt would hang, or fail, if it went on.
 
 SIGNALLED = """
 import os, signal, sys, time
@@ -213,6 +214,7 @@ def dawdle(seconds):
 """
 
 PROGRAM = f"""{SIGNALLED}
+import itertools
 import numpy as np
 import mpitrain
 from mpitrain.callbacks import Callback
@@ -221,6 +223,7 @@ from mpitrain.nn import Linear, Sequential
 
 points = np.random.default_rng(0).standard_normal((12_800, 2)).astype(np.float32)
 labels = (points[:, 0] > 0) * 1
+batches = itertools.count()
 
 class Samples:
     count, test_count = 80, len(points)
@@ -230,13 +233,14 @@ class Samples:
 
     def test_batch(self, indices):
         if trainer is not None and where == f"evaluation {{trainer.done}}":
+            assert next(batches) < 50, "the evaluation goes on"
             dawdle(1)
         return points[indices], labels[indices]
 
 class Starting(Callback):
     def on_start(self, run):
         if where == "start":
-            dawdle(100)
+            dawdle(3600)
 
 trainer = None
 with mpitrain.init() as world:
@@ -251,16 +255,16 @@ from mpitrain.data.loading.cache import Draft
 from mpitrain.training.command import train as command
 
 if where == "data":
-    Draft.write = lambda *arguments: dawdle(100)
+    Draft.write = lambda *arguments: dawdle(3600)
 if where == "model":
-    command.build = lambda *arguments: dawdle(100)
+    command.build = lambda *arguments: dawdle(3600)
 main(["--data", "plants.csv", "--target", "species", "--epochs", "1", "--folder", "run", *sys.argv[4:]])
 """
 
 
 def ending(launch, ranks, *arguments):
     job = launch(ranks, *arguments)
-    out, err = job.communicate(timeout=60)
+    out, err = job.communicate(timeout=LIMIT)
     return job.returncode, out + err
 
 

@@ -3,13 +3,14 @@
 import os
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.engines.devices.cuda_probe import alone, answer_of
 
 ENDS = [
     ("print('takes them')", None),
     ("import os; os.kill(os.getpid(), 11)", "a trial ended by SIGSEGV"),
-    ("import time; time.sleep(30)", "a trial did not end within 0.5 s"),
+    ("import time; time.sleep(3600)", "a trial did not end within 0.5 s"),
     ("raise SystemExit('what arrives is not what was sent')", "a trial failed: what arrives is not what was sent"),
     ("import nowhere", "a trial failed: ModuleNotFoundError: No module named 'nowhere'"),
     ("raise SystemExit(3)", "a trial failed: exit code 3"),
@@ -20,7 +21,7 @@ ENDS = [
 @pytest.mark.thorough
 @pytest.mark.parametrize(("program", "obstacle"), ENDS)
 def test_how_a_trial_ends(program, obstacle):
-    assert answer_of(program, 0.5 if "sleep" in program else 20) == obstacle
+    assert answer_of(program, 0.5 if "sleep" in program else LIMIT) == obstacle
 
 
 def test_a_trial_does_not_believe_that_it_is_a_rank(monkeypatch):

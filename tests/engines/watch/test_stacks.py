@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.engines.watch.stacks import variables_of
 from mpitrain.garbage import collector_paused
@@ -53,7 +54,7 @@ assert variables_of(frame)["value"] == 0
 
 @pytest.mark.parametrize("watch", [COLLECTED, FIRST_READ, REPLACED], ids=["collected", "first read", "replaced"])
 def test_finalisers_do_not_crash_the_watch(watch):
-    done = subprocess.run([sys.executable, "-c", WATCHED + watch], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", WATCHED + watch], capture_output=True, text=True, timeout=LIMIT)
     assert (done.returncode, done.stderr) == (0, "")
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from deadlines import LIMIT
 from kernel_paths import INSTALLED, forced, load
 
 from mpitrain.ops.matmul import matmul
@@ -80,7 +81,7 @@ def in_child(check):
     if child == 0:
         held = False
         try:
-            signal.alarm(60)
+            signal.alarm(LIMIT)
             held = check()
         finally:
             os._exit(0 if held else 1)

@@ -2,6 +2,7 @@ import os
 import shutil
 
 import pytest
+from deadlines import LIMIT
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +22,7 @@ def browser():
 def page(browser):
     """A projector's. Whatever a page asks of a network, and every error in it, fails the test."""
     page = browser.new_page(viewport={"width": 1280, "height": 800})
+    page.set_default_timeout(1000 * LIMIT)
     faults = []
     page.on("pageerror", lambda error: faults.append(str(error)))
     page.on("request", lambda request: request.url.startswith(("file:", "data:")) or faults.append(request.url))

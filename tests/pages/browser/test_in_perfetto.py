@@ -4,6 +4,7 @@ from importlib.metadata import distribution
 from urllib.parse import urlsplit
 
 import pytest
+from deadlines import LIMIT
 
 from mpitrain.engines.perfetto import read_trace
 
@@ -34,6 +35,7 @@ def perfetto(browser):
             file = folder / (address.path[1:] or "index.html")
             route.fulfill(path=file) if address.netloc == "localhost" and file.is_file() else route.abort()
 
+        page.set_default_timeout(1000 * LIMIT)
         page.route("**/*", serve)
         page.goto("http://localhost/")
         page.locator("input.trace_file").set_input_files(timeline)
