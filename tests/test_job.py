@@ -3,13 +3,13 @@
 import json
 import os
 import re
-import shutil
 import signal
 import time
 from pathlib import Path
 
 import pytest
-from deadlines import LIMIT, wait_until
+from deadlines import LIMIT, read_until, wait_until
+from patient_launcher import patient_launcher
 
 from mpitrain.launch.launcher import survey
 
@@ -203,10 +203,10 @@ while not metrics.exists():
     time.sleep(0.01)
 os.write(terminal, b"\\x1a")
 _, status = os.waitpid(process, os.WUNTRACED)
-time.sleep(1)
-steps = metrics.read_text()
-time.sleep(3)
-print("stopped:", os.WIFSTOPPED(status) and metrics.read_text() == steps, flush=True)
+steps = None
+while steps != (steps := metrics.read_text()):  # ranks that were not stopped take all their steps meanwhile
+    time.sleep(3)
+print("stopped:", os.WIFSTOPPED(status) and not Path("it/summary.json").exists(), flush=True)
 os.kill(process, signal.SIGCONT)
 os.write(terminal, b"\\x03")
 try:
@@ -351,17 +351,15 @@ def test_a_run_saves_itself_though_one_rank_is_slow(launch, tmp_path):
 def test_a_job_that_is_told_to_end_saves_itself_and_is_found_again(launch, tmp_path, ending):
     """Before its first epoch is over."""
     options = ("-m", "mpitrain", "--global-batch", 1, "--hidden", 8, "--progress", "plain", "--folder", "runs/it")
-    for _ in range(3):  # Open MPI's mpirun kills its ranks half a second after Ctrl-C: on a busy machine, too soon
-        shutil.rmtree(tmp_path / "runs", ignore_errors=True)
-        process = launch(2, *map(str, options))
+    with patient_launcher(tmp_path) as variables:
+        process = launch(2, *map(str, options), **variables)
         assert wait_until(lambda: any(len(path.read_text()) > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")))
         process.send_signal(ending)
-        out, err = process.communicate(timeout=LIMIT)
-        (run,) = runs_of(tmp_path)
-        told = re.search(rf"mpitrain: saved at step (\d+); continue with --resume runs/{run.name}\n", out + err)
-        if told is not None or ending != signal.SIGINT:
-            break
-    assert told is not None, out + err
+        said = read_until(process.stderr, "continue with --resume")
+    said += process.communicate(timeout=LIMIT)[1]
+    (run,) = runs_of(tmp_path)
+    told = re.search(rf"mpitrain: saved at step (\d+); continue with --resume runs/{run.name}\n", said)
+    assert told is not None, said
     assert (process.returncode == 75) == (ending == signal.SIGUSR1)
     out, err = launch(3, *map(str, options), "--steps", str(int(told[1]) + 1)).communicate(timeout=LIMIT)
     assert f"runs/{run.name} continues at step {told[1]} of {int(told[1]) + 1}\n" in out + err

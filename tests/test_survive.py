@@ -7,12 +7,14 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 from deadlines import LIMIT, wait_until
 from failing_hosts import SurvivingJob, has_namespaces, send, undisturbed
+from patient_launcher import patient_launcher
 from watching import alive
 
 from mpitrain.errors import UsageError
@@ -374,6 +376,8 @@ class Fault(Callback):
                 os.kill(os.getpid(), signal.SIGKILL)
             if how == "is slow":
                 time.sleep(9)
+                while "has waited" not in open("output").read():
+                    time.sleep(0.1)
             if how == "hangs" and not os.path.exists("hung"):
                 os.mkdir("hung")
                 time.sleep(3600)
@@ -523,16 +527,19 @@ def test_a_signal_to_run_ends_the_job(tmp_path, number, code):
         assert not (job.run / "summary.json").exists()
 
 
-@pytest.mark.busy  # Open MPI leaves the ranks half a second, so they need the cores
 @pytest.mark.parametrize("hosts", [(), (1, 1)], ids=["one host", "two hosts"])
 def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
-    with SurvivingJob(tmp_path, *["-n", "2"] * (not hosts), *RUN, hosts=hosts, survive=False) as job:
-        job.wait(lambda: len(job.metrics()) > 10)
-        taken = len(job.metrics())
-        send(job.processes(), signal.SIGTERM)
+    words = *["-n", "2"] * (not hosts), *RUN
+    with ExitStack() as stack:
+        with patient_launcher(tmp_path) as variables:
+            job = stack.enter_context(SurvivingJob(tmp_path, *words, hosts=hosts, survive=False, **variables))
+            job.wait(lambda: len(job.metrics()) > 10)
+            taken = len(job.metrics())
+            send(job.processes(), signal.SIGTERM)
+            job.wait(
+                lambda: any(int(path.parent.name) >= taken for path in job.run.glob("checkpoints/*/manifest.json"))
+            )
         assert wait_until(lambda: not job.processes()) and job.process.wait() == 143, job.output
-        saved = [int(path.parent.name) for path in job.run.glob("checkpoints/*/manifest.json")]
-        assert max(saved, default=0) >= taken, job.output
 
 
 @pytest.mark.parametrize(

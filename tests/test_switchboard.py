@@ -2,11 +2,13 @@
 
 import os
 import resource
+import signal
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 from deadlines import LIMIT
@@ -117,6 +119,16 @@ def test_the_silence_of_a_suspended_job_does_not_count(monkeypatch, state, lost)
         while roll.now < 100:
             board.listen()
     assert (roll.verdict is not None) == lost and 0 < len(asked) < 20
+
+
+def test_sigterm_is_passed_on_only_after_the_half_second_that_open_mpi_leaves_its_ranks(monkeypatch):
+    """Its launcher may have got the signal, too. Another one would cut that time short."""
+    events = []
+    monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=float, sleep=events.append))
+    launcher = SimpleNamespace(returncode=None, send_signal=events.append)
+    supervisor.Relay()._hear(signal.SIGTERM, launcher, "save")
+    pause, number = events
+    assert pause > 0.5 and number == signal.SIGUSR1
 
 
 SSH = """#!/bin/sh
