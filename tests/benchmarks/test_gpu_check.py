@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from deadlines import LIMIT
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 FOLDER = Path(__file__).parents[2] / "benchmarks" / "gpu_check"
 PAGE = FOLDER.parents[1] / "docs" / "gpu.md"

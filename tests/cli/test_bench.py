@@ -12,7 +12,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.measure.contenders import BENCHED, Contender, Given, Memory, algorithm_bandwidth, bus_bandwidth, check
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 QUICK = ("--rounds", "2", "--nbytes", "1003,64K")
 

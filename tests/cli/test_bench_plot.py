@@ -7,7 +7,7 @@ import pytest
 from mpitrain.measure.contenders import Link, fitted
 from mpitrain.measure.pictures import contenders, curves, draw_times
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 SIZES = (1 << 10, 1 << 16, 1 << 22)
 FACTS = {"cpu": "A processor", "cores": 2, "mpi_library": "Some MPI 1"}

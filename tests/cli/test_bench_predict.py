@@ -23,7 +23,7 @@ from mpitrain.tuning import JobShape, Tuning
 PLACE = JobShape("Some MPI 1", ranks=2, nodes=1, ranks_per_node=2, crowded=False)
 
 
-@pytest.mark.busy
+@pytest.mark.thorough
 def test_what_is_calibrated_tells_what_to_expect(mpitrain, tmp_path):
     """On 2 ranks, and then a bench in another job, of algorithms and a size that were not measured."""
     quick = ("--rounds", 1, "--nbytes", "1K,64K")
@@ -84,7 +84,7 @@ def test_faults_are_one_line(tmp_path, monkeypatch, capsys, arguments):
     assert (ending.value.code, capsys.readouterr().err) == (2, f"mpitrain: {ONE_LINE_FAULTS[arguments]}\n")
 
 
-@pytest.mark.busy
+@pytest.mark.thorough
 def test_a_file_that_is_none_of_ours_stays(mpitrain, tmp_path):
     (tmp_path / "notes.json").write_text("[1, 2]")
     code, out, err = mpitrain("calibrate", "--out", "notes.json", ranks=2)

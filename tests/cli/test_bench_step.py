@@ -9,7 +9,7 @@ import pytest
 from mpitrain.cli.bench_step import MEASURED, TURN, in_turns, lasting
 from mpitrain.engines.solo import SoloWorld
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 
 def test_numbers_on_file_and_one_table(mpitrain, tmp_path):

@@ -9,7 +9,7 @@ from mpitrain.interconnect import Network, read
 from mpitrain.measure.calibration import flat_network
 from mpitrain.measure.costs.model import Sample
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 
 def test_what_is_calibrated_is_a_network(mpitrain, tmp_path):

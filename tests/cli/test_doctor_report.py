@@ -11,7 +11,7 @@ from mpitrain.interconnect import read
 from mpitrain.measure.contenders import BENCHED
 from mpitrain.tuning.measured import read_tables
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.jobs
 
 PROGRAM = """
 import os, signal, sys, time
@@ -30,9 +30,10 @@ def bad(occasion):
     {fault}
     world.allreduce(np.ones(100_000))
 
+evidence.PARTS = tuple(part._replace(seconds={limit}) for part in evidence.PARTS)
 if "{fault}" != "pass":
     evidence.GRACE = 2.0
-    kept = [part._replace(seconds=6) for part in evidence.PARTS if part.name == "meshes"]
+    kept = [part for part in evidence.PARTS if part.name == "meshes"]
     empty = [part._replace(seconds=0, measure=lambda _: ()) for part in evidence.PARTS[1:] if part.name != "meshes"]
     evidence.PARTS = (evidence.PARTS[0]._replace(seconds=1, measure=bad), *kept, *empty)
 main(["doctor", "--report", "it.html"])
@@ -43,8 +44,8 @@ main(["doctor", "--report", "it.html"])
 def report(launch, tmp_path):
     """Runs the command with few sizes, and perhaps with a fault in its first part. Gives its code and its parts."""
 
-    def run(ranks, fault="pass", **environment):
-        (tmp_path / "program.py").write_text(PROGRAM.format(fault=fault))
+    def run(ranks, fault="pass", limit=LIMIT, **environment):
+        (tmp_path / "program.py").write_text(PROGRAM.format(fault=fault, limit=limit))
         process = launch(ranks, "program.py", **environment)
         out, err = process.communicate(timeout=LIMIT)
         print(out, err)
@@ -117,7 +118,7 @@ def test_a_part_that_waits_in_vain_is_interrupted(report, per_node):
     ],
 )
 def test_a_part_that_ends_the_job_is_named_on_the_page(report, tmp_path, fault):
-    code, parts = report(2, fault)
+    code, parts = report(2, fault, limit=6)  # the watch ends the job after the longest part's time
     assert code != 0
     assert (parts["nodes"]["verdict"], parts["meshes"]["text"]) == ("FAIL", "not run")
     assert "has not ended: it still runs, or the job has stopped in it" in (tmp_path / "it.html").read_text()

@@ -13,7 +13,7 @@ from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable
 from mpitrain.tuning.openmpi_rules import FIXED, LibraryAlgorithm, rules
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 QUICK = ("--rounds", "1", "--nbytes", "1K,64K")
 

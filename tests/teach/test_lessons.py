@@ -15,7 +15,7 @@ from mpitrain.teach.lessons import LESSONS, asynchronous, lesson_of, sharding, t
 from mpitrain.teach.marking import mark
 from mpitrain.teach.submission import Limits
 
-pytestmark = pytest.mark.busy
+pytestmark = pytest.mark.thorough
 
 COURSE = Path(__file__).parents[2] / "docs/course"
 
