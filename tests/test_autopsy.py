@@ -55,14 +55,24 @@ def autopsy(capfd, folder):
 @pytest.mark.gate
 def test_what_killed_ranks_have_called_last(launch, tmp_path, capfd):
     """Rank 1 first, then, since the launcher ends the job, all others."""
-    program = "for step in range(40):\n    world.allreduce(gradient)\nif odd:\n    time.sleep(0.5)\n    os.abort()\n"
-    (tmp_path / "program.py").write_text(f"{HEAD}{program}world.barrier()\n")
+    program = """\
+for step in range(40):
+    world.allreduce(gradient)
+if odd:
+    from pathlib import Path
+    from mpitrain.engines.watch.autopsy import read
+    while sum(len(flight.records) for flight in read(Path("calls")).values()) < 41 + 40 + 41:
+        time.sleep(0.05)
+    os.abort()
+world.barrier()
+"""
+    (tmp_path / "program.py").write_text(HEAD + program)
     launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), MPITRAIN_CHECK="0").communicate(timeout=LIMIT)
     code, told = autopsy(capfd, tmp_path / "calls")
     assert code == 0
     assert re.fullmatch(
         rf"collective \d+: rank 1 of 3 has not arrived\n"
-        rf"  ranks 0, 2: in barrier\(\) at program.py:{FIRST + 5} since ..:..:..; the process has ended\n"
+        rf"  ranks 0, 2: in barrier\(\) at program.py:{FIRST + 8} since ..:..:..; the process has ended\n"
         rf"  rank 1: in no call since ..:..:.., the last was {CALL} at program.py:{FIRST + 1}; the process has ended\n",
         told,
     )

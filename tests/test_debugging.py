@@ -18,7 +18,7 @@ pytestmark = pytest.mark.jobs
 
 STOPS = """
 import sys, mpitrain
-with mpitrain.init(stall_warn=1, stall_abort=2) as world:
+with mpitrain.init() as world:
     value = 41000 + world.rank
     for _ in range(int(sys.argv[2])):
         if str(world.rank) in sys.argv[1]:
@@ -47,9 +47,8 @@ class Terminal:
         self.seen, self._read = "", 0
 
     def expect(self, pattern):
-        deadline = time.monotonic() + LIMIT
         while not (found := re.compile(pattern).search(self.seen, self._read)):
-            assert select.select([self.fd], [], [], max(0, deadline - time.monotonic()))[0], self.seen
+            assert select.select([self.fd], [], [], LIMIT)[0], self.seen
             try:
                 self.seen += os.read(self.fd, 4096).decode()
             except OSError:
@@ -76,7 +75,7 @@ def terminal(tmp_path):
 
 @pytest.mark.parametrize("way", ["run", "survive", "virtual"])
 def test_ranks_take_turns_in_a_terminal_and_nothing_stalls(terminal, tmp_path, way):
-    (tmp_path / "job.py").write_text(STOPS)
+    (tmp_path / "job.py").write_text(STOPS.replace("init()", "init(stall_warn=1, stall_abort=2)"))
     screen, seen = terminal(*WAYS[way][1:], "12", "1"), set()
     for pause in 4, 0:
         rank = screen.expect(r"\(Pdb rank (\d)\)")[1]

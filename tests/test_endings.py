@@ -297,8 +297,18 @@ def test_the_exit_code_is_1_if_mpi4py_came_first(launch, tmp_path):
     assert "rank 1 of 3 has ended, and ranks 0, 2 wait for it\n" in out + err
 
 
-def test_a_rank_that_leaves_without_a_word_ends_the_job(job):
-    running = job("if world.rank == 1:\n    time.sleep(1)\n    os._exit(0)\nworld.barrier()\n")
+LEAVES = """
+while world.rank == 1:
+    if Path("leave").exists():
+        os._exit(0)
+    time.sleep(0.05)
+world.barrier()
+"""
+
+
+def test_a_rank_that_leaves_without_a_word_ends_the_job(job, tmp_path):
+    running = job(LEAVES)
+    (tmp_path / "leave").touch()
     running.launcher.communicate(timeout=LIMIT)
     assert running.launcher.returncode == 1 or not OPENMPI
     assert running.leaves_nothing()

@@ -1,7 +1,9 @@
 """The stall report in whole jobs: who has not arrived, where the others wait, and how the job ends then."""
 
+import time
+
 import pytest
-from deadlines import LIMIT
+from deadlines import LIMIT, read_until
 
 pytestmark = pytest.mark.jobs
 
@@ -57,10 +59,10 @@ world.recv(np.ones(10), (world.rank + 1) % 3, tag=7)
         """
 world = mpitrain.init("shared")
 world.allreduce(np.ones(10), algorithm="ring")
-time.sleep(0.5 * world.rank)  # rank 0 finds nobody there, and so does not get far when it starts
+while world.rank and not os.path.exists("started"): time.sleep(0.01)  # so rank 0 does not get far when it starts
 work = world.start_allreduce(np.ones(10), algorithm="ring")
 if world.rank == 0:
-    time.sleep(3600)
+    os.mkdir("started") or time.sleep(3600)
 work.wait()
 """,
         f"in start_{RING}; what rank 0 started makes progress only in calls of mpitrain\n"
@@ -174,10 +176,10 @@ def test_a_stall_that_ends_is_told_once_and_the_next_one_again(launch, tmp_path)
     """Rank 0 comes late to the first barrier, and then waits long itself: that is the same stall."""
     program = """
 world = mpitrain.init()
-time.sleep({0: 2.5, 1: 5, 2: 0}[world.rank])
+while world.rank != 2 and not os.access(f"go{world.rank}", os.F_OK): time.sleep(0.05)
 world.barrier()
 world.barrier()
-time.sleep(2.5 * (world.rank == 2))
+while world.rank == 2 and not os.access("go2", os.F_OK): time.sleep(0.05)
 world.barrier()
 time.sleep(2.5)
 world.close()
@@ -185,9 +187,15 @@ time.sleep(2.5 * (world.rank == 0))
 """
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_STALL_WARN="1", MPITRAIN_CHECK="0")
-    out, err = process.communicate(timeout=LIMIT)
+    told = read_until(process.stderr, "collective 1,")
+    (tmp_path / "go0").touch()
+    time.sleep(2.5)
+    (tmp_path / "go1").touch()
+    told += read_until(process.stderr, "collective 3,")
+    (tmp_path / "go2").touch()
+    told += "".join(process.communicate(timeout=LIMIT))
     assert process.returncode == 0
-    assert out + err == (
+    assert told == (
         "mpitrain: rank 2 of 3 has waited for more than 1 s in barrier; ranks 0, 1 have not arrived\n"
         "  ranks 0, 1: now at program.py:6 in <module>, after 0 collectives\n"
         "  rank 2: waiting in barrier, collective 1, called at program.py:7\n"
@@ -217,10 +225,14 @@ world.barrier()
 def test_the_options_of_a_run(launch, tmp_path):
     program = """
 from mpitrain.cli import main
+from mpitrain.engines.mpi.watchdog import QUIET
 from mpitrain.training.trainer import Trainer
 
+QUIET.acquire()  # on a busy machine, ranks wait long for each other before the first steps
 step = Trainer.step
 def slow(self, asked):
+    if self.done == 5:
+        QUIET.release()
     if self.world.rank == 1 and self.done == 5:
         time.sleep(3600)
     return step(self, asked)
@@ -234,7 +246,7 @@ main(["--hidden", "8", "--progress", "plain", "--stall-warn", "1", "--stall-abor
     assert process.returncode not in (0, None)
     assert "mpitrain: rank 0 of 3 has waited for more than 1 s in allreduce of " in told
     assert told.count("; rank 1 has not arrived\n") == 2
-    assert "  rank 1: now at program.py:11 in slow, after " in told
+    assert "  rank 1: now at program.py:15 in slow, after " in told
     assert told.count("mpitrain: the job ends because stall-abort is 2.5 s\n") == 1
 
 

@@ -3,7 +3,7 @@
 import subprocess
 
 import pytest
-from deadlines import LIMIT
+from deadlines import LIMIT, read_until
 
 pytestmark = pytest.mark.jobs
 
@@ -12,29 +12,35 @@ import ctypes, os, signal, sys, threading, time
 import numpy as np
 import mpitrain
 """
+AWAIT_REPORT = "while not os.path.exists('reported'): time.sleep(0.05)"
 
 
 @pytest.fixture
 def run(launch, tmp_path):
-    """Runs a program; gives its exit code and all that it has printed."""
+    """Runs a program; gives its exit code and all that it has printed. It may wait for the report of a stall."""
 
     def run_program(ranks, program, **environment):
         (tmp_path / "program.py").write_text(HEAD + program)
         process = launch(ranks, "program.py", MPITRAIN_CHECK="0", **environment)
-        told = "".join(process.communicate(timeout=LIMIT))
+        told = read_until(process.stderr, "has waited") if AWAIT_REPORT in program else ""
+        (tmp_path / "reported").touch()
+        told += "".join(process.communicate(timeout=LIMIT))
         return process.returncode, told
 
     return run_program
 
 
-COUNTED = """
-world = mpitrain.init(stall_warn=1000)
+COUNTED = f"""
 from mpitrain.engines.mpi import mailbox, watchdog
+watchdog.STEP = 3600  # else a rank that answers late is bypassed, by further messages
+world = mpitrain.init(stall_warn=1000)
 sent, post = [], mailbox.Mailbox.post
 world.barrier()
 mailbox.Mailbox.post = lambda *given: (sent.append(1), post(*given))
 watchdog._watches[0].limits = watchdog.Limits(2, 1000)
-time.sleep(6 * (world.rank == 1))
+if world.rank == 1:
+    time.sleep(6)
+    {AWAIT_REPORT}
 world.barrier()
 total = world.allreduce(np.array([len(sent)]))[0]
 world.rank or print("messages", total)
@@ -86,7 +92,7 @@ world = mpitrain.init(stall_warn=2)
 
 @pytest.mark.parametrize("level", ["single", "funneled", "serialized"])
 def test_without_threads_a_stall_is_reported_once(run, level):
-    program = f"{ONE_THREAD}time.sleep(6 * (world.rank == 0))\nworld.barrier()"
+    program = f"{ONE_THREAD}if world.rank == 0:\n    time.sleep(6)\n    {AWAIT_REPORT}\nworld.barrier()"
     code, told = run(3, program, MPI4PY_RC_THREAD_LEVEL=level)
     assert code == 0 and told.count("in barrier; rank 0 has not arrived\n") == 1, told
     assert "  rank 0: no answer: without MPI_THREAD_MULTIPLE, a rank answers only while it waits in mpitrain\n" in told
@@ -143,9 +149,10 @@ def test_a_programs_own_message_moves_on_beside_a_barrier(run):
     assert run(2, OWN_MESSAGE, MPIR_CVAR_CH4_CMA_ENABLE="0", OMPI_MCA_smsc="^cma") == (0, "")
 
 
-MISMATCH = """
+MISMATCH = f"""
 world = mpitrain.init("mpi", stall_warn=1)
-time.sleep(3 * world.rank)
+if world.rank == 1:
+    {AWAIT_REPORT}
 world.barrier()
 try:
     world.allreduce(np.ones(3 + world.rank))

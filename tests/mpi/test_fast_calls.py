@@ -396,8 +396,7 @@ def test_other_threads_and_signals_have_their_turn_during_a_wait(world):
         world.allreduce(np.ones(3))
     if RANK == 0:
         before, ticks = signal.signal(signal.SIGALRM, late), []
-        work = world.background(lambda: (time.sleep(0.02), ticks.append(1)))
-        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        work = world.background(lambda: (time.sleep(0.02), ticks.append(1), signal.setitimer(signal.ITIMER_REAL, 0.3)))
         with pytest.raises(TimeoutError):
             world.allreduce(np.ones(3))
         signal.signal(signal.SIGALRM, before)

@@ -2,7 +2,6 @@
 
 import gc
 import signal
-import time
 import weakref
 from dataclasses import dataclass
 
@@ -54,7 +53,7 @@ def test_what_is_done_keeps_no_array(world):
 
 
 @pytest.mark.usefixtures("untraced")
-def test_a_time_limit_leaves_what_is_under_way(world):
+def test_a_time_limit_leaves_what_is_under_way(world, plain):
     """The handler of a signal raises in the midst of a wait. That is no fault of any work: all can be waited for."""
     if world.size == 1:
         pytest.skip("nobody to wait for")
@@ -64,7 +63,7 @@ def test_a_time_limit_leaves_what_is_under_way(world):
 
     with world.split(0) as other:
         if world.rank == 1:
-            time.sleep(0.3)
+            plain.recv(source=0)
         works = [each.start_allreduce(np.ones(9), algorithm="ring") for each in (world, other, other)]
         if world.rank == 0:
             before = signal.signal(signal.SIGALRM, over)
@@ -72,6 +71,7 @@ def test_a_time_limit_leaves_what_is_under_way(world):
             with pytest.raises(TimeoutError):
                 works[0].wait()
             signal.signal(signal.SIGALRM, before)
+            plain.send(None, 1)
         assert all((work.wait() == world.size).all() for work in works)
 
 
