@@ -236,7 +236,7 @@ def test_a_task_of_one_cpu_takes_one_thread_though_it_is_not_bound():
     ("words", "code", "told"),
     [
         ("doctor", 0, "Ready to train."),
-        ("run -n 2 --hidden 8 --steps 1 --strategy adpsgd", 0, ""),
+        pytest.param("run -n 2 --hidden 8 --steps 1 --strategy adpsgd", 0, "", marks=pytest.mark.any_library),
         ("run -n 2 --hidden 3000 3000 --steps 1 --strategy adpsgd", 2, "mpitrain: too little room in /dev/shm on "),
     ],
 )

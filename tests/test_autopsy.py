@@ -134,6 +134,7 @@ def test_damaged_records_are_one_line(tmp_path, capfd, was, becomes):
     assert code == 2 and told.startswith(f"mpitrain: {path}: damaged (")
 
 
+@pytest.mark.any_library
 def test_a_rank_that_froze_in_a_call_is_named_after_its_end(launch, tmp_path, capfd):
     """All have made the same calls: only the report of those that waited knows it."""
     program = """\

@@ -44,6 +44,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.any_library
 @pytest.mark.gate
 def test_a_rank_that_raises_ends_the_whole_job(launch, tmp_path):
     (tmp_path / "fails.py").write_text(FAILS_IN_THE_MIDDLE)
@@ -164,7 +165,9 @@ DEADLOCKED = "world.recv(numbers, (world.rank + 1) % 3)"
 
 
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize("lines", [LOOPING, DEADLOCKED], ids=["looping", "deadlocked"])
+@pytest.mark.parametrize(
+    "lines", [LOOPING, pytest.param(DEADLOCKED, marks=pytest.mark.any_library)], ids=["looping", "deadlocked"]
+)
 def test_a_signal_to_the_launcher_leaves_nothing_of_a_users_script(job, lines, ending):
     running = job(lines)
     assert running.files
@@ -175,6 +178,7 @@ def test_a_signal_to_the_launcher_leaves_nothing_of_a_users_script(job, lines, e
     assert running.leaves_nothing()
 
 
+@pytest.mark.any_library
 @pytest.mark.gate
 def test_a_rank_that_is_killed_leaves_nothing(job):
     running = job(LOOPING)
@@ -190,7 +194,7 @@ AS_A_CHILD = ("-c", "import os, sys; os.spawnv(os.P_WAIT, sys.executable, [sys.e
 @pytest.mark.parametrize(
     ("lines", "words"),
     [
-        ("ctypes.CDLL(None).sleep(3600)", ()),
+        pytest.param("ctypes.CDLL(None).sleep(3600)", (), marks=pytest.mark.any_library),
         ("while True: pass", ()),
         (DEADLOCKED, AS_A_CHILD),
     ],
@@ -215,7 +219,9 @@ print(*re.findall(r"/dev/shm/\\S+", open("/proc/self/maps").read()))
     assert not any(Path(file).exists() for file in out.split())
 
 
-@pytest.mark.parametrize("waiting", [LOOPING, DEADLOCKED], ids=["looping", "deadlocked"])
+@pytest.mark.parametrize(
+    "waiting", [LOOPING, pytest.param(DEADLOCKED, marks=pytest.mark.any_library)], ids=["looping", "deadlocked"]
+)
 def test_an_exception_in_a_thread_ends_the_job_and_names_the_rank(launch, tmp_path, waiting):
     raising = """
 def reads():
@@ -263,7 +269,7 @@ OPENMPI = survey(os.environ).launcher is None or survey(os.environ).launcher.fam
 @pytest.mark.parametrize(
     ("ends", "waits", "call", "code", "check"),
     [
-        ("sys.exit(3)", "barrier()", "barrier, collective 2", 3, "0"),
+        pytest.param("sys.exit(3)", "barrier()", "barrier, collective 2", 3, "0", marks=pytest.mark.any_library),
         (
             "pass",
             "allreduce(numbers, algorithm='ring')",
@@ -359,7 +365,7 @@ for call in (other.barrier, lambda: other.allreduce(np.ones(3))):
 """
 
 
-@pytest.mark.parametrize("ranks", ["0,1", "1"])
+@pytest.mark.parametrize("ranks", ["0,1", pytest.param("1", marks=pytest.mark.any_library)])
 def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_path, ranks):
     """If the ranks' thread levels differ, MPICH 5 aborts in its own broadcast through shared memory: that is off."""
     (tmp_path / "script.py").write_text(ONE_THREAD)

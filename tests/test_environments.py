@@ -24,6 +24,7 @@ if world.rank == 0:
 """
 
 
+@pytest.mark.any_library
 @pytest.mark.jobs
 @pytest.mark.gate
 @pytest.mark.parametrize(("options", "engine"), [(("--mount-proc",), "mpi"), ((), "shared")])

@@ -82,6 +82,7 @@ def test_a_learning_rate_that_is_too_high_ends_in_one_line(mpitrain, tmp_path):
     assert "Warning" not in out + err
 
 
+@pytest.mark.any_library
 def test_another_mpis_launcher_is_named(launch):
     """As MPICH's mpiexec would start us, with Open MPI's library: each process alone, believing it is rank 0 of 1."""
     if not by_open_mpi():
@@ -166,7 +167,7 @@ def test_a_signal_that_comes_while_python_starts_is_not_lost(launch):
     assert re.match("mpitrain: (saved at step 1;|interrupted while the run was prepared)", err)  # on a busy machine
 
 
-@pytest.mark.parametrize("ranks", [0, 2])
+@pytest.mark.parametrize("ranks", [0, pytest.param(2, marks=pytest.mark.any_library)])
 def test_a_signal_that_comes_after_the_end_changes_nothing(launch, ranks):
     process = launch(ranks, "-m", "mpitrain", *QUICK)
     while "run folder" not in process.stdout.readline():
@@ -261,7 +262,11 @@ runpy.run_path("{Path(__file__).parents[1] / "examples" / "own_network.py"}", ru
 
 @pytest.mark.parametrize(
     ("ending", "program"),
-    [(signal.SIGINT, "own.py"), (signal.SIGTERM, "--model gpt --global-batch 128"), (signal.SIGHUP, "own.py")],
+    [
+        pytest.param(signal.SIGINT, "own.py", marks=pytest.mark.any_library),
+        (signal.SIGTERM, "--model gpt --global-batch 128"),
+        (signal.SIGHUP, "own.py"),
+    ],
 )
 def test_what_mpitrain_has_launched_is_saved_on_any_signal(launch, tmp_path, ending, program):
     """Whatever its steps take, and without a terminal, too."""
@@ -340,6 +345,7 @@ main(["--batch", "500", "--hidden", "8", "--progress", "plain"])
 """
 
 
+@pytest.mark.any_library
 def test_a_run_saves_itself_though_one_rank_is_slow(launch, tmp_path):
     """The others wait for it inside the MPI library, where no handler runs, for longer than Ctrl-C would grant them."""
     (tmp_path / "slow.py").write_text(SLOW)
@@ -347,7 +353,9 @@ def test_a_run_saves_itself_though_one_rank_is_slow(launch, tmp_path):
     assert re.search(r"mpitrain: saved at step \d+; continue with --resume", out + err)
 
 
-@pytest.mark.parametrize("ending", [signal.SIGUSR1, signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "ending", [signal.SIGUSR1, signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.any_library)]
+)
 def test_a_job_that_is_told_to_end_saves_itself_and_is_found_again(launch, tmp_path, ending):
     """Before its first epoch is over."""
     options = ("-m", "mpitrain", "--global-batch", 1, "--hidden", 8, "--progress", "plain", "--folder", "runs/it")

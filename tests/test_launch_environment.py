@@ -134,6 +134,7 @@ def test_a_process_that_only_knows_its_rank_does_not_train_alone(tmp_path):
     assert done.returncode == 2 and "MVAPICH's mpirun_rsh started several processes, but in each" in done.stderr
 
 
+@pytest.mark.any_library
 @pytest.mark.jobs
 def test_ranks_that_are_told_only_their_pmi_id_train_together(launch):
     """MPICH's mpiexec -pmi-port starts ranks as mpirun_rsh does."""

@@ -152,7 +152,7 @@ def test_stall_abort_ends_a_job_with_a_silent_host(start):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP], ids=["killed", "ended", "stopped"])
-@pytest.mark.parametrize("victims", ["processes", "daemon"])
+@pytest.mark.parametrize("victims", [pytest.param("processes", marks=pytest.mark.any_library), "daemon"])
 def test_the_middle_one_of_three_hosts_is_named(start, victims, number):
     """The program makes no call in which a stall could be seen. A short limit for stalls would also be one for the
     start of MPI, which a busy machine exceeds."""
@@ -191,7 +191,16 @@ def test_a_rank_that_is_killed_is_no_lost_host(start, victim):
     assert code not in (0, 69) and not losses(lines)
 
 
-@pytest.mark.parametrize(("how", "code"), [("end", 0), ("_exit", 0), ("exec", 0), ("abort", 7), ("save", 75)])
+@pytest.mark.parametrize(
+    ("how", "code"),
+    [
+        ("end", 0),
+        pytest.param("_exit", 0, marks=pytest.mark.any_library),
+        pytest.param("exec", 0, marks=pytest.mark.any_library),
+        pytest.param("abort", 7, marks=pytest.mark.any_library),
+        ("save", 75),
+    ],
+)
 def test_the_exit_code_of_a_program_is_that_of_the_job(start, how, code):
     if how == "exec" and survey(os.environ).launcher.family != "openmpi":
         pytest.skip("MPICH's own mpiexec kills a job whose rank becomes another program")
@@ -234,7 +243,10 @@ def test_a_job_that_was_stopped_as_a_whole_has_lost_nothing(start):
 @pytest.mark.parametrize(
     "variables",
     [
-        {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe", "OMPI_MCA_rmaps_base_oversubscribe": "1"},
+        pytest.param(
+            {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe", "OMPI_MCA_rmaps_base_oversubscribe": "1"},
+            marks=pytest.mark.any_library,
+        ),
         {"PRTE_MCA_rmaps_default_mapping_policy": "node:oversubscribe", "OMPI_MCA_rmaps_base_mapping_policy": "node"},
     ],
     ids=["oversubscribe", "by node"],

@@ -132,6 +132,7 @@ def test_ranks_that_call_different_things_are_named_and_the_job_ends(launch, tmp
     assert (out + err).count(text) == (out + err).count("mpitrain: ") == 1, out + err
 
 
+@pytest.mark.any_library
 @pytest.mark.parametrize("start", ["", "start_"])
 def test_ranks_whose_messages_differ_all_raise_and_can_go_on(launch, tmp_path, start):
     (tmp_path / "program.py").write_text(
@@ -157,7 +158,9 @@ def speaker(text):
     return next(int(rank) for rank in "012" if f"rank {rank}: waiting" in text or f"ranks {rank}, " in text)
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario", [pytest.param(name, marks=[pytest.mark.any_library] if "a work" in name else []) for name in SCENARIOS]
+)
 def test_the_report_and_the_end_of_the_job(launch, tmp_path, scenario):
     program, text = SCENARIOS[scenario]
     (tmp_path / "program.py").write_text(HEAD + program)
@@ -260,6 +263,7 @@ mpitrain.init()
 """
 
 
+@pytest.mark.any_library
 def test_a_rank_that_never_starts(launch, tmp_path):
     """The others wait inside MPI_Init."""
     (tmp_path / "program.py").write_text(NEVER)

@@ -53,6 +53,7 @@ def resumes_undisturbed(job, digest):
     assert (job.summary["resumed_at"], job.summary["parameters_sha256"]) == (step, digest) and job.has_each_step_once()
 
 
+@pytest.mark.any_library
 @pytest.mark.gate
 def test_a_spare_takes_the_place_of_a_killed_host(tmp_path, digest):
     with SurvivingJob(tmp_path, *RUN, "--shard", "parameters", hosts=(1, 1), spares=(1,)) as job:

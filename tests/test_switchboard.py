@@ -94,7 +94,11 @@ FILE_LIMIT = (
 
 
 @pytest.mark.jobs
-@pytest.mark.parametrize("spare", [0, 198, 1 << 30], ids=["soft limit", "hard limit", "no room at all"])
+@pytest.mark.parametrize(
+    "spare",
+    [pytest.param(0, marks=pytest.mark.any_library), 198, 1 << 30],
+    ids=["soft limit", "hard limit", "no room at all"],
+)
 def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tmp_path, spare):
     """`run` is made to keep most of its files for itself, since launchers need several for each rank."""
     (tmp_path / "limit.py").write_text(FILE_LIMIT)

@@ -144,6 +144,7 @@ world.close()
 """
 
 
+@pytest.mark.any_library
 def test_a_programs_own_message_moves_on_beside_a_barrier(run):
     """The sender must take part where the kernel does not copy between processes."""
     assert run(2, OWN_MESSAGE, MPIR_CVAR_CH4_CMA_ENABLE="0", OMPI_MCA_smsc="^cma") == (0, "")

@@ -26,6 +26,7 @@ def launcher():
     return found or pytest.skip("no MPI launcher")
 
 
+@pytest.mark.any_library
 @pytest.mark.gate
 def test_alone_it_launches_two_ranks(mpitrain, tmp_path, launcher):
     code, out, err = mpitrain("doctor", "--json", "it.json")

@@ -67,7 +67,8 @@ def launcher_below(pid):
     return 0 if Path(f"/proc/{pid}/comm").read_text().strip() not in ("prterun", "mpirun") else int(pid)
 
 
-def test_a_job_on_three_hosts_with_any_library(run):
+@pytest.mark.any_library
+def test_a_job_on_three_hosts(run):
     out, _ = run("--hosts", "h1:2,h2:2,h3", "--preflight", *SHORT).communicate(timeout=LIMIT)
     assert "preflight: 5 ranks on 3 nodes are alike, links carry" in out
     assert re.search(r"ranks +│ 5, global batch 500", out), out

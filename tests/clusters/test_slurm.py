@@ -99,7 +99,8 @@ def processes_with(marks):
     return found
 
 
-def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, submit):
+@pytest.mark.any_library
+def test_a_job_from_the_login_node_to_a_trained_model(cluster, submit):
     job, run, log = submit("--nodes", "2-3", "--time", "5", *SHORT)
     cluster.wait(lambda: cluster.state(job), log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
@@ -182,8 +183,9 @@ def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_f
     cluster("scancel", job)
 
 
+@pytest.mark.any_library
 @pytest.mark.parametrize("failure", ["down", "processes", "rank"])
-def test_a_job_that_survives_goes_on_within_its_nodes_with_any_library(cluster, submit, tmp_path, failure):
+def test_a_job_that_survives_goes_on_within_its_nodes(cluster, submit, tmp_path, failure):
     """A spare node takes the place of one that SLURM marks as down, or whose processes are killed."""
     training = ("--hidden", "8", "--global-batch", "4", "--epochs", "1", "--reproducible", "--reproducible-parts", "4")
     options = ("--nodes", "2", "--survive", "--spare-nodes", "1", "--no-preflight", "--shard", "optimiser")
@@ -251,7 +253,8 @@ def test_the_wrong_kind_of_srun_is_refused_with_the_right_one(cluster, tmp_path)
     assert not (tmp_path / "runs").exists()
 
 
-def test_adpsgd_across_nodes_with_any_library(cluster, submit):
+@pytest.mark.any_library
+def test_adpsgd_across_nodes(cluster, submit):
     """Open MPI 4.1 has no windows over TCP but those of UCX, which Debian switches off."""
     options, settings = ("--nodes", "2", "--strategy", "adpsgd", "--no-preflight", *SHORT), {}
     if description().startswith("Open MPI v4"):
@@ -313,8 +316,9 @@ time.sleep(3600)
 """
 
 
+@pytest.mark.any_library
 @pytest.mark.parametrize(("requeue", "code"), [("true", 75), ("false", 75), ("true", 0), ("false", 3)])
-def test_a_program_comes_back_only_if_it_has_saved_with_any_library(cluster, site, tmp_path, requeue, code):
+def test_a_program_comes_back_only_if_it_has_saved(cluster, site, tmp_path, requeue, code):
     site(f"requeue = {requeue}")
     (tmp_path / "own.py").write_text(PROGRAM_OF_ONES_OWN)
     told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", "own.py", "--time", code, PWD=str(tmp_path))
@@ -339,7 +343,8 @@ def run_by_srun(cluster, tmp_path, **settings):
     return cluster("salloc", "-n3", *run, PWD=str(tmp_path), PATH=path, **settings)
 
 
-def test_where_there_is_only_srun_with_any_library(cluster, tmp_path):
+@pytest.mark.any_library
+def test_where_there_is_only_srun(cluster, tmp_path):
     run_by_srun(cluster, tmp_path)
     assert summary(next(tmp_path.glob("runs/*")))["ranks"] == 3
 

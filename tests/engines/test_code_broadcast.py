@@ -80,6 +80,7 @@ def test_a_rank_that_is_stuck_while_it_loads_ends_the_job(job, stuck):
     assert code != 0 and "mpitrain: the job ends because stall-abort is 2 s\n" in said, said
 
 
+@pytest.mark.any_library
 def test_a_rank_that_the_code_does_not_reach_reads_its_own(job, tmp_path):
     lost = "from mpitrain.engines import code_broadcast; code_broadcast.DEADLINE = 0.1 if rank else 1\n"
     late = "rank == 0 and on_import('mpitrain.engines.mpi.library', lambda: time.sleep(2))"
@@ -131,7 +132,13 @@ def test_a_command_for_one_rank_needs_no_mpi_library(job):
 
 @pytest.mark.parametrize(
     ("ranks", "arguments"),
-    [((0, 1), SHORT), ((0,), SHORT), ((1,), SHORT), ((0, 1), ["bench", "allreduce"]), ((0, 1), ["--stepz"])],
+    [
+        ((0, 1), SHORT),
+        pytest.param((0,), SHORT, marks=pytest.mark.any_library),
+        pytest.param((1,), SHORT, marks=pytest.mark.any_library),
+        ((0, 1), ["bench", "allreduce"]),
+        ((0, 1), ["--stepz"]),
+    ],
 )
 def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
     code, said = job(2, WITHOUT_LIBRARY.format(ranks), *arguments)
@@ -139,7 +146,10 @@ def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
     assert len(re.findall("mpitrain: mpi4py cannot load an MPI library on .*/nowhere/libmpi.so.*pip", said)) == 1, said
 
 
-@pytest.mark.parametrize("ranks", [(0, 1), (0,), (1,)])
+@pytest.mark.parametrize(
+    "ranks",
+    [(0, 1), pytest.param((0,), marks=pytest.mark.any_library), pytest.param((1,), marks=pytest.mark.any_library)],
+)
 def test_the_doctor_names_a_missing_mpi_library(job, ranks):
     code, said = job(2, WITHOUT_LIBRARY.format(ranks), "doctor", COLUMNS="300")
     assert code == 1 and said.count("cannot load an MPI library") == 1, said

@@ -324,6 +324,7 @@ def test_persistent_collectives_start_in_any_order():
     assert results(program, 2) == [[2, 200], [2, 200]]
 
 
+@pytest.mark.any_library
 def test_who_looks_at_its_memory_lets_time_pass():
     def program():
         from mpi4py import MPI
