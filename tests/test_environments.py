@@ -50,7 +50,7 @@ def test_a_communicator_prints_nothing_without_our_settings_of_the_library(launc
     assert (*job.communicate(timeout=LIMIT), job.returncode) == ("", "", 0)
 
 
-@pytest.mark.jobs
+@pytest.mark.thorough
 @pytest.mark.skipif(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 20 << 30, reason="needs 20 GiB")
 def test_every_call_takes_more_than_2_gib(launch):
     job = launch(2, Path(__file__).parent / "support/any_size.py")

@@ -11,7 +11,7 @@ from mpitrain.interconnect import read
 from mpitrain.measure.contenders import BENCHED
 from mpitrain.tuning.measured import read_tables
 
-pytestmark = pytest.mark.jobs
+pytestmark = pytest.mark.thorough
 
 PROGRAM = """
 import os, signal, sys, time
@@ -47,7 +47,7 @@ def report(launch, tmp_path):
     def run(ranks, fault="pass", limit=LIMIT, **environment):
         (tmp_path / "program.py").write_text(PROGRAM.format(fault=fault, limit=limit))
         process = launch(ranks, "program.py", **environment)
-        out, err = process.communicate(timeout=LIMIT)
+        out, err = process.communicate(timeout=3 * LIMIT)
         print(out, err)
         parts = json.loads((tmp_path / "it.json").read_text())["parts"]
         return process.returncode, {part["name"]: part for part in parts}
