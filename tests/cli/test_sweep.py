@@ -324,16 +324,23 @@ def test_after_a_divergence_that_only_one_rank_knows_the_others_continue(here):
 
 # On real ranks.
 
+PATIENT_START = """
+import runpy
+from mpitrain.engines.watch import starting
+
+starting.START = 3600  # else short limits for stalls also limit the start, which takes long on a busy machine
+runpy.run_module("mpitrain", run_name="__main__")
+"""
+
 
 @pytest.mark.jobs
 @pytest.mark.parametrize(("ranks", "each"), [(3, 1), (5, 2)])
-def test_real_ranks_that_are_done_do_not_stall(mpitrain, ranks, each):
+def test_real_ranks_that_are_done_do_not_stall(launch, mpitrain, ranks, each):
     options = "--data", "disc.npz", "--hidden", 4, "--global-batch", 60, "--eval-every", 10_000
-    code, out, err = mpitrain(
-        "sweep", "--vary", "epochs=80,1", "lr=0.1,1e30", "--ranks-per-trial", each, "--folder", "F", *options,
-        "--stall-warn", 1.5, "--stall-abort", 4, ranks=ranks,
-    )  # fmt: skip
-    assert code == 0 and "waited" not in err and len(rows(out)) == 4, err
+    words = "sweep", "--vary", "epochs=80,1", "lr=0.1,1e30", "--ranks-per-trial", each, "--folder", "F", *options
+    job = launch(ranks, "-c", PATIENT_START, *map(str, words), "--stall-warn", "1.5", "--stall-abort", "4")
+    out, err = job.communicate(timeout=LIMIT)
+    assert job.returncode == 0 and "waited" not in err and len(rows(out)) == 4, err
     assert mpitrain("--folder", "alone/it", "--epochs", 1, "--lr", 0.1, *options, ranks=each)[0] == 0
     assert hashes()["epochs=1,lr=0.1"] == hashes("alone")["it"]
     assert mpitrain("report", "F/epochs=1,lr=0.1")[0] == 0
