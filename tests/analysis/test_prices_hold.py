@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 from networks import KINDS, random_network, virtual_seconds
+from suites import FULL
 
 from mpitrain import virtual
 from mpitrain.analysis.price import bound, curve, rounds
@@ -48,7 +49,7 @@ def check(collective, name, kind, seed):
 @pytest.mark.parametrize(("collective", "name"), ALGORITHMS)
 def test_an_exact_price_is_the_virtual_time_and_bounds_are_bounds(collective, name):
     for kind in KINDS:
-        for seed in range(2):
+        for seed in range(2 if FULL else 1):
             check(collective, name, kind, seed)
 
 
@@ -79,7 +80,7 @@ LARGER = {
 def test_some_ranks_speak_for_all(kind, monkeypatch):
     """With more ranks than a sample has, priced as if they were too many to follow, and then too many to watch."""
     (network, ranks), nbytes = LARGER[kind], 100_000
-    for collective, name in ALGORITHMS:
+    for collective, name in ALGORITHMS if FULL else [*Random(kind).sample(ALGORITHMS, 20), ("allgather", "ring")]:
         try:
             schedule = schedule_for(CATALOGUE[collective][name], ranks, nbytes, network)
             found, of_some = sampled_prices(schedule, network, nbytes, monkeypatch)

@@ -75,6 +75,7 @@ def trained(tmp_path_factory):
     return folder
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("seed", range(40))
 def test_any_layout_gives_the_same_samples_and_forecast(trained, tmp_path, seed):
     whole, names = write_randomly(tmp_path / "set", np.random.default_rng(seed))

@@ -11,6 +11,7 @@ from editions import as_released
 from own_files import as_text, write_table
 from pyarrow import parquet
 from refusals import refused
+from suites import FULL
 
 from mpitrain.data import load
 from mpitrain.data.catalogue import read
@@ -131,7 +132,7 @@ def random_table(random):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("tables", [40, pytest.param(1500, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("tables", [1500 if FULL else 300])
 def test_clean_tables_and_outliers_get_no_note(tmp_path, tables):
     random = np.random.default_rng(1)
     for number in range(tables):

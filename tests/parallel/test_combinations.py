@@ -13,6 +13,7 @@ from combinations import (
     report_on,
     shrunk,
 )
+from suites import FULL
 
 from mpitrain.parallel.copies import Copies
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -25,6 +26,7 @@ def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
     assert not report_on(seed)
 
 
+@pytest.mark.skipif(not FULL, reason="tests the generator of `make soak` for minutes; FULL=1 runs it")
 def test_2400_seeds_have_each_allowed_pair_of_options():
     runs = [drawn(seed) for seed in range(2400)]
     covered = set().union(*map(pairs_in, runs))

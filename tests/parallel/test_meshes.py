@@ -52,6 +52,7 @@ def network(name):
 MESHES = ("data=3", "tensor=3", "pipeline=3", "data=2,tensor=4", "data=2,pipeline=2,tensor=2")
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("name", ["mlp", "cnn", "gpt", "dlrm"])
 def test_every_mesh_computes_what_one_rank_does(name, mesh):

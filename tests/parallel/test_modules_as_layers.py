@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from random_modules import POINTS, SAMPLES, WIDTH, assert_same, linear, tangled, trained
 from sequences import WORDS, Sequences
+from suites import FULL
 
 import mpitrain
 from mpitrain import UsageError, memory, nn, virtual
@@ -525,7 +526,8 @@ class Physical(nn.Module):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("steps", "options"), [(20, {"recompute": True}), thorough(1000, {"recompute": True}), thorough(10_000, {})]
+    ("steps", "options"),
+    [(20, {"recompute": True}), thorough(1000, {"recompute": True}), thorough(10_000 if FULL else 1000, {})],
 )
 def test_memory_is_flat_without_the_garbage_collector(steps, options):
     samples = Features("points", 3, POINTS, np.zeros(47, int), POINTS[:7], np.zeros(7, int))

@@ -45,7 +45,7 @@ def drawn(seed):
     return build, recipe, replicas * stages * (2 if side else 1), sharing
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("seed", seeds(1, 30))
 def test_a_mesh_computes_what_one_rank_computes(seed):
     build, recipe, ranks, sharing = drawn(seed)

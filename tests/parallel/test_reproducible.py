@@ -104,7 +104,7 @@ def test_other_networks_and_optimisers(case):
     assert_same_bits("data=3,pipeline=3", case)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("shard", SHARDED)
 @pytest.mark.parametrize("parts", [1, 3, 6, 7, 13])
 def test_any_number_of_parts(parts, shard):

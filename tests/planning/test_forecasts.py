@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from deadlines import LIMIT
 from planner import MEMORY, VIRTUAL, drawn, planned, second_step
+from suites import FULL
 
 from mpitrain import memory, virtual
 from mpitrain.data import load
@@ -145,7 +146,7 @@ def test_time_and_bytes_are_those_of_virtual_ranks(networks, name, network, opti
 @pytest.mark.parametrize(("options", "ranks"), [(options, ranks) for options, ranks, _ in VIRTUAL])
 def test_arrangements_at_random_take_the_time_of_virtual_ranks(options, ranks):
     config, samples, planner = planned(Machine(read("cluster")), **options)
-    for arrangement in drawn(planner, ranks, 6, "test"):
+    for arrangement in drawn(planner, ranks, 6 if FULL else 2, "test"):
         program = partial(second_step, config=applied(config, arrangement), samples=samples)
         seconds = virtual.run(program, ranks, read("cluster")).results[0]
         assert planner.forecast(arrangement).timing.seconds == pytest.approx(seconds, rel=0.1), arrangement.options

@@ -143,6 +143,7 @@ def test_the_others_end_in_a_neighbourhood(name, near, size):
     assert np.abs(mean - wanted(size).mean(0)).max() <= near * np.abs(wanted(size)).max()
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("size", [3, 4, 8])
 @pytest.mark.parametrize("garbage", [1e30, np.nan, -np.inf])
 @pytest.mark.parametrize("name", ["median", "trimmed_mean"])
