@@ -1,0 +1,73 @@
+"""Programs give the results that they gave on the last release, and its stored models predict what they did there."""
+
+import os
+
+import pytest
+from accepted import reason_for
+from differences import differences
+from observations import observations_of
+from programs import KINDS
+from sides import RELEASES, MissingHistory, Side
+
+pytestmark = pytest.mark.release
+
+MOST_FAILING = 0.1
+"""The share of a kind's programs that may fail on the old side, where they compare nothing."""
+
+try:
+    OLD = Side(os.environ.get("RELEASE") or list(RELEASES)[-1])
+    NEW = Side(os.environ.get("NEW"))
+    PROGRAMS = {kind.__name__: list(kind(OLD)) for kind in KINDS}
+    MISSING = None
+except MissingHistory as error:
+    PROGRAMS = {"history": [None]}
+    MISSING = str(error)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def sides(request):
+    if MISSING:
+        request.session.shouldstop = MISSING  # the exit code is then 2, also with xdist
+        pytest.fail(MISSING, pytrace=False)
+    yield
+    OLD.close()
+    NEW.close()
+
+
+def phases_on_old_side(program):
+    """Return the old side's observations in each phase, but only "fresh" if that fails or stores no run."""
+    fresh = observations_of(program.name, program.write(), OLD)
+    if fresh.exit_code or not any(fresh.folder.glob("**/checkpoints")):
+        return {"fresh": fresh}
+    return {"fresh": fresh, "stored": observations_of(program.name, program.write(), OLD, fresh.folder)}
+
+
+@pytest.mark.parametrize(
+    "program", [one for some in PROGRAMS.values() for one in some], ids=lambda program: program and program.name
+)
+def test_same_results(program):
+    phases = phases_on_old_side(program)
+    report = []
+    for phase, old in phases.items():
+        if old.exit_code == 0:
+            stored = phases["fresh"].folder if phase == "stored" else None
+            new = observations_of(program.name, program.write(), NEW, stored)
+            found = [
+                f"{observation}: {text}"
+                for observation, text in differences(phase, old, new)
+                if not reason_for(program.name, observation, OLD.version, NEW.version)
+            ]
+            if found:
+                report += [*found, f"  {OLD.name}: {old.folder}", f"  {NEW.name}: {new.folder}"]
+    if report:
+        pytest.fail("\n".join(report), pytrace=False)
+    if old.exit_code:
+        pytest.skip(f"{program.name} compares nothing in the phase {phase}, since it fails on {OLD.name}: {old.error}")
+
+
+@pytest.mark.parametrize("kind", PROGRAMS)
+def test_few_programs_fail_on_the_old_side(kind):
+    programs = PROGRAMS[kind]
+    failing = [one.name for one in programs if any(phase.exit_code for phase in phases_on_old_side(one).values())]
+    assert len(programs) >= 10
+    assert len(failing) <= MOST_FAILING * len(programs)
