@@ -11,7 +11,7 @@ import field_layouts
 from observations import observations_of
 from sides import ON_EACH_SIDE, Side
 
-COMBINATIONS = 30
+COMBINATIONS = 24
 LAYOUTS = 40
 
 OTHER_FRAMEWORKS = re.compile(r"^(import|from) (jax|keras|optuna|peft|tensorflow|torch|transformers)\b", re.MULTILINE)

@@ -106,13 +106,11 @@ def read(layout, options):
     samples = data.load(path, **options)
     if not is_stored():
         observe_samples(samples)
-    channels = len(samples.schema.mean), len(samples.schema.target_mean)
-    if channels[0] == samples.schema.shape[-1]:
-        with mpitrain.init() as world:
-            trainer = mpitrain.Trainer(
-                world, nn.Linear(*channels), models.NUMBERS, samples, lr=1e-3, global_batch=2, epochs=6
-            )
-            mpitrain.fit(trainer, "program", progress="none")
+        np.save("channels.npy", [samples.schema.shape[-1], len(samples.schema.target_mean)])
+    model = nn.Linear(*np.load("channels.npy").tolist())  # a user's program has these numbers in its text
+    with mpitrain.init() as world:
+        trainer = mpitrain.Trainer(world, model, models.NUMBERS, samples, lr=1e-3, global_batch=2, epochs=6)
+        mpitrain.fit(trainer, "program", progress="none")
 
     if is_stored():
         observe_predictions(path)

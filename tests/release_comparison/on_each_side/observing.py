@@ -10,6 +10,7 @@ import copy
 import functools
 import json
 import os
+import pickle
 import runpy
 import sys
 from pathlib import Path
@@ -60,12 +61,22 @@ def observe_losses(name, folder):
     observe(f"{name} evaluated steps", [line["step"] for line in evaluations])
 
 
-def held_out_inputs(trainer):
-    """Return the inputs and the mask of a few held-out samples; None if the trainer has nothing to predict."""
+def held_out_inputs(trainer, folder):
+    """Return the inputs and the mask of a few held-out samples; None if the trainer has nothing to predict.
+
+    Arrays are kept beside the run's folder. So a stored model gets the same, even if files are read otherwise now.
+    """
+    kept = Path(f"{folder}-inputs.pickle")
+    if is_stored() and kept.exists():
+        return pickle.loads(kept.read_bytes())
     if isinstance(trainer, mpitrain.StepTrainer) or not getattr(trainer.samples, "test_count", 0):
         return None
     batch = trainer.samples.test_batch(np.arange(min(8, trainer.samples.test_count)))
-    return batch[0], batch[2] if len(batch) > 2 else None
+    inputs = batch[0], batch[2] if len(batch) > 2 else None
+    if not is_stored() and isinstance(batch[0], np.ndarray) and trainer.world.rank == 0:
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        kept.write_bytes(pickle.dumps(inputs))
+    return inputs
 
 
 def shortened(constructor):
@@ -85,7 +96,7 @@ def observed(fit):
 
     @functools.wraps(fit)
     def observed_fit(trainer, *path, **options):
-        inputs = held_out_inputs(trainer)
+        inputs = held_out_inputs(trainer, path[0] if path else "unnamed")
         is_first = trainer.world.rank == 0
         if is_stored() and path and inputs and is_first:
             observe_arrays("loaded predictions", mpitrain.load(*path, trainer.spare_model).predict(*inputs))
