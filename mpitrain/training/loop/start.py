@@ -34,7 +34,7 @@ from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
-from mpitrain.training.upgrade.runs import upgrade, without_random_checksum
+from mpitrain.training.upgrade.runs import rolls_out_otherwise, upgrade, without_random_checksum
 from mpitrain.world import World
 
 UNNAMED_NETWORK = "as modelled"
@@ -205,8 +205,9 @@ def _notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
 def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
     """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
     run, stored, world = trainer.description, saved.origin.description, trainer.world
-    other_data = run.caller == "program" and data_differ(
-        world, trainer.samples, trainer.shown, saved.origin.data, trainer.options
+    other_data = run.caller == "program" and (
+        data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
+        or rolls_out_otherwise(trainer, saved)
     )
     if not other_data and notes.get("whole_fields") is False and "text" not in stored:
         found = list(changes(stored, run))

@@ -62,6 +62,22 @@ def without_random_checksum(trainer: BaseTrainer, saved: Checkpoint) -> Checkpoi
     return saved._replace(origin=saved.origin._replace(data="")) if is_random else saved
 
 
+def rolls_out_otherwise(trainer: BaseTrainer, saved: Checkpoint) -> bool:
+    """Return whether the run treats missing cells in a rollout otherwise than the trainer's samples. Collective.
+
+    Up to 0.5.0, the model's outputs filled them. The checksum of the data does not show that.
+    """
+    if not _keeps_missing(schema_in(trainer.samples)):
+        return False
+    return not _keeps_missing(agreed(trainer.world, lambda: read_schema(saved)))
+
+
+def _keeps_missing(schema: Schema | None) -> bool:
+    """Return whether the data have a rollout, through which missing cells stay missing."""
+    forecast = schema.forecast if schema else None
+    return forecast is not None and forecast.rollout > 1 and forecast.keeps_missing
+
+
 def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) -> None:
     world, today, stored = trainer.world, trainer.samples, Weights(saved, latest=True)
     samples, shown = _samples_of_run(trainer, saved) if other_data else (today, trainer.shown)
@@ -79,6 +95,8 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) 
             say("the run goes on without dropout of attention weights, as it began")
         if _sizes(samples) != _sizes(today) and resize(learner.model, stored.shapes, schema_in(samples)):
             changed = is_resized = True
+        if _keeps_missing(schema_in(samples)) != _keeps_missing(schema_in(today)):
+            changed = True  # the rollout is a part of the network
         shapes = Layout.of(learner.model).shapes if changed else learner.partition.whole.shapes
         fits = all(name in weights and weights[name].shape == shape for name, shape in shapes.items())
         if not fits and _sizes(samples) != _sizes(today):
