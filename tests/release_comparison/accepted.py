@@ -1,10 +1,78 @@
-"""The differences that are meant."""
+"""The differences between releases that are meant: the corrected results of the changelog, and its one break."""
 
-from fnmatch import fnmatchcase
+import re
+from typing import NamedTuple
 
-ACCEPTED = {}
+
+class Accepted(NamedTuple):
+    """Why some observations of some programs differ. Both are regular expressions, which must match a whole name."""
+
+    programs: str
+    observations: str
+    reason: str
+
+
+TRAINING = "(fit's (held-out )?losses|trained predictions)"
+COMMAND = "(command's (held-out )?losses|outputs)"
+SAMPLES = "(scale: .*|(shape of )?(training|held-out) (inputs|targets))"
+ALL_OF_SHAPE = f"({SAMPLES}|{TRAINING}|{COMMAND}|parameters|names of .*|shape of (trained predictions|outputs))"
+OTHER_WIDTH = "stored: exit code before shape of loaded predictions"
+"""A program whose model has the old number of channels is refused. The stored run of the command is still compared."""
+
+ACCEPTED = {
+    ((0, 5, 0), (0, 6, 0)): (
+        Accepted(
+            "layout-.*-oblong-flat-(nc|zarr)-maps",
+            f"fresh: {ALL_OF_SHAPE}|{OTHER_WIDTH}",
+            "The break: load gave oblong maps as (4, 8), and now as (4, 8, 1).",
+        ),
+        Accepted(
+            "masks-(lstm|gru)_(with_left_padding|with_holes.*)",
+            f"fresh: {TRAINING}",
+            "The state of a recurrent layer passed through left padding and holes.",
+        ),
+        Accepted(
+            "masks-lstm_loaded_on_ranks",
+            f"fresh: ({TRAINING}|predictions of ranks)",
+            "The state of a recurrent layer passed through holes.",
+        ),
+        Accepted(
+            "layout-.*-channels-.*",
+            f"fresh: {ALL_OF_SHAPE}|{OTHER_WIDTH}",
+            "An axis of variables was taken for space.",
+        ),
+        Accepted(
+            r"layout-.*-valid\+test-.*",
+            "fresh: (split|(shape of )?held-out (inputs|targets)|.* held-out losses|trained predictions)",
+            "The folder test/ beside valid/ was held out, too.",
+        ),
+        Accepted(
+            "layout-.*-holes-lead-rollout",
+            f"fresh: {TRAINING}",
+            "Missing cells, such as land, were filled with the model's outputs in a rollout.",
+        ),
+        Accepted(
+            "layout-.*-lead.*",
+            f"fresh: {COMMAND}",
+            "In new runs, the built-in U-Net predicts changes in their own scale.",
+        ),
+    ),
+    ((0, 6, 0), (0, 7, 0)): (
+        Accepted(
+            "masks-lstm_on_reversed_left_padding",
+            f"fresh: {TRAINING}",
+            "An LSTM with a reversed input skipped real positions, since its mask was not reversed.",
+        ),
+    ),
+}
+"""By the old release, and by the first release that differs from it."""
 
 
 def reason_for(program, observation, old, new):
-    """Return why an observation may differ between two versions; None if it may not."""
+    """Return why an observation of a program may differ between two versions; None if it may not."""
+    for (before, since), entries in ACCEPTED.items():
+        if old == before and new >= since:
+            for entry in entries:
+                if re.fullmatch(entry.programs, program) and re.fullmatch(entry.observations, observation):
+                    return entry.reason
     return None

@@ -20,7 +20,9 @@ class Difference(NamedTuple):
 def differences(phase, old, new):
     """Yield the differences between two runs of a program. If the new one fails, it need not have observed all."""
     if new.exit_code != old.exit_code:
-        yield Difference(f"{phase}: exit code", f"{old.exit_code} -> {new.exit_code}, with: {new.error}")
+        unreached = next((name for name in old.values if name not in new.values), "the end")
+        text = f"{old.exit_code} -> {new.exit_code}, with: {new.error}"
+        yield Difference(f"{phase}: exit code before {unreached}", text)
     for name in old.values | new.values:
         if name in new.values or new.exit_code == 0:
             text = first_difference(old.values.get(name, []), new.values.get(name, []))

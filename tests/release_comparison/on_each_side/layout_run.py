@@ -95,14 +95,18 @@ def observe_predictions(path):
         observe_arrays("outputs", variable.values)
 
 
-def read(layout, options):
-    """Observe `load` and a program that trains on its samples; then the commands `train` and `predict`."""
-    paths = {Path(f"fields/{name}.{layout['format']}"): dataset for name, dataset in files(layout).items()}
+def train_by_command(path, options):
+    """Observe the commands `train` and `predict`. A stored run predicts before it resumes."""
+    if is_stored():
+        observe_predictions(path)
+    flags = [word for name, value in options.items() for word in (f"--{name}", value)]
+    commands.train("--data", path, *flags, "--model", "unet", "--global-batch", 2)
     if not is_stored():
-        for path, dataset in paths.items():
-            write(dataset, path)
-    path = str(*paths) if len(paths) == 1 else "fields"
+        observe_predictions(path)
 
+
+def train_by_program(path, options):
+    """Observe `load`, and a `fit` on its samples."""
     samples = data.load(path, **options)
     if not is_stored():
         observe_samples(samples)
@@ -112,9 +116,13 @@ def read(layout, options):
         trainer = mpitrain.Trainer(world, model, models.NUMBERS, samples, lr=1e-3, global_batch=2, epochs=6)
         mpitrain.fit(trainer, "program", progress="none")
 
-    if is_stored():
-        observe_predictions(path)
-    flags = [word for name, value in options.items() for word in (f"--{name}", value)]
-    commands.train("--data", path, *flags, "--model", "unet", "--global-batch", 2)
+
+def read(layout, options):
+    """Write the files of a layout, unless the old side has stored them, and train on them in both ways."""
+    paths = {Path(f"fields/{name}.{layout['format']}"): dataset for name, dataset in files(layout).items()}
     if not is_stored():
-        observe_predictions(path)
+        for path, dataset in paths.items():
+            write(dataset, path)
+    path = str(*paths) if len(paths) == 1 else "fields"
+    train_by_command(path, options)  # first, since other shapes end the program
+    train_by_program(path, options)
