@@ -37,6 +37,11 @@ ACCEPTED = {
             "The state of a recurrent layer passed through holes.",
         ),
         Accepted(
+            "callbacks-order_of_passes_rate_and_callbacks",
+            "(fresh|stored): calls",
+            "A function as lr is called after the passes of its step again, as it was up to 0.4.0.",
+        ),
+        Accepted(
             "layout-.*-channels-.*",
             f"fresh: {ALL_OF_SHAPE}|{OTHER_WIDTH}",
             "An axis of variables was taken for space.",
