@@ -26,9 +26,11 @@ except MissingHistory as error:
 
 @pytest.fixture(scope="module", autouse=True)
 def sides(request):
+    if MISSING and hasattr(request.config, "workerinput"):
+        request.session.shouldfail = MISSING  # xdist prints it and exits with 2; it would take `exit` for a crash
+        pytest.skip("nothing is compared")
     if MISSING:
-        request.session.shouldstop = MISSING  # the exit code is then 2, also with xdist
-        pytest.fail(MISSING, pytrace=False)
+        pytest.exit(MISSING, returncode=2)
     yield
     OLD.close()
     NEW.close()
