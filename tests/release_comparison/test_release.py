@@ -4,7 +4,7 @@ import os
 
 import pytest
 from accepted import reason_for
-from differences import differences
+from differences import differences, tolerance_for
 from observations import observations_of
 from programs import KINDS
 from sides import RELEASES, MissingHistory, Side
@@ -56,7 +56,7 @@ def test_same_results(program):
             new = observations_of(program.name, program.write(), NEW, stored)
             found = [
                 f"{observation}: {text}"
-                for observation, text in differences(phase, old, new)
+                for observation, text in differences(phase, old, new, tolerance_for(program.write()))
                 if not reason_for(program.name, observation, OLD.version, NEW.version)
             ]
             if found:
