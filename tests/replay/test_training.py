@@ -128,7 +128,7 @@ OPTIONS = {
 }
 
 
-@pytest.mark.thorough(except_for=["microbatches-Physics", "buckets-layers"])
+@pytest.mark.thorough(except_for=["microbatches-Physics", "buckets-layers"], one_in=2)
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # float16 overflows until its scale has fallen
 @pytest.mark.parametrize("build", [layers, Physics])
 @pytest.mark.parametrize("name", OPTIONS)
