@@ -134,6 +134,8 @@ for seed in range({count}):
     observe("runs", [run, combinations.keywords(run), combinations.ranks_of(run)])
 """
 NEW_IN_0_6_0 = {"shard": 1, "sharded": None, "graphs": False}
+REFUSED_BY_0_5_0 = (3, 6, 13)
+"""The seeds that draw a strategy or an optimiser on a mesh for which it came in 0.6.0."""
 
 
 @cache
@@ -167,7 +169,8 @@ def write_combination(release, seed):
 def combinations(release):
     """Yield a program for each seed of the generator of combinations."""
     for seed in range(COMBINATIONS):
-        yield Program(f"combination-{seed:02}", partial(write_combination, release, seed))
+        if release.version >= (0, 6, 0) or seed not in REFUSED_BY_0_5_0:
+            yield Program(f"combination-{seed:02}", partial(write_combination, release, seed))
 
 
 def layouts(release):
