@@ -207,7 +207,7 @@ def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) 
     run, stored, world = trainer.description, saved.origin.description, trainer.world
     other_data = run.caller == "program" and (
         data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
-        or rolls_out_otherwise(trainer, saved)
+        or (run.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
     )
     if not other_data and notes.get("whole_fields") is False and "text" not in stored:
         found = list(changes(stored, run))
