@@ -25,7 +25,7 @@ from mpitrain.training.description.options import Every
 from mpitrain.training.loop import steps as run_module
 from mpitrain.training.loop.signals import Asked
 from mpitrain.training.loop.summary import replicas_alike
-from mpitrain.training.store.checkpoint import Checkpoint, Writer, newest
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, Writer, newest
 from mpitrain.training.store.run_folder import RunFolder
 
 STEPS = 10
@@ -320,7 +320,7 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
     saved = property(lambda files: {10: folder} if SAVED else {})
     monkeypatch.setattr(loop.RunFolder, "saved", saved)
     monkeypatch.setattr(run_module, "write_weights", lambda path, arrays, omitted: None)
-    monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, None, ()))
+    monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, Origin(10, 1, 1, {}, None), ()))
     train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
     steps = steps + [10] * (getattr(world, "engine", "") != "virtual")  # before the first evaluation, and after it
     assert [done for rank, done in SAVED if rank == world.rank] == (steps if world.rank == 0 else [None] * len(steps))
