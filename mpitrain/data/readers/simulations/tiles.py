@@ -38,7 +38,7 @@ def joined_tiles(
 ) -> list[File]:
     """Return the files with the pieces in each of their `parts`, such as train, joined.
 
-    Some roles are `stated`. `note` is told what is assumed.
+    Some roles are `stated`. `note` is called with each assumption.
     """
     found, alike = list(files), defaultdict(list)
     unexplained = set[str]()
