@@ -1,4 +1,4 @@
-"""The differences between releases that are meant: the corrected results of the changelog, and its one break."""
+"""The differences between releases that are meant: the corrected results of the changelog, and its breaks."""
 
 import re
 from typing import NamedTuple
@@ -24,7 +24,7 @@ ACCEPTED = {
         Accepted(
             "layout-.*-oblong-flat-(nc|zarr)-maps",
             f"fresh: {ALL_OF_SHAPE}|{OTHER_WIDTH}",
-            "The break: load gave oblong maps as (4, 8), and now as (4, 8, 1).",
+            "A break: load gave oblong maps as (4, 8), and now as (4, 8, 1).",
         ),
         Accepted(
             "masks-(lstm|gru)_(with_left_padding|with_holes.*)",
@@ -54,12 +54,12 @@ ACCEPTED = {
         Accepted(
             "layout-.*-holes-lead-rollout",
             f"fresh: {TRAINING}",
-            "Missing cells, such as land, were filled with the model's outputs in a rollout.",
+            "A break: missing cells, such as land, were filled with the model's outputs in a rollout.",
         ),
         Accepted(
             "layout-.*-lead.*",
             f"fresh: {COMMAND}",
-            "In new runs, the built-in U-Net predicts changes in their own scale.",
+            "A break: the gain of the built-in U-Net was learnt, and now follows from the usual change.",
         ),
     ),
     ((0, 6, 0), (0, 7, 0)): (

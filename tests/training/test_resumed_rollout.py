@@ -14,7 +14,7 @@ def test_a_run_of_0_5_0_still_fills_missing_cells_with_its_outputs(tmp_path):
     np.savez(tmp_path / "waves.npz", u=u)
     today = data.load(tmp_path / "waves.npz", target="u", lead=1, rollout=2)
     forecast = replace(today.schema.forecast, changes=(), keeps_missing=False)
-    as_then = replace(today, schema=replace(today.schema, forecast=forecast))
+    as_then = replace(today, schema=replace(today.schema, forecast=forecast))  # as the changelog says
 
     def held_out_loss(samples, folder, steps):
         model = nn.Conv1d(1, 1, 3, padding=1)  # so a missing cell matters to its neighbours
