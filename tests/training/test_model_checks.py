@@ -408,7 +408,33 @@ def setting_a_layer(model, forward, x, call):
     return forward(x, call)
 
 
-@pytest.mark.parametrize("code", [counted, lambda model, forward, x, call: forward(x, call)], ids=["counts", "passes"])
+def setting_a_layer_late(model, forward, x, call):
+    model.layers["2"].p = 0.5 if call.step > 5000 else 0.0
+    return forward(x, call)
+
+
+def zeroing_padding(model, forward, x, call):
+    if call.mask is not None:
+        x[~call.mask] = 0
+    return forward(x, call)
+
+
+def clipping_large_results(model, forward, x, call):
+    y, context = forward(x, call)
+    return y.clip(-50, 50) if abs(y).max() > 50 else y, context
+
+
+def checking_numbers(model, forward, x, call):
+    y, context = forward(x, call)
+    if abs(y).max() > 1000:
+        raise ValueError("too large")
+    return y, context
+
+
+WATCHES = {"counts": counted, "checks": checking_numbers, "passes": lambda model, forward, x, call: forward(x, call)}
+
+
+@pytest.mark.parametrize("code", WATCHES.values(), ids=WATCHES)
 def test_a_pipeline_tries_a_forward_on_a_copy(code, warned):
     def losses(world):
         model, mesh = with_forward(code), f"pipeline={world.size}"
@@ -431,6 +457,13 @@ CHANGES = {
     "result in place": scaled_in_place,
     "weights": clipping_weights,
     "a setting": setting_a_layer,
+    "a setting at late steps": setting_a_layer_late,
+    "with a mask": lambda model, forward, x, call: forward(x if call.mask is None else x * call.mask, call),
+    "without a mask": lambda model, forward, x, call: forward(x + 0 if call.mask is None else x, call),
+    "with a mask, in place": zeroing_padding,
+    "with several samples": lambda model, forward, x, call: forward(x - x.mean(0) if len(x) > 1 else x, call),
+    "at random": lambda model, forward, x, call: forward(-x if random.random() < 0.2 else x, call),
+    "large results": clipping_large_results,
 }
 
 
@@ -441,6 +474,19 @@ def test_a_pipeline_refuses_a_forward_that_changes_anything(code):
 
     with pytest.raises(UsageError, match="Net overrides forward, which no stage would run"):
         virtual.run(program, 2)
+
+
+def test_a_pipeline_names_the_error_of_a_forward_that_always_fails_and_takes_one_that_needs_a_mask():
+    def program(code, world):
+        Trainer(world, with_forward(code), CLASSES, from_dataset(ITEMS), lr=0.1, global_batch=4, mesh="pipeline=2")
+
+    def needing_a_mask(model, forward, x, call):
+        assert call.mask is not None or not call.training
+        return forward(x, call)
+
+    virtual.run(partial(program, needing_a_mask), 2)
+    with pytest.raises(UsageError, match="fails for a trial batch of 2 samples with ZeroDivisionError"):
+        virtual.run(partial(program, lambda model, forward, x, call: 1 / 0), 2)
 
 
 class Refusing(nn.Layer):
