@@ -10,6 +10,7 @@ from labelled_fields import WARNINGS, waves
 from refusals import refused
 
 from mpitrain.data import Schema, from_xarray, load
+from mpitrain.data.catalogue import reader_of
 
 pytestmark = pytest.mark.filterwarnings(*WARNINGS)
 thorough = pytest.mark.thorough
@@ -155,6 +156,42 @@ def test_the_line_of_the_changelog_gives_oblong_maps_the_shape_and_scale_of_seri
     np.testing.assert_allclose(series.batch(np.arange(series.count))[0].mean(axis=(0, 1)), np.zeros(6), atol=1e-5)
 
 
+FRAMES = {
+    "continued": lambda file: np.arange(12) + 12 * file,
+    "falling": lambda file: np.arange(12)[::-1],
+    "uneven": lambda file: np.arange(12) ** 2,
+    "even": lambda file: 100 * np.arange(12),
+}
+
+
+@pytest.mark.thorough(except_for=["lead-3-continued"])
+@pytest.mark.parametrize("frames", FRAMES.values(), ids=FRAMES)
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("options", [LEAD, {"inputs": "u", "target": "v"}], ids=["lead", "maps"])
+def test_a_run_reads_frames_again_as_in_its_training(tmp_path, options, count, frames):
+    import xarray as xr
+
+    for file in range(count):
+        u = ("frame", "y", "x"), np.random.default_rng(file).normal(size=(12, 4, 4))
+        saved(tmp_path / f"{file}.nc", xr.Dataset({"u": u, "v": u}, {"frame": frames(file)}))
+    trained = load(tmp_path, **options)
+    again = reader_of(trained)[0](schema=trained.schema, purpose="train")
+    assert (again.count, again.test_count) == (trained.count, trained.test_count)
+    np.testing.assert_array_equal(again.batch(np.arange(again.count)), trained.batch(np.arange(trained.count)))
+    assert load(tmp_path, schema=trained.schema).test_count == count * (11 if options is LEAD else 12)
+
+
+@thorough
+def test_depths_that_are_members_are_not_joined_in_time(tmp_path):
+    for part in range(2):
+        later = waves().isel(time=slice(12 * part, 12 * part + 12))
+        saved(tmp_path / f"{part}.nc", later.assign_coords(depth=((), 10.0 * part, {"positive": "down"})))
+    assert everything(tmp_path, **LEAD).test_count == 23  # as in 0.5.0, with a note
+    assert (
+        load(tmp_path, schema=load(tmp_path, **LEAD, axes="depth=member").schema, axes="depth=member").test_count == 22
+    )
+
+
 def test_a_first_axis_that_is_labelled_as_space_is_not_the_time(tmp_path):
     path = saved(tmp_path / "a.nc", waves(1).isel(time=0, drop=True))
     assert "nothing says that one is the time" in refused(load, path, **LEAD)
@@ -165,7 +202,7 @@ def test_files_with_another_scalar_depth_are_simulations_with_a_warning(tmp_path
     for depth in (1.0, 2.0):
         saved(tmp_path / f"{depth}.nc", waves(phase=depth).assign_coords(depth=((), depth, {"positive": "down"})))
     assumed = everything(tmp_path, **LEAD)
-    assert any("independent simulations; if so, add --axes depth=member" in note for note in assumed.report.notes)
+    assert any("if each depth is a simulation, add --axes depth=member" in note for note in assumed.report.notes)
     found = [everything(tmp_path, **LEAD, axes=f"depth={role}") for role in ("member", "channel")]
     assert [one.test_inputs.shape for one in found] == [(46, 4, 6, 1), (23, 4, 6, 2)]
     np.testing.assert_array_equal(assumed.test_targets[:], found[0].test_targets[:])

@@ -57,6 +57,15 @@ def known_time_axis(request: Request) -> str:
     return next((axis for axis, role in known_roles(request).items() if role == "time"), "")
 
 
+def run_counts_steps(request: Request) -> bool:
+    """Return whether the run has taken an axis for the time by its place, and so has not read its coordinate."""
+    schema = request.schema
+    if schema is None or schema.forecast is None or schema.forecast.step_unit != "steps":
+        return False
+    of_run = (option.removeprefix("axes=") for option in schema.options or () if option.startswith("axes="))
+    return all("time" not in stated_roles(axes).values() for axes in (request.options.axes, *of_run))
+
+
 def check_stated(request: Request, axes: Sequence[str]) -> None:
     """Raise `UsageError` if `--axes` names an axis that is not among these."""
     for axis, role in stated_roles(request.options.axes).items():

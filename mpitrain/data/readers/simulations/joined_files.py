@@ -15,7 +15,14 @@ from mpitrain.data.loading.chunked import KEPT, SMALLEST
 from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store
-from mpitrain.data.readers.simulations.axis_roles import FILE, FROM_XARRAY, check_stated, names_of_axes, sample_axes
+from mpitrain.data.readers.simulations.axis_roles import (
+    FILE,
+    FROM_XARRAY,
+    check_stated,
+    known_time_axis,
+    names_of_axes,
+    sample_axes,
+)
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import (
     TIME,
@@ -50,7 +57,7 @@ class OneFile:
         in_run = request.schema is not None and request.schema.field_axes is not None
         if (has_names or request.options.axes or in_run) and reads_labels(request, has_names):
             if has_names:
-                self._file = survey(request, [request.path], lambda *_: store, names, by_labels=True)[0]
+                self._file = survey(request, [request.path], lambda *_: store, names, True, known_time_axis(request))[0]
             else:  # all ranks open these arrays together, so no task of a survey may
                 shapes = {name: store.arrays[name]().shape for name in names}
                 unnamed = {name: FileArray([""] * len(shape), shape, shape, "", "") for name, shape in shapes.items()}

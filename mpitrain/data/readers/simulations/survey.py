@@ -13,7 +13,7 @@ from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store
-from mpitrain.data.readers.simulations.axis_roles import SPACE_NAMES, TIME_NAMES, known_time_axis
+from mpitrain.data.readers.simulations.axis_roles import SPACE_NAMES, TIME_NAMES
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import (
     File,
@@ -36,12 +36,13 @@ def survey(
     open_file: Callable[[Path, Collection[str]], Store],
     wanted: Collection[str],
     by_labels: bool,
+    time_axis: str,
 ) -> list[File]:
     """Return what each file holds of the `wanted` variables, in any case. Collective.
 
-    `open_file` opens one, and checks the variables with some folded names in it.
+    `open_file` opens one, and checks the variables with some folded names in it. The coordinate of a `time_axis` is
+    read as times, whatever its name and labels.
     """
-    time_axis = known_time_axis(request) if by_labels else ""
     names = set(map(folded, wanted))
     look = partial(_look, names, by_labels, time_axis)
 

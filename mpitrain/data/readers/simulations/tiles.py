@@ -61,8 +61,9 @@ def joined_tiles(
                 found[min(tiles)] = _mosaic(paths, files, tiles, cuts)
     for axis in sorted(unexplained):
         note(
-            f"the files differ in their scalar {axis}, and those of the same times are taken for independent "
-            f"simulations; if so, add --axes {axis}=member; for levels of one field, {axis}=space or {axis}=channel"
+            f"the files differ in their scalar {axis}, which is ignored: those of the same times are taken for "
+            f"independent simulations, and others are joined in time; if each {axis} is a simulation, add --axes "
+            f"{axis}=member; for levels of one field, {axis}=space or {axis}=channel"
         )
         found = [_without_scalar(file, axis) for file in found]
     return found

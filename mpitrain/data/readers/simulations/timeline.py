@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY
+from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, known_roles
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
 from mpitrain.data.readers.simulations.steps import excerpt
@@ -114,10 +114,12 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
     precision = max(files[number].precision for number in having)
     shortest = min(np.diff(piece.times).min(initial=np.inf) for piece in pieces)
     tolerance = min(precision, UNEVEN * shortest) if shortest < np.inf else precision
-    joiner = _Joiner(pieces, name, files, opened, tolerance, request.note if file_set.by_labels else None)
+    stated = sorted(axis for axis, role in known_roles(request).items() if role == "member")
+    scalars = [axis for axis in stated if axis not in arrays[having[0]].axes and axis in files[having[0]].labels]
+    joiner = _Joiner(pieces, name, files, opened, tolerance, request.note if file_set.by_labels else None, scalars)
     groups = [[number] for number in range(len(pieces))]
     if not timeless and len(pieces) > 1:
-        what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays})]
+        what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays}), *scalars]
         groups = request.prepared(what, lambda draft: request.once(joiner.simulations, "joining the files")).about
     places, times, members, repeated = [], [], [], 0
     for group in groups:
@@ -194,6 +196,7 @@ class _Joiner(NamedTuple):
     """Decides which pieces are one simulation. Times that differ by at most `tolerance` are the same.
 
     It says where it cuts a record by `note`. Without one it decides as 0.5.0 did, by the times and values alone.
+    Files that differ in one of the `scalar_members`, such as a depth, are never joined.
     """
 
     pieces: Sequence[Piece]
@@ -202,6 +205,7 @@ class _Joiner(NamedTuple):
     opened: OpenFiles
     tolerance: float
     note: Callable[[str], None] | None
+    scalar_members: Sequence[str]
 
     def simulations(self, numbers: Sequence[int] = ()) -> list[list[int]]:
         """Return the numbers of the pieces of each simulation, in the order of their times. Default: of all pieces."""
@@ -238,7 +242,7 @@ class _Joiner(NamedTuple):
         """Return what the pieces of one simulation have in common: their members, and their place on the earth."""
         file = self.files[piece.file]
         members = file.arrays[self.name].members
-        labels = [file.label(axis).entries for axis in members]
+        labels = [file.label(axis).entries for axis in (*members, *self.scalar_members)]
         return bool(members), file.arrays[self.name].member_count, labels, np.round(file.region, 2).tolist()
 
     def _continues(self, earlier: Piece, later: Piece) -> bool:

@@ -33,7 +33,11 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     """Return what the files hold of some variables, with one clock, and with pieces of fields joined. Collective."""
     request, paths, known = file_set.request, file_set.paths, axis_roles.known_roles(file_set.request)
     request.variant = [file_set.by_labels, known, len(paths)]
-    files = survey(request, paths, file_set.open, wanted, file_set.by_labels)
+    look = partial(survey, request, paths, file_set.open, wanted, file_set.by_labels)
+    time_axis = axis_roles.known_time_axis(request) if file_set.by_labels else ""
+    if time_axis and axis_roles.run_counts_steps(request) and (len(paths) > 1 or not _rises_evenly(look(time_axis)[0])):
+        time_axis = ""  # as in the training: its coordinate would sort, join or cut the steps
+    files = look(time_axis)
     has_own_times = len({(file.clock, *file.times) for file in files}) > 1 or (request.schema and files[0].times)
     files = (
         _as_single_steps(paths, files)
@@ -45,6 +49,12 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     if not file_set.by_labels:
         return files
     return joined_tiles(paths, parts_of_stores(request.path, paths), files, known, request.note)
+
+
+def _rises_evenly(file: File) -> bool:
+    """Return whether the times of a file rise in equal steps."""
+    apart = np.diff(file.times)
+    return bool((apart > 0).all()) and np.allclose(apart, apart[:1], 1e-3, 0)
 
 
 def _as_single_steps(paths: Sequence[Path], files: Sequence[File]) -> list[File]:
