@@ -25,7 +25,8 @@ from mpitrain.training.command.trained import saved_network, saved_run, weights_
 from mpitrain.training.inference.frozen_network import check_finite
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
-from mpitrain.training.store.export_metadata import describe_metadata, metadata_of
+from mpitrain.training.store.export_metadata import RUN_FORMAT, describe_metadata, metadata_of
+from mpitrain.training.store.formats import FORMAT
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import TorchWeights, is_of_torch, refuse_torch
 from mpitrain.training.trainer.initial import schema_of_run
@@ -188,7 +189,7 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         weights, schema = {name: check_finite(np.asarray(one)) for name, one in network.weights.items()}, network.schema
         arrays = dict(in_torch(network.model, weights, network.form.shape[-1], inputs=random_samples(network.form)))
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
-    metadata = metadata_of(schema)
+    metadata = metadata_of(schema) | {RUN_FORMAT: str(FORMAT)}
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds), metadata))
     print(f"{output}: {len(kinds)} arrays, {format_size(output.stat().st_size)}")
     for line in describe_metadata(schema, metadata):

@@ -2,9 +2,10 @@
 
     reads_padding      up to 0.5.0: the state passes through all padding
     unreversed_mask    0.6.0: a reversed input gets the batch's mask as it is
+    unknown_rule       of an old export or pickle: that of 0.6.0, with a warning; it is stored as `unreversed_mask`
 
-The rule travels with the weights, as an empty array such as `lstm.reads_padding`: a mark. So it reaches checkpoints,
-exports and `trainer.weights()`. Layers that follow today's rule have none.
+The rule travels with the weights, as an array of one zero such as `lstm.reads_padding`: a mark. So it reaches
+checkpoints, exports and `trainer.weights()`. Layers that follow today's rule have none.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -15,9 +16,9 @@ import numpy as np
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
 
-RULES = READS_PADDING, UNREVERSED_MASK = "reads_padding", "unreversed_mask"
+RULES = READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE = "reads_padding", "unreversed_mask", "unknown_rule"
 
-MARK = np.empty(0, np.float32)
+MARK = np.zeros(1, np.float32)  # not empty, since programs take the maximum or the mean of each array
 
 STATE_WEIGHT = "state_weight"
 """The parameter beside which the mark of a recurrent layer is stored."""
@@ -35,8 +36,9 @@ def implied_marks(parameters: Collection[str], rule: str) -> dict[str, np.ndarra
 
 
 def marks_of(model: Layer) -> dict[str, np.ndarray]:
-    """Return the marks to store with the weights of a model."""
-    return {joined(path, layer._old_rule): MARK for path, layer in _recurrent_layers(model) if layer._old_rule}
+    """Return, by name, a mark for each recurrent layer of a model that follows the rule of an earlier release."""
+    rules = ((path, layer._old_rule) for path, layer in _recurrent_layers(model) if layer._old_rule)
+    return {joined(path, UNREVERSED_MASK if rule == UNKNOWN_RULE else rule): MARK.copy() for path, rule in rules}
 
 
 def take_marks(model: Layer, weights: Collection[str]) -> None:
@@ -50,15 +52,15 @@ def take_marks(model: Layer, weights: Collection[str]) -> None:
         layer._old_rule = next(marked, "") if stored_as in weights else ""
 
 
-def copy_marks(model: Layer, stage: Layer) -> None:
-    """Give the recurrent layers of a pipeline's `stage`, which are copies, the rules of those of the whole model."""
-    originals = dict(_recurrent_layers(model))
-    for path, layer in _recurrent_layers(stage):
-        layer._old_rule = originals[path]._old_rule
+def copy_marks(source: Layer, target: Layer) -> None:
+    """Give the recurrent layers of `target` the rules of those that have the same paths in `source`."""
+    rules = {path: layer._old_rule for path, layer in _recurrent_layers(source)}
+    for path, layer in _recurrent_layers(target):
+        layer._old_rule = rules.get(path, layer._old_rule)
 
 
 def with_marks(weights: Mapping[str, Any], marks: Mapping[str, np.ndarray]) -> Mapping[str, Any]:
-    """Return a run's file of `weights` with the `marks` of its checkpoint. The file may be older than that."""
+    """Add `marks` to the `weights` of a file that was written before there were marks."""
     return {**weights, **marks} if marks else weights
 
 

@@ -15,7 +15,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.notes import is_built_in
-from mpitrain.nn.old_padding import READS_PADDING
+from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.positions import DEVICE_PADDINGS
 
 MASK_IS_STATED = ContextVar("mask_is_stated", default=False)
@@ -32,22 +32,36 @@ AFTER_CUSTOM_CODE = (
     "skips the padding before real positions by the batch's mask, which is wrong if your code has reordered them; call "
     "it in a module with mask=self.mask if it has not, else with the mask of its input"
 )
+OF_UNKNOWN_RELEASE = (
+    "skips the padding before real positions, which is wrong if mpitrain 0.5.0 or earlier has trained it; its export "
+    "or pickle does not say that, so take the weights from their run, or export them again"
+)
 
 
 def mark_after_custom_code(model: Layer) -> None:
-    """Mark the recurrent layers and modules of a model that stand inside or behind another custom layer or module."""
+    """Mark the recurrent layers and modules of a model that stand inside or behind another custom layer or module.
+
+    The marks are those of the model that was laid out or has predicted last. A trainer restores its own.
+    """
+    if vars(model).get("_is_stage"):  # its layers keep the marks of the whole model
+        return
     is_behind = False
     for _, layer in descendants(model):
         is_behind |= hasattr(type(layer), "_old_rule") and not is_built_in(layer)
-        if (is_behind or layer is model) and hasattr(type(layer), "_follows_custom_code"):
-            vars(layer)["_follows_custom_code"] = is_behind  # the layout of a pipeline's stage keeps the marks
+        if hasattr(type(layer), "_follows_custom_code"):
+            vars(layer)["_follows_custom_code"] = is_behind
         is_behind |= not is_built_in(layer)
 
 
-def moves_padding(x: Any, mask: Array) -> bool:
-    """Return whether `x` is a view such as `x[:, ::-1]`, in a batch that may have padding."""
+def is_reversed(x: Any) -> bool:
+    """Return whether a plain array is a view such as `x[:, ::-1]`."""
     strides: tuple[int, ...] = getattr(x, "strides", ())
-    return len(strides) > 1 and strides[1] < 0 and not (namespace(mask) is np and mask.all())
+    return len(strides) > 1 and strides[1] < 0
+
+
+def moves_padding(x: Any, mask: Array) -> bool:
+    """Return whether `x` is reversed, in a batch that may have padding."""
+    return is_reversed(x) and not (namespace(mask) is np and mask.all())
 
 
 def warn_of_reversal(layer: Layer) -> None:
@@ -75,4 +89,6 @@ def skipped_positions(layer: Any, x: Array, call: Call) -> Array | None:
         has_holes = bool(skipped.any())
     if has_holes and (is_doubtful or not fits):
         warnings.warn(f"{named(layer)} {AFTER_CUSTOM_CODE if fits else OTHER_POSITIONS}", stacklevel=1)
+    if has_holes and fits and layer._old_rule == UNKNOWN_RULE:
+        warnings.warn(f"{named(layer)} {OF_UNKNOWN_RELEASE}", stacklevel=1)
     return skipped if fits and has_holes is not False else None

@@ -147,6 +147,7 @@ class PipelineSplit:
                 held[name] = TiedParameters(used)
         parts[-1] = held | parts[-1]
         whole = Sequential(ties, **held, **own)
+        vars(whole)["_is_stage"] = True
         return whole, [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
 
     def places_of_ties(self) -> dict[str, list[int]]:

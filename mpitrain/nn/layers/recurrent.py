@@ -19,7 +19,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
-from mpitrain.nn.old_padding import READS_PADDING
+from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
@@ -46,10 +46,11 @@ class Recurrent(Layer):
     gates: int
     _keeping: tuple[float, ...]  # for each gate, the input with which a step keeps the state
     _follows_custom_code = False
-    _old_rule = ""  # how it treats padding, if an earlier release has trained its weights; see old_padding.py
+    _old_rule = UNKNOWN_RULE  # of a layer that an earlier release has pickled
 
     def __init__(self, inputs: int, hidden: int, last: bool = False):
         self.inputs, self.hidden, self.last = inputs, hidden, last
+        self._old_rule = ""  # how it treats padding, if an earlier release has trained its weights; see old_padding.py
 
     def parameters(self) -> tuple[Parameter, ...]:
         start, columns = uniform(1 / math.sqrt(self.hidden)), self.gates * self.hidden

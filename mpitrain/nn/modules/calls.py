@@ -16,7 +16,14 @@ import numpy as np
 from mpitrain.array import namespace
 from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, named
-from mpitrain.nn.modules.direction import Code, keeping_directions, needs_reversed_mask, pass_direction
+from mpitrain.nn.modules.direction import (
+    Code,
+    along_stated_mask,
+    direction_of,
+    keeping_directions,
+    needs_reversed_mask,
+    pass_direction,
+)
 from mpitrain.nn.modules.layer_step import call_explicit
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
@@ -24,7 +31,7 @@ from mpitrain.nn.modules.recording import Recording, check_thread, like_paramete
 from mpitrain.nn.recurrent_padding import MASK_IS_STATED, moves_padding, warn_of_reversal
 from mpitrain.tape.primitive import fitted, tapes_in
 from mpitrain.tape.tape import OPEN
-from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
+from mpitrain.tape.traced import BACKWARD, Operand, constant, flattened, is_array, mapped, plain, resolved
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -36,9 +43,7 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
         if recording.call.mask is not None and not MASK_IS_STATED.get():
             recording.has_reversed |= moves_padding(plain(x), recording.call.mask)
         return _call(recording, layer, x, False)
-    y = _call_with_mask(recording, layer, x, mask)
-    pass_direction(layer, x, y)
-    return y
+    return _call_with_mask(recording, layer, x, mask)
 
 
 def _call_with_mask(recording: Recording, layer: Layer, x: Any, mask: Any) -> Any:
@@ -46,7 +51,8 @@ def _call_with_mask(recording: Recording, layer: Layer, x: Any, mask: Any) -> An
     recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
     stated = MASK_IS_STATED.set(True)
     try:
-        return _call(recording, layer, x, False)
+        code = partial(_call, recording, layer, is_private=False)
+        return code(x) if mask is None else along_stated_mask(code, x, plain(mask))
     finally:
         MASK_IS_STATED.reset(stated)
         recording.call = call
@@ -75,15 +81,15 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         return layer._apply(x)
     if member.is_chain:
         return _call_block(recording, member, partial(_call_chain, layer), x)
-    if recording.call.mask is None or MASK_IS_STATED.get():
+    if (mask := recording.call.mask) is None and not MASK_IS_STATED.get():
         return _call_whole(recording, member, x, is_private)
-    if needs_reversed_mask(layer, x):
-        y = _call_with_mask(recording, layer, x, np.flip(constant(recording.call.mask), 1))
-    else:
-        if recording.has_reversed:
-            warn_of_reversal(layer)
-        y = _call_whole(recording, member, x, is_private)
-    pass_direction(layer, x, y)
+    has_own_mask = mask is None or direction_of(x) != BACKWARD
+    if not has_own_mask and needs_reversed_mask(layer, x):
+        return _call_with_mask(recording, layer, x, np.flip(constant(mask), 1))
+    if mask is not None and recording.has_reversed and not MASK_IS_STATED.get():
+        warn_of_reversal(layer)
+    y = _call_whole(recording, member, x, is_private)
+    pass_direction(layer, x, y, has_own_mask)
     return y
 
 

@@ -1,6 +1,6 @@
 """The metadata of exported weights: what another program must know of the data to get the run's answers.
 
-Each key is a field of the run's `Schema`, and its value is JSON. docs/inference.md lists them.
+Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSON. docs/inference.md lists them.
 """
 
 import json
@@ -17,6 +17,9 @@ FIELDS = (
     "kind", "shape", "mean", "deviation", "value_range", "columns", "classes", "targets", "target_mean",
     "target_deviation", "rate", "tokenizer",
 )  # fmt: skip
+
+RUN_FORMAT = "run_format"
+"""The key for the format of run folders of the release that has made the export. It is missing up to 0.6.0."""
 
 LONGEST = 20_000_000
 """The most characters of one value. The safetensors library opens no file whose header has more than 100 MB."""
@@ -47,6 +50,11 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
         yield f'the metadata of the file hold {", ".join(words)}; see "PyTorch" in docs/inference.md'
     if lacking := [name for name in FIELDS if name not in metadata]:
         yield f"too long for the metadata: {', '.join(lacking)}; take them from schema.json in the run's checkpoint"
+
+
+def is_older_than_marks(path: Path) -> bool:
+    """Return whether an export is of a release that did not store the rules of recurrent layers (nn/old_padding.py)."""
+    return RUN_FORMAT not in map_safetensors(path).about
 
 
 def exported_schema(path: Path) -> Schema | None:

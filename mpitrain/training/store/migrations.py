@@ -103,12 +103,12 @@ def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     return np.array([loss * predictions, score, samples, seconds, samples * predictions])
 
 
-def _add_torch_loops(manifest: Manifest) -> Manifest:
+def _add_padding_rule(manifest: Manifest) -> Manifest:
     """Say that the state of its recurrent layers has passed through all padding."""
     return manifest | {"format": 13, "old_padding": READS_PADDING}
 
 
-def _add_marks(manifest: Manifest) -> Manifest:
+def _add_mask_rule(manifest: Manifest) -> Manifest:
     """Say that its recurrent layers did not reverse the mask. That matters only where a module may call them."""
     layers = (layer for one in manifest.get("description", {}).get("learners", ()) for layer in one["network"].values())
     containers = {layer["kind"] for layer in layers if "layers" in layer.get("settings", {})}
@@ -126,8 +126,8 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     9: _add_learners,
     10: _add_frozen_files,
     11: _add_index,
-    12: _add_torch_loops,
-    13: _add_marks,
+    12: _add_padding_rule,
+    13: _add_mask_rule,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

@@ -25,13 +25,13 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, take_shapes
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.old_adapters import with_own_adapters
-from mpitrain.nn.old_padding import marks_of, take_marks, with_marks
+from mpitrain.nn.old_padding import UNKNOWN_RULE, implied_marks, marks_of, take_marks, with_marks
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
-from mpitrain.training.store.export_metadata import exported_schema
+from mpitrain.training.store.export_metadata import exported_schema, is_older_than_marks
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.matching import Matching, scaled_as
@@ -209,6 +209,8 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
         checkpoint = newest_in(path.parent)
         weights = with_marks(weights, Weights(checkpoint).marks)
         schema = schema_of_run(checkpoint, checkpoint.origin.samples)
+    elif schema is not None and is_older_than_marks(path):
+        weights = with_marks(weights, implied_marks(weights, UNKNOWN_RULE))
     return weights, schema
 
 

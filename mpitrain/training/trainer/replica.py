@@ -50,18 +50,20 @@ from mpitrain.training.trainer.terms import Terms
 
 
 class LayerBinding(NamedTuple):
-    """A layer, with the arrays and the path that it has in one replica."""
+    """A layer, with the arrays and the place that it has in one replica."""
 
     layer: Layer
     values: Mapping[str, Array]
     gradients: Mapping[str, Array]
     running: Mapping[str, Array]
     path: str
+    follows_custom_code: bool | None  # None for the layers to which that does not matter
 
     @classmethod
     def of(cls, layer: Layer) -> "LayerBinding":
         """Return what the layer is bound to now."""
-        return cls(layer, layer.values, layer.gradients, layer.running, layer.path)
+        follows = vars(layer).get("_follows_custom_code")
+        return cls(layer, layer.values, layer.gradients, layer.running, layer.path, follows)
 
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
@@ -281,10 +283,12 @@ class Replica:
 
     def resume(self) -> None:
         """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
-        for layer, values, gradients, running, path in self._bindings:
+        for layer, values, gradients, running, path, follows_custom_code in self._bindings:
             is_bound = vars(layer).get("values") is values and layer.gradients is gradients
             if not (is_bound and layer.running is running and layer.path is path):
                 layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
+            if follows_custom_code is not None:
+                vars(layer)["_follows_custom_code"] = follows_custom_code
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""

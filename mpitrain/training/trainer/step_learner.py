@@ -21,6 +21,7 @@ from mpitrain.nn.first_nan import NanSearch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
+from mpitrain.nn.old_padding import copy_marks
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.ops.cast import cast
 from mpitrain.optim import Optimiser
@@ -210,6 +211,8 @@ class StepLearner(BoundLearner):
                 )
         for name, array in own.items():
             array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])
+        if decay < 1:
+            copy_marks(leader.network, self.network)
         self.strategy.publish()
 
     def adopt_writes(self) -> None:
