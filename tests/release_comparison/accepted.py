@@ -73,6 +73,13 @@ ACCEPTED = {
 """By the old release, and by the first release that differs from it."""
 
 
+FAILING = {"0.5.0": (), "0.6.0": ()}
+"""By release, the programs that fail on it, and so compare nothing."""
+
+ONLY_EXIT_CODE = ()
+"""The programs that may observe nothing: they only define things, or check their results themselves."""
+
+
 def reason_for(program, observation, old, new):
     """Return why an observation of a program may differ between two versions; None if it may not."""
     for (before, since), entries in ACCEPTED.items():

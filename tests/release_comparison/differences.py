@@ -10,6 +10,9 @@ TOLERANCE = 1e-4
 TOLERANCE_OF_16_BITS = 0.02
 """A product that rounds otherwise in float32 can change the last of bfloat16's 8 bits."""
 
+TOLERANCE_OF_COMPRESSION = 1e-3
+"""The same for gradients that travel in 16 bits, where it changes only a few numbers of an update."""
+
 DECIMAL = re.compile(r"(-?\d+\.\d+)")
 
 
@@ -22,7 +25,9 @@ class Difference(NamedTuple):
 
 def tolerance_for(text):
     """Return the tolerance for the program with this text."""
-    return TOLERANCE_OF_16_BITS if re.search(r"\b(bf|fp|int)16\b", text) else TOLERANCE
+    if re.search(r"precision\W+(bf|fp)16\b", text):
+        return TOLERANCE_OF_16_BITS
+    return TOLERANCE_OF_COMPRESSION if re.search(r"\b(bf|fp|int)16\b", text) else TOLERANCE
 
 
 def differences(phase, old, new, tolerance=TOLERANCE):

@@ -58,7 +58,7 @@ def observations_of(name, text, side, stored=None):
     else:
         folder = BUILD / "tree" / f"{name}-{phase}"
     with locked(folder):
-        if not (side.commit and is_complete(folder)):
+        if not (side.commit and has_succeeded(folder)):
             shutil.rmtree(folder, ignore_errors=True)
             if stored:
                 shutil.copytree(stored, folder, ignore=shutil.ignore_patterns(*RECORDS))
@@ -69,10 +69,10 @@ def observations_of(name, text, side, stored=None):
         return read(folder)
 
 
-def is_complete(folder):
-    """Return whether a program has ended by itself in this folder, and not by a signal."""
+def has_succeeded(folder):
+    """Return whether a program has ended well in this folder. A failure is not kept: a full disk may have caused it."""
     record = folder / "exit_code.txt"
-    return record.exists() and record.read_text().isdigit()
+    return record.exists() and record.read_text() == "0"
 
 
 def read(folder):

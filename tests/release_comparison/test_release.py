@@ -3,16 +3,13 @@
 import os
 
 import pytest
-from accepted import reason_for
+from accepted import FAILING, ONLY_EXIT_CODE, reason_for
 from differences import differences, tolerance_for
 from observations import observations_of
 from programs import KINDS
 from sides import RELEASES, MissingHistory, Side
 
 pytestmark = pytest.mark.release
-
-MOST_FAILING = 0.1
-"""The share of a kind's programs that may fail on the old side, where they compare nothing."""
 
 try:
     OLD = Side(os.environ.get("RELEASE") or list(RELEASES)[-1])
@@ -64,12 +61,12 @@ def test_same_results(program):
     if report:
         pytest.fail("\n".join(report), pytrace=False)
     if old.exit_code:
-        pytest.skip(f"{program.name} compares nothing in the phase {phase}, since it fails on {OLD.name}: {old.error}")
+        message = f"{program.name} compares nothing in the phase {phase}, since it fails on {OLD.name}: {old.error}"
+        is_expected = OLD.name not in FAILING or program.name in FAILING[OLD.name]
+        (pytest.skip if is_expected else pytest.fail)(message)
+    assert old.values or program.name in ONLY_EXIT_CODE, "it observes nothing; see ONLY_EXIT_CODE in accepted.py"
 
 
 @pytest.mark.parametrize("kind", PROGRAMS)
-def test_few_programs_fail_on_the_old_side(kind):
-    programs = PROGRAMS[kind]
-    failing = [one.name for one in programs if any(phase.exit_code for phase in phases_on_old_side(one).values())]
-    assert len(programs) >= 10
-    assert len(failing) <= MOST_FAILING * len(programs)
+def test_each_kind_has_programs(kind):
+    assert len(PROGRAMS[kind]) >= 10

@@ -131,11 +131,23 @@ def observe_print(*values, sep=" ", **_):
     observe("printed", sep.join(map(str, values)))
 
 
+def observe_variables(variables):
+    """Record the arrays and the lists of texts or numbers that a program has at its end, and its files of arrays."""
+    files = {path.name: np.load(path) for path in sorted(Path().glob("*.npy"))}
+    for name, value in (variables | files).items():
+        if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
+            observe_arrays(f"variable {name}", value)
+        elif isinstance(value, list) and all(isinstance(one, str | int | float) for one in value):
+            observe(f"variable {name}", value)
+
+
 def run_program(path, *arguments):
     """Run a file as the main program."""
     sys.argv = [path, *arguments]
     try:
-        runpy.run_path(path, {"print": observe_print}, "__main__")
+        variables = runpy.run_path(path, {"print": observe_print}, "__main__")
+        if __name__ != "__main__":  # real ranks would write in any order
+            observe_variables(variables)
     finally:
         assert_imports_of_side()
 
