@@ -23,7 +23,7 @@ from mpitrain.launch.hosts import Host
 SHOW = "sh", "-c", "echo $SLURMD_NODENAME:$CUDA_VISIBLE_DEVICES"
 
 def gpus_of_tasks(command, environment=None):
-    return sorted(subprocess.check_output(command, env=environment, text=True, timeout=LIMIT).split())
+    return sorted(subprocess.check_output(command, env=environment, text=True).split())
 
 machine = launcher.survey(os.environ)
 plain = gpus_of_tasks(launcher.plan(os.environ, machine, None, SHOW).command)

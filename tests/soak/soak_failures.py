@@ -25,6 +25,7 @@ sys.path[:0] = [str(ROOT / "tests" / "support"), str(ROOT / "benchmarks" / "host
 import hosts as namespaces  # noqa: E402
 from deadlines import wait_until  # noqa: E402
 from failing_hosts import SurvivingJob, send, undisturbed  # noqa: E402
+from watching import abandoned_shared_files  # noqa: E402
 
 TRAINING = ("--hidden", "16", "16", "--global-batch", "16", "--epochs", "2", "--reproducible", "--progress", "none")
 LAYOUTS = [(), ("--shard", "parameters"), ("--mesh", "data=2,pipeline=2"), ("--shard", "optimiser")]
@@ -149,7 +150,7 @@ def one_job(seed: int, count: int, dealt: Counter[str]) -> None:
             assert job.outcome() == 0, "the exit code is not 0"
             assert job.summary["parameters_sha256"] == expected_digest(), "the bits differ"
             assert job.has_each_step_once(), "steps are missing, or there twice"
-            assert wait_until(lambda: set(os.listdir("/dev/shm")) <= before), "files are left in /dev/shm"
+            assert wait_until(lambda: not abandoned_shared_files(before)), "files are left in /dev/shm"
             assert not (left := job.files_left()), f"files are left: {left}"
         except AssertionError as error:
             raise AssertionError(f"{job.output}\nsoak: --seed {seed} {' '.join(layout)}, {faults}: {error}") from None

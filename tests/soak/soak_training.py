@@ -16,7 +16,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from deadlines import LIMIT
+from deadlines import LIMIT, wait_until
+from watching import abandoned_shared_files
 
 from mpitrain.launch.launcher import plan, survey
 
@@ -102,7 +103,7 @@ def soak(seconds: float, seed: int) -> str:
         assert steps == list(range(1, int(str(found["steps"])) + 1)), "steps are missing, or there twice"
         assert found["parameters_sha256"] == expected["parameters_sha256"], f"{found}\n{expected}"
         assert not ranks(folder), "ranks are left"
-        assert set(os.listdir("/dev/shm")) <= before, f"left in /dev/shm: {set(os.listdir('/dev/shm')) - before}"
+        assert wait_until(lambda: not abandoned_shared_files(before)), abandoned_shared_files(before)
         left = os.listdir(folder / "tmp")
         assert not left, f"left in the temporary folder: {left}"
     disturbances = ", ".join(f"{count} x {event}" for event, count in told.items())
