@@ -62,6 +62,17 @@ def pytest_collection_modifyitems(config, items):
         deselect(config, items, [item for item in items if not is_in_share(item, *wanted)])
 
 
+def pytest_sessionfinish(session, exitstatus):
+    """Fail a whole suite whose tests were all skipped, so that `make test-all` does not remember it as passed."""
+    config = session.config
+    is_whole = config.getoption("--suite") and config.args_source != config.ArgsSource.ARGS
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    outcomes = {} if reporter is None or hasattr(config, "workerinput") else reporter.stats
+    if is_whole and exitstatus == pytest.ExitCode.OK and outcomes.get("skipped") and not outcomes.get("passed"):
+        session.shouldfail = "all tests were skipped, expected some to run; ARGS=-rs shows what they need"
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
 def deselect(config, items, omitted):
     """Remove the `omitted` cases from the collected `items`."""
     config.hook.pytest_deselected(items=omitted)

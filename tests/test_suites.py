@@ -28,9 +28,9 @@ def collect(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = thorough\n")
     variables = os.environ | {"PYTHONPATH": str(HERE / "support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
-    def run(text, suite, *options, full=""):
+    def run(text, suite, *options, full="", how="--collect-only"):
         (tmp_path / "test_a.py").write_text(text)
-        command = sys.executable, "-m", "pytest", "--collect-only", "--quiet", f"--suite={suite}", *options
+        command = sys.executable, "-m", "pytest", how, "--quiet", f"--suite={suite}", *options
         done = subprocess.run(command, cwd=tmp_path, env=variables | {"FULL": full}, text=True, capture_output=True)
         return done.returncode, done.stdout + done.stderr
 
@@ -75,6 +75,14 @@ def test_it(ranks, letter): pass
     thinned, whole = (re.findall(r"test_it\[(.)-(.)", collect(text, "thorough", full=full)[1]) for full in ("", "1"))
     assert (len(thinned), len(whole)) == (4, 12)
     assert [set(values) for values in zip(*thinned, strict=True)] == [set("1235"), set("abc")]
+
+
+@pytest.mark.thorough
+def test_a_suite_fails_if_all_its_tests_are_skipped(collect):
+    text = "import pytest\ndef test_it(): pytest.skip('needs root')\n"
+    code, printed = collect(text, "plain", how="-rs")
+    assert code == 1 and "all tests were skipped" in printed
+    assert collect(f"{text}def test_more(): pass", "plain", how="-rs")[0] == 0
 
 
 def test_coverage_is_summed_by_folder():
