@@ -10,6 +10,8 @@ from typing import NamedTuple
 from suites import SUITES, may_have_tests_of
 
 TABLE = "tests/whole/steps.tsv"
+FOR_MAINTAINERS = (".ci", ".github", "CONTRIBUTING.md", "tests/quick/durations.tsv")
+"""These count only for the steps that name them, or a folder above them, as test files do."""
 
 
 class Step(NamedTuple):
@@ -17,7 +19,7 @@ class Step(NamedTuple):
 
     Attributes:
         seconds: How long it takes on a quiet machine with 2 cores.
-        tests: The suites and folders whose test files it runs.
+        tests: The suites and folders whose test files it reads.
         command: The arguments of make, as a shell would read them.
         is_thinned_out: It runs only with FULL=1.
     """
@@ -73,6 +75,8 @@ def hash_of(step, root, hashes, is_full):
 def _depends_on(step, root, path):
     if path == Path(TABLE):  # its command counts, and its time does not
         return False
+    if any(map(path.is_relative_to, FOR_MAINTAINERS)):
+        return any(map(path.is_relative_to, step.tests))
     if not (path.is_relative_to("tests") and path.match("test_*.py")):
         return True
     suites = (name for name in step.tests if name in ("plain", *SUITES))

@@ -11,12 +11,13 @@ from whole import RECORD, main
 
 ROOT = Path(__file__).parents[2]
 FILES = {
-    TABLE: "# a comment\n5\talways\tjobs\ta\n3\talways\tplain tests/mpi\tb N=2\n2\talways\t\tc\n9\tFULL\tjobs\td\n",
+    TABLE: "# a comment\n5\talways\tjobs\ta\n3\talways\tplain tests/mpi\tb N=2\n2\talways\t.ci\tc\n9\tFULL\tjobs\td\n",
     "mpitrain/code.py": "",
     "tests/support/shared.py": "",
     "tests/test_job.py": "pytestmark = pytest.mark.jobs",
     "tests/test_plain.py": "",
     "tests/mpi/test_ranks.py": "pytestmark = pytest.mark.thorough",
+    ".ci/run": "",
     ".gitignore": "build/",
     # It notes its calls, and then runs the script build/TARGET if there is one.
     "build/bin/make": '#!/bin/sh\necho "$*$ARGS" >> build/made\n[ ! -e build/$1 ] || . build/$1',
@@ -52,6 +53,8 @@ def run(tmp_path, monkeypatch):
         ("tests/test_job.py", ["a"]),
         ("tests/test_plain.py", ["b N=2"]),
         ("tests/mpi/test_ranks.py", ["b N=2"]),
+        (".ci/run", ["c"]),
+        ("CONTRIBUTING.md", []),
         ("build/ignored", []),
     ],
 )
