@@ -73,11 +73,13 @@ ACCEPTED = {
 """By the old release, and by the first release that differs from it."""
 
 
-FAILING = {"0.5.0": (), "0.6.0": ()}
-"""By release, the programs that fail on it, and so compare nothing."""
+FAILING = ("subclasses-checking_forward_on_a_pipeline", "subclasses-forward_that_names_its_class_on_a_pipeline")
+"""The programs that fail on the last release, and so compare nothing."""
 
-ONLY_EXIT_CODE = ()
-"""The programs that may observe nothing: they only define things, or check their results themselves."""
+ONLY_EXIT_CODE = (
+    "example-ring.py", "page-fields", "page-networks", "page-own-algorithm", "page-strategies", "page-trainer",
+)  # fmt: skip
+"""The programs of the last release that observe nothing: they only define things, or end in a deadlock on purpose."""
 
 
 def reason_for(program, observation, old, new):

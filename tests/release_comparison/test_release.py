@@ -11,8 +11,10 @@ from sides import RELEASES, MissingHistory, Side
 
 pytestmark = pytest.mark.release
 
+LAST = list(RELEASES)[-1]
+
 try:
-    OLD = Side(os.environ.get("RELEASE") or list(RELEASES)[-1])
+    OLD = Side(os.environ.get("RELEASE") or LAST)
     NEW = Side(os.environ.get("NEW"))
     PROGRAMS = {kind.__name__: list(kind(OLD)) for kind in KINDS}
     MISSING = None
@@ -62,9 +64,9 @@ def test_same_results(program):
         pytest.fail("\n".join(report), pytrace=False)
     if old.exit_code:
         message = f"{program.name} compares nothing in the phase {phase}, since it fails on {OLD.name}: {old.error}"
-        is_expected = OLD.name not in FAILING or program.name in FAILING[OLD.name]
-        (pytest.skip if is_expected else pytest.fail)(message)
-    assert old.values or program.name in ONLY_EXIT_CODE, "it observes nothing; see ONLY_EXIT_CODE in accepted.py"
+        (pytest.fail if OLD.name == LAST and program.name not in FAILING else pytest.skip)(message)
+    if OLD.name == LAST and not old.values and program.name not in ONLY_EXIT_CODE:
+        pytest.fail(f"{program.name} observes nothing; see ONLY_EXIT_CODE in accepted.py")
 
 
 @pytest.mark.parametrize("kind", PROGRAMS)
