@@ -17,6 +17,7 @@ import pytest
 from deadlines import LIMIT
 from failing_hosts import send, undisturbed
 from slurm_cluster import Cluster
+from suites import FULL
 
 from mpitrain.launch.library import description
 
@@ -31,6 +32,13 @@ PROGRAM = (sys.executable, "-m", "mpitrain")
 SHORT = ("--hidden", "8", "--global-batch", "500", "--epochs", "1", "--progress", "plain")
 LONG = ("--hidden", "8", "--global-batch", "5", "--progress", "plain", "--save-every", "50", "--epochs", "1")
 """A thousand steps, of 10 to 40 ms each on as many ranks as here."""
+
+
+def on_any_library(*cases):
+    """Return the cases so that the first runs on the other MPI libraries, too; with FULL=1 all do."""
+    arguments = [case if isinstance(case, tuple) else (case,) for case in cases]
+    count = len(cases) if FULL else 1
+    return [*(pytest.param(*one, marks=pytest.mark.any_library) for one in arguments[:count]), *cases[count:]]
 
 
 @pytest.fixture(scope="module")
@@ -183,8 +191,7 @@ def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_f
     cluster("scancel", job)
 
 
-@pytest.mark.any_library
-@pytest.mark.parametrize("failure", ["down", "processes", "rank"])
+@pytest.mark.parametrize("failure", on_any_library("processes", "down", "rank"))
 def test_a_job_that_survives_goes_on_within_its_nodes(cluster, submit, tmp_path, failure):
     """A spare node takes the place of one that SLURM marks as down, or whose processes are killed."""
     training = ("--hidden", "8", "--global-batch", "4", "--epochs", "1", "--reproducible", "--reproducible-parts", "4")
@@ -316,8 +323,7 @@ time.sleep(3600)
 """
 
 
-@pytest.mark.any_library
-@pytest.mark.parametrize(("requeue", "code"), [("true", 75), ("false", 75), ("true", 0), ("false", 3)])
+@pytest.mark.parametrize(("requeue", "code"), on_any_library(("true", 75), ("false", 75), ("true", 0), ("false", 3)))
 def test_a_program_comes_back_only_if_it_has_saved(cluster, site, tmp_path, requeue, code):
     site(f"requeue = {requeue}")
     (tmp_path / "own.py").write_text(PROGRAM_OF_ONES_OWN)

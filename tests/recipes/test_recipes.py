@@ -8,12 +8,13 @@ from collections import Counter
 
 import pytest
 from deadlines import LIMIT
+from suites import FULL
 
 from mpitrain.data import load
 
 pytestmark = pytest.mark.recipes
 
-RANKS = (1, 4)
+RANKS = (1, 4) if FULL else (4,)
 
 
 @pytest.fixture
