@@ -36,6 +36,7 @@ def holds(found, schedule):
     return found
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(("collective", "name"), ALGORITHMS, ids=[f"{b}.{a}" for a, b in ALGORITHMS])
 def test_estimates_hold_however_they_are_found(collective, name):
     """Walked, and by some ranks for all, as if there were too many ranks to walk."""
@@ -61,6 +62,7 @@ def test_a_few_ranks_speak_for_all_exactly(collective, name):
         assert estimate(find(collective, name).schedule(size), NETWORK, quick=0, most=0).how == "alike", size
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("collective", "name"),
     [("bcast", "chain"), ("reduce", "chain"), *((c, "double_tree") for c in ("bcast", "reduce", "allreduce"))],

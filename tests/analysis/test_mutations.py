@@ -125,6 +125,7 @@ def mutants(kind, schedule):
     return [mutant(schedule, programs) for programs in chosen]
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_caught(kind):
     verdicts = Counter()

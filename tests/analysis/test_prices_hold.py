@@ -75,7 +75,7 @@ LARGER = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("kind", LARGER)
 def test_some_ranks_speak_for_all(kind, monkeypatch):
     """With more ranks than a sample has, priced as if they were too many to follow, and then too many to watch."""

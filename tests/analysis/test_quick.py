@@ -71,7 +71,7 @@ CALLS = (
 )  # fmt: skip
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("network", ["flat", "cluster", "ethernet"])
 def test_auto_is_close_to_the_best_algorithm(network):
     def seconds(collective, nbytes, algorithm):

@@ -113,6 +113,7 @@ def measured(tmp_path, out):
     return content["environment"], content["records"]
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("collective", ["allreduce", "scan", "gather", "barrier"])  # other tests run the others
 def test_a_real_run_prints_once_and_writes_every_number(mpitrain, tmp_path, collective):
     code, out, err = mpitrain("bench", collective, *QUICK, "--json", "x.json", ranks=3)

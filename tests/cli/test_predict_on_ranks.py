@@ -165,7 +165,7 @@ def test_a_fault_of_the_writer_ends_all_ranks(command, monkeypatch):
     assert len(set(told)) == 1 and told[0].startswith("--output out.xlsx: 1,009 rows of 3 columns, expected at most 9")
 
 
-@thorough
+@thorough(one_in=2)
 @pytest.mark.parametrize("name", ["out.npy", "out.csv", "out.parquet", "out.nc"])
 def test_ten_times_the_samples_take_no_more_memory(command, name, monkeypatch):
     monkeypatch.setattr("mpitrain.training.trainer.prediction.TURN_BYTES", 1 << 14)

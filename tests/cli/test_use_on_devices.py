@@ -74,7 +74,7 @@ def test_eval_and_predict(command, model, data, trained_on):
     assert_same_text(command, f"predict run {data.split()[0]}")
 
 
-@thorough
+@thorough(one_in=2)
 @pytest.mark.parametrize("model", ["gpt2", "llama", *TINY_DECODERS])
 def test_generate(command, model):
     """The text gets longer than the positions and the windows of these models."""

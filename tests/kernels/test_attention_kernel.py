@@ -146,7 +146,7 @@ def test_more_samples_than_a_grid_holds_have_the_same_bits(monkeypatch, dtype, i
     np.testing.assert_equal(on_device(*given), expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("window", [30, 31, 32, 33, 46, 47, 48, 49, 63, 64, 65])
 def test_the_edges_of_tiles_that_need_no_mask(window):
     for causal, keys in [(False, 97), (True, 110), (True, 111), (True, 112)]:

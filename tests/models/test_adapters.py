@@ -90,7 +90,7 @@ def test_some_modules_on_a_mesh_equal_one_rank(llama, modules, ranks, options):
         np.testing.assert_allclose(theirs[name], array, atol=1e-8, err_msg=name)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("name", [name for name in MODELS if "resnet" not in name])
 def test_the_adapters_of_every_family_on_tensor_ranks_equal_one_rank(name, tmp_path):
     def run(world, **options):

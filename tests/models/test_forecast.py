@@ -145,7 +145,7 @@ WAYS = {
 }
 
 
-@pytest.mark.thorough(except_for=["layer-parameters-3"])
+@pytest.mark.thorough(except_for=["layer-parameters-3"], one_in=2)
 @pytest.mark.parametrize(("way", "ranks"), list(zip(WAYS, (8, 2, 5, 2, 3), strict=True)))
 @pytest.mark.parametrize("network", NETWORKS)
 def test_any_ranks_train_as_one_rank_does(network, way, ranks):

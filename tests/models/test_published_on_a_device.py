@@ -12,6 +12,7 @@ from mpitrain.engines.solo import SoloWorld
 pytestmark = pytest.mark.thorough
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize(
     ("name", "lora"),

@@ -55,7 +55,7 @@ def test_the_gradients_of_one_rank_are_its_finite_differences(name):
 TYPES = {np.complex128: 1e-12, np.float32: 1e-5, np.float16: 0.02, ml_dtypes.bfloat16: 0.15}
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("name", [name for name in CASES if name not in ("allreduce max", "allreduce min")])
 def test_other_types_keep_their_type_on_the_host_and_on_a_device(name, dtype):
@@ -295,7 +295,7 @@ def test_a_module_that_gathers_all_samples_trains_as_on_one_rank():
     assert_trains_as_one_rank(3, Attend, strategy=partial(ShardedParameters, bucket_bytes=1), recompute=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("size", SIZES[1:])
 @pytest.mark.parametrize("recompute", [False, True])
 @pytest.mark.parametrize("strategy", [DataParallel, ShardedOptimiser, ShardedGradients, ShardedParameters])

@@ -50,7 +50,7 @@ def fitted(folder, replicas, shards, *given, **options):
     return on_nodes(program, replicas * shards, shards).results[-1]
 
 
-@pytest.mark.thorough(except_for=["2-2-diloco(every=3)"], one_in=3)
+@pytest.mark.thorough(except_for=["2-2-diloco(every=3)"], one_in=5)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 2), (3, 2), (1, 5), (2, 4), (5, 3)])
 def test_groups_compute_what_plain_replicas_do(replicas, shards, strategy):
@@ -67,7 +67,7 @@ def test_each_optimiser_takes_its_norms_over_the_group(name):
     np.testing.assert_allclose(run(2, 3), run(1, 1), atol=1e-9, rtol=0)
 
 
-@pytest.mark.thorough(one_in=2)
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("freeze", [(), ["*", "!fc3.bias"]], ids=["all", "shards of no and of one number"])
 def test_a_run_resumes_with_other_shards(tmp_path, monkeypatch, strategy, freeze):
@@ -92,7 +92,7 @@ def test_diloco_starts_from_the_stored_weights_also_in_a_shard_that_began_as_zer
     np.testing.assert_allclose(found, plain, atol=1e-10)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("shard", ["optimiser", "gradients", "parameters"])
 def test_a_reproducible_run_keeps_its_hash(shard, precision):

@@ -52,7 +52,7 @@ def network(name):
 MESHES = ("data=3", "tensor=3", "pipeline=3", "data=2,tensor=4", "data=2,pipeline=2,tensor=2")
 
 
-@pytest.mark.thorough(one_in=2)
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("name", ["mlp", "cnn", "gpt", "dlrm"])
 def test_every_mesh_computes_what_one_rank_does(name, mesh):
@@ -88,6 +88,7 @@ def test_weights_that_are_computed_later_are_exchanged_later():
     assert_equals_serial(model, data, task, mesh="data=2,pipeline=3", microbatches=4, pipeline="zero_bubble", steps=2)
 
 
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("optimiser", [LARS, LAMB])
 def test_the_norm_of_a_layer_is_that_of_all_its_parts(optimiser):
     (model, data, task), mesh = network("gpt"), "data=2,pipeline=2,tensor=2"

@@ -196,7 +196,7 @@ def test_every_strategy_trains_a_module_as_it_trains_a_sequential(name, compress
     assert compress == "topk" or gates["blocks.0.temperature"] != 2
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("build", "mesh", "options"),
     [

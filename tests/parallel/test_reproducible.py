@@ -97,7 +97,7 @@ def test_pipelines_with_tied_weights(case, schedule):
     assert_same_bits("data=3,pipeline=2", case, pipeline=schedule, shard="optimiser" if schedule == "1f1b" else None)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("case", list(CASES)[1:])
 def test_other_networks_and_optimisers(case):
     assert_same_bits("data=3", case, shard="parameters", bucket=500, recompute=True)

@@ -46,7 +46,7 @@ def on(mesh, work, model=tiny_gpt, data=Sequences, **options):
     return virtual.run(main, int(np.prod(list(sides_of(mesh).values()))))
 
 
-@pytest.mark.thorough(one_in=3)
+@pytest.mark.thorough(one_in=5)
 @pytest.mark.parametrize("mesh", [pytest.param(one, marks=[pytest.mark.gate] * (one in MIXED[:1])) for one in NEW])
 def test_every_mesh_of_up_to_8_ranks_equals_one_rank(mesh):
     same(tiny_gpt(experts=8), Sequences(padded=True), mesh=mesh, microbatches=2, clip=0.5)

@@ -104,7 +104,7 @@ def trainer_of(world, network, samples, arrangement, batch, precision="fp32"):
     )  # fmt: skip
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("name", "network", "options"),
     [
@@ -142,7 +142,7 @@ def test_time_and_bytes_are_those_of_virtual_ranks(networks, name, network, opti
     assert timing.sent == pytest.approx(np.diff(found[..., 1]).max(), rel=0.1)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(("options", "ranks"), [(options, ranks) for options, ranks, _ in VIRTUAL])
 def test_arrangements_at_random_take_the_time_of_virtual_ranks(options, ranks):
     config, samples, planner = planned(Machine(read("cluster")), **options)

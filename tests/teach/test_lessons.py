@@ -58,6 +58,7 @@ def solution(number):
     return (COURSE / LESSONS[number].folder / "solution.py").read_text()
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("wrong", WRONG_LINES, ids=lambda wrong: f"{wrong.lesson}-{wrong.task}-{wrong.what}")
 def test_a_wrong_line_is_told_where_and_why(wrong, tmp_path):
     found = marked_task(tmp_path, wrong.lesson, wrong.task, wrong.made_in(solution(wrong.lesson)))

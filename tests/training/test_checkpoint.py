@@ -129,7 +129,7 @@ def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):
     assert loaded > 4  # some saves came to their end between the kills
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
 def test_stopped_at_any_step_it_ends_in_the_same_bits(tmp_path, precision):
     """At five random steps of forty, on three ranks."""

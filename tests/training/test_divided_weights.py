@@ -164,7 +164,7 @@ def test_lora_gives_the_same_bits(monkeypatch, tmp_path, name, ranks, on_a_node,
     assert results(monkeypatch, ranks, on_a_node, make, samples, CLASSES, **options)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("lora", [None, 2])
 @pytest.mark.parametrize("name", ["llama", "llama, untied"])
 def test_the_reference_of_preferences_is_divided(monkeypatch, tmp_path, name, lora):

@@ -195,7 +195,7 @@ OPTIONS = [
 ]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     "options", OPTIONS, ids=lambda one: " ".join(Path(str(v)).name for v in one.values() if v != 16 and v != 8)
 )

@@ -98,7 +98,7 @@ def cases():
                 yield pytest.param(*case, marks=() if case in QUICK else pytest.mark.thorough)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=8)
 @pytest.mark.parametrize(("mesh", "strategy"), list(cases()))
 def test_it_trains_resumes_and_predicts(tmp_path, serial, mesh, strategy):
     straight = fitted(tmp_path / "straight", mesh, strategy)

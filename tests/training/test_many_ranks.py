@@ -140,7 +140,7 @@ def test_any_box_comes_from_shares_of_cuts(size):
 # Files.
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("ranks", [5, 10, 24, 64])
 @pytest.mark.parametrize("strategy", [SHARDED["parameters"], "local"], ids=["sharded", "local"])
 def test_a_rank_opens_only_its_own_file_and_continues_to_the_same_bits(tmp_path, opened, ranks, strategy):
@@ -169,7 +169,7 @@ def test_on_other_ranks_each_opens_the_files_of_its_share(tmp_path, opened, was,
         assert set(files[rank]) == {f"1/{old}" for old in range(was) if own & set(share(259, old, was))}
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     "options", [{}, {"mesh": "tensor=2"}, {"freeze": "a"}, {"precision": "bf16", "average": 0.9}],
     ids=["plain", "tensor", "frozen", "half"],

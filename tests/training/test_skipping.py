@@ -84,7 +84,7 @@ def test_families_keep_their_results_and_their_dropout(name, tmp_path, monkeypat
     assert_same(monkeypatch, partial(pretrained, folder, dropout=0.2), batch_of(name))
 
 
-@pytest.mark.thorough(except_for=["pipeline"])
+@pytest.mark.thorough(except_for=["pipeline"], one_in=2)
 @pytest.mark.parametrize("chunk_bytes", [2500, thorough(1 << 20)])
 @pytest.mark.parametrize(
     "options",

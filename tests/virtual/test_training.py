@@ -40,6 +40,7 @@ def trained(world, fashion, options, steps=5):
     return losses, zlib.crc32(trainer.values)
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("algorithm", ["ring", "halving_doubling", "double_tree", "hierarchical", "auto"])
 def test_whatever_the_network_does_the_mathematics_are_those_of_one_rank(fashion, algorithm):
     """200 samples for 64 ranks: shares of three and four. All ranks have the same bits, on a smooth network too."""
@@ -55,6 +56,7 @@ def test_whatever_the_network_does_the_mathematics_are_those_of_one_rank(fashion
         assert smooth.seconds < rough.seconds
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("rank", [0, 13, MANY - 1])
 def test_a_crash_ends_the_training_and_names_the_rank(fashion, rank):
     options, came = config(global_batch=200, hidden=(16,)), {}

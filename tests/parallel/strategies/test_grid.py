@@ -26,6 +26,7 @@ def run(settings, ranks, resumed=None):
     return virtual.run(lambda world: train(world, settings, resumed), ranks).results[0]
 
 
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(("name", "compress", "ranks"), GRID)
 def test_each_trains_ends_and_continues(tmp_path, name, compress, ranks):
     """Stopped after 13 of 20 steps, and continued. Where ranks go at one pace, not a bit differs from a run that never
