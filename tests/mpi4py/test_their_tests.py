@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 from deadlines import LIMIT
+from suites import FULL
 
 pytestmark = pytest.mark.mpi4py
 
 HERE = Path(__file__).parent
+RANKS = (1, 2, 3) if FULL else (3,)
 
 
 @pytest.fixture(scope="module")
@@ -34,19 +36,21 @@ def finish(job):
     return job.returncode, printed
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3])
+@pytest.mark.parametrize("ranks", RANKS)
 def test_on_our_communicator(launch, their_tests, ranks):
     code, printed = finish(launch(ranks, HERE / "run.py", their_tests, MPITRAIN_CHECK="0"))
     assert code == 0, printed
 
 
 def test_on_virtual_ranks(launch, their_tests):
-    code, printed = finish(launch(0, HERE / "virtual.py", their_tests, "1", "2", "3"))
+    code, printed = finish(launch(0, HERE / "virtual.py", their_tests, *map(str, RANKS)))
     assert code == 0, printed
 
 
 def test_under_exec(launch, their_tests):
-    """All but those that start other processes."""
+    """All but those that start other processes. Only with FULL=1 do they repeat each call with the module array."""
     program = their_tests / "main.py", *(f"-e{name}" for name in ("spawn", "dynproc", "test_util_pool"))
+    if not FULL:
+        program += ("--no-array",)
     code, printed = finish(launch(2, "-m", "mpitrain", "exec", *program, MPITRAIN_CHECK="0"))
     assert code == 0, printed
