@@ -176,6 +176,7 @@ LONGER = {"heat_surrogate.py": 64, "molecules.py": 76}
 IN_THE_GATE = ("gated_layer.py", "two_towers.py")
 
 
+@pytest.mark.docs(one_in=2)
 @pytest.mark.parametrize(
     ("launcher", "example"),
     [
@@ -310,6 +311,7 @@ def test_the_guide_leads_to_a_forecast_that_beats_persistence(tmp_path):
 EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - ELSEWHERE - PROMISED.keys())
 
 
+@pytest.mark.docs(one_in=2)
 @pytest.mark.parametrize("launcher", ["", "mpirun -n 3 "])
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_the_examples(tmp_path, launcher, example):

@@ -141,6 +141,7 @@ def test_sharded_losses_are_the_same(case):
     assert_same_losses(case, 3, strategy=ShardedParameters)
 
 
+@pytest.mark.torch(one_in=3)
 @pytest.mark.parametrize(("ranks", "mesh"), [(3, "tensor=3"), (4, "pipeline=2,tensor=2"), (2, "sequence=2")])
 @pytest.mark.parametrize("name", TINY_DECODERS)
 def test_losses_on_meshes_are_the_same(case, ranks, mesh):

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from deadlines import LIMIT
+from suites import FULL
 
 pytestmark = pytest.mark.torch
 
@@ -88,7 +89,7 @@ def test_unusual_programs(tmp_path):
 
 @pytest.mark.parametrize(
     ("ranks", "per_node", "cases"),
-    [(1, 1, 500), (2, 2, 2000), (3, 3, 600), (5, 2, 500), (8, 8, 500)],
+    [(1, 1, 500), (2, 2, 2000), (5, 2, 500), *[(3, 3, 600), (8, 8, 500)] * FULL],
 )
 def test_random_calls_give_what_gloo_gives(ranks, per_node, cases, tmp_path, monkeypatch):
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(per_node))

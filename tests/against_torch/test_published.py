@@ -87,6 +87,7 @@ def test_sharded_losses_are_the_same(case, ranks, strategy):
 MESHES = [(3, "tensor=3"), (4, "pipeline=2,tensor=2")]
 
 
+@pytest.mark.torch(one_in=3)
 @pytest.mark.parametrize(("ranks", "mesh"), MESHES)
 @pytest.mark.parametrize("name", [gated(name) for name in TRANSFORMERS])
 def test_losses_on_meshes_are_the_same(case, ranks, mesh):

@@ -17,6 +17,7 @@ import published_in_torch as theirs  # noqa: E402
 from own_files import write_photos  # noqa: E402
 from published import batch_for, trained, write_data  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
+from suites import FULL  # noqa: E402
 
 from mpitrain import virtual  # noqa: E402
 from mpitrain.engines.solo import SoloWorld  # noqa: E402
@@ -48,6 +49,8 @@ MODELS = {
     "timm": ("timm/resnet18.a1_in1k", "TimmWrapperForImageClassification", None),
     "wav2vec2": ("facebook/wav2vec2-base-960h", "Wav2Vec2ForSequenceClassification", 3),
 }
+SMALLEST = ("distilgpt2", "smollm2", "sst-2", "dinov2", "timm", "wav2vec2")
+"""Decoders, an encoder, images and sound. The suite torch has a tiny model of every family."""
 
 
 class Case:
@@ -75,7 +78,7 @@ class Case:
         self.tolerance = 1e-2 if "xlm" in name else 1e-3
 
 
-@pytest.fixture(scope="module", params=MODELS)
+@pytest.fixture(scope="module", params=MODELS if FULL else SMALLEST)
 def case(request, tmp_path_factory):
     case = Case(tmp_path_factory.mktemp("model"), *MODELS[request.param])
     yield case
@@ -105,6 +108,7 @@ def test_ten_steps_and_their_export(case, tmp_path):
     (tmp_path / "model.safetensors").unlink()
 
 
+@pytest.mark.published(one_in=3)
 @pytest.mark.parametrize(
     "options", [{"strategy": ShardedParameters}, {"mesh": "tensor=2"}, {"mesh": "pipeline=2"}], ids=str
 )

@@ -33,6 +33,7 @@ def marks(folder):
     return {case.get("name"): "".join(one.get("message") or one.tag for one in case) for case in cases}
 
 
+@pytest.mark.torch(one_in=3)
 @pytest.mark.parametrize(("ranks", "per_node"), [(2, 2), (3, 1), (5, 2)])
 def test_tests_for_torchrun_fail_one_by_one(tmp_path, ranks, per_node):
     shutil.copy(SUPPORT / "torch_assignment.py", tmp_path)

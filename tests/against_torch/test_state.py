@@ -106,6 +106,7 @@ class Box:
 # The steps
 
 
+@pytest.mark.torch(one_in=2)
 @pytest.mark.parametrize("name", NAMES)
 def test_the_bits_are_the_same_on_any_ranks_and_through_resumes(name):
     expected = train(name, "alone", reproducible=True)
@@ -148,6 +149,7 @@ STRATEGIES = [
 ]
 
 
+@pytest.mark.torch(one_in=2)
 @pytest.mark.parametrize("options", STRATEGIES, ids=lambda one: "-".join(Path(text).name for text in one.values()))
 def test_a_strategy_learns_and_resumes(options):
     expected = on(3, train, "cnn", "whole", **options)

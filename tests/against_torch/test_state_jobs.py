@@ -16,6 +16,7 @@ from deadlines import LIMIT
 from failing_hosts import SurvivingJob, has_namespaces
 from safetensors.numpy import load_file
 from slurm_cluster import Cluster
+from suites import FULL
 
 pytestmark = pytest.mark.torch
 
@@ -53,7 +54,9 @@ def undisturbed(names, epochs):
     return found
 
 
-@pytest.mark.parametrize(("name", "count"), [("cnn", 7), ("graph", 7), ("t5", 2), ("whisper", 1), ("lora", 1)])
+@pytest.mark.parametrize(
+    ("name", "count"), [("cnn", 7), *[("graph", 7), ("t5", 2), ("whisper", 1), ("lora", 1)] * FULL]
+)
 def test_a_model_ends_with_its_hash_through_seeded_faults(name, count):
     expected, draw = undisturbed([name], 12), random.Random(name)
     for step in draw.sample(range(5, 36, 5), count):

@@ -150,6 +150,7 @@ def check_whole_texts(tmp_path, layout, draw):
             assert ours[1][real].tolist() == expected.get("token_type_ids", [0] * real.sum())
 
 
+@pytest.mark.torch(one_in=3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.gate), *range(1, 12)])
 def test_ids_and_losses_are_those_of_transformers(seed, layout, tmp_path):

@@ -61,7 +61,7 @@ def test_commands_and_flags_are_accepted():
     assert command_lines.missing(released("commands.txt"), command_lines.listing()) == []
 
 
-@pytest.mark.thorough(except_for=["own_algorithm", "own_loop", "own_strategy", "jax_training"])
+@pytest.mark.thorough(except_for=["own_algorithm", "jax_training"])
 @pytest.mark.parametrize(
     ("example", "arguments", "printed"),
     [

@@ -28,6 +28,7 @@ def finished(folder, ranks):
     return printed, json.loads((folder / "runs/gan/summary.json").read_text())
 
 
+@pytest.mark.docs(one_in=2)
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_it_learns_the_circle_and_continues_after_a_signal(tmp_path, ranks):
     printed, straight = finished(tmp_path / "straight", ranks)
