@@ -17,6 +17,7 @@ SLOW = ("attention", "layer_norm")  # they take longer to compile than all other
 SHARED = 48 << 10  # bytes
 
 
+@pytest.mark.cuda(one_in=3)
 @pytest.mark.parametrize(
     ("architecture", "file"),
     [

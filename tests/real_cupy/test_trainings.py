@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from own_files import write_photos
 from published import write_data, write_model
+from suites import FULL
 from task_data import write_task_data
 
 from mpitrain.data.tasks import DATA_TASKS
@@ -41,8 +42,9 @@ MODEL = {name: f"--model {name} {TINY[name]} --optimiser sgd --lr 0.05" for name
 MLP, GPT, WAV = MODEL["mlp"], MODEL["gpt"], MODEL["wav"]
 
 STRATEGIES = ("sync", "local(every=2)", "diloco(every=2)", "dpsgd", "sgp", "median", "trimmed_mean")
+PRECISIONS = {name: list(TOLERANCES) if FULL or name in ("mlp", "cnn", "gpt") else ["fp32"] for name in MODELS}
 ON_ONE_RANK = {
-    **{name: [f"{MODEL[name]} --precision {kind}" for kind in ("fp32", "bf16", "fp16", "tf32")] for name in MODELS},
+    **{name: [f"{MODEL[name]} --precision {kind}" for kind in PRECISIONS[name]] for name in MODELS},
     "resnet56": [f"{MODEL['resnet56']} --lr 0.001"],  # so deep that it magnifies rounding; resnet20 has its layers
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
     "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
@@ -206,6 +208,7 @@ def test_a_gpu_without_tensor_cores(check):
     assert found["mma"] == 0
 
 
+@pytest.mark.cuda(one_in=3)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.parametrize("group", ON_TWO_RANKS)
 def test_two_ranks(check, group, transport):
@@ -216,6 +219,7 @@ def test_meshes_of_four_ranks(check):
     check(4, MESHES)
 
 
+@pytest.mark.cuda(one_in=2)
 @pytest.mark.parametrize("task", PRETRAINED)
 def test_tasks_of_pretrained_models(check, tmp_path, task):
     assert set(DATA_TASKS) <= set(PRETRAINED)
@@ -227,6 +231,7 @@ def test_tasks_of_pretrained_models(check, tmp_path, task):
     check(0, [options, f"{options} --graphs"] if task in ("chats", "classes") else [options])  # graphs with masks
 
 
+@pytest.mark.cuda(one_in=3)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_halos_travel_by_each_transport(check, transport):
     check(3, ["--model unet --data tall.npz --channels 4 4 --global-batch 4 --mesh space=3"], transport)
