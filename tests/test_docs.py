@@ -52,6 +52,16 @@ def test_the_links_of_the_manual_show_titles():
     assert [path.name for path, text in pages.items() if re.search(r"\[[\w/.-]*\.md\]\(|\[\]\(", text)] == []
 
 
+def test_the_links_of_the_manual_lead_to_files():
+    """`make docs` also checks their anchors, but takes minutes."""
+    links = [
+        (page, link)
+        for page in (*DOCS.parent.glob("*.md"), *DOCS.glob("**/*.md"))
+        for link in re.findall(r"\]\(([^)#:\s]+)[)#]", re.sub(r"(?s)```.*?```|`[^`]*`", "", page.read_text("utf-8")))
+    ]
+    assert links and [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
+
+
 def test_the_map_has_every_package_in_the_order_of_the_import_contracts():
     lines = (DOCS / "architecture.md").read_text(encoding="utf-8").split("```")[1].splitlines()
     rows = {Path(name).stem: row for row, line in enumerate(lines) for name in line[13:52].split()}

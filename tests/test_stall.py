@@ -174,7 +174,6 @@ def test_the_report_and_the_end_of_the_job(launch, tmp_path, scenario):
     assert told.count("mpitrain: ") == 3, told
 
 
-@pytest.mark.gate
 def test_a_stall_that_ends_is_told_once_and_the_next_one_again(launch, tmp_path):
     """Rank 0 comes late to the first barrier, and then waits long itself: that is the same stall."""
     program = """

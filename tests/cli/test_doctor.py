@@ -27,7 +27,6 @@ def launcher():
 
 
 @pytest.mark.any_library
-@pytest.mark.gate
 def test_alone_it_launches_two_ranks(mpitrain, tmp_path, launcher):
     code, out, err = mpitrain("doctor", "--json", "it.json")
     content, findings = found_in(tmp_path / "it.json")

@@ -263,7 +263,6 @@ def test_a_program_names_a_mesh(command, mesh):
 
 
 @pytest.mark.jobs
-@pytest.mark.gate
 def test_real_ranks_predict_together_and_export_alone(command, mpitrain):
     command("predict numbers new.npy -o one.npy")
     assert mpitrain("run", "-n", 3, "predict", "numbers", "new.npy", "-o", "three.npy")[0] == 0

@@ -20,7 +20,6 @@ def outcome(run):
 
 
 @pytest.mark.jobs
-@pytest.mark.gate
 def test_the_same_bits_on_real_and_virtual_ranks_and_across_a_resume(mpitrain, tmp_path):
     def train(*arguments, cache, **how):
         code, _, err = mpitrain(*arguments, MPITRAIN_CACHE=str(tmp_path / cache), **how)
