@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from suites import FULL
 from wrong_programs import RING, source
 
 from mpitrain.cli.compare import compare, configured
@@ -59,7 +60,7 @@ def summaries(folder):
 
 
 @pytest.mark.thorough(except_for=["5"])
-@pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 67])
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 67 if FULL else 11])
 def test_ring_tree_and_gossip_send_what_the_textbook_says(here, tmp_path, ranks):
     tiny = ["--virtual", ranks, "--hidden", 4, "--steps", 2, "--global-batch", 134]
     code, out, _ = here("compare", "--strategies", "ring,tree,gossip,binomial_tree,dpsgd", *tiny)

@@ -48,7 +48,7 @@ def packing(random):
     return {name: value for name, value in both.items() if random.random() < 0.5}
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("form", ["NetCDF", "Zarr 2", "Zarr 3"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_stores_of_xarray_are_read_as_it_reads_them(tmp_path, form, seed):

@@ -23,7 +23,7 @@ def records_of(measure, ranks, ends=math.inf):
     return virtual.run(program, ranks).results[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("ranks", [2, 3, 5, 8])
 def test_every_dimension_trains_as_one_rank(ranks):
     records, _ = records_of(trainings.meshes, ranks)

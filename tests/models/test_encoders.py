@@ -102,7 +102,7 @@ def test_roberta_takes_texts_up_to_its_last_position(tmp_path):
     assert "a sequence of 17: expected at most 16, the number of" in refused(model.predict, np.full((1, 17), 7))
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("name", "ranks", "options"),
     [

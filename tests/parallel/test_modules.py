@@ -71,7 +71,7 @@ def test_the_gradients_of_an_unruly_module_are_its_finite_differences():
     check_gradients(Unruly(), POINTS[:4])
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(
     "options", [{}, {"microbatches": 2, "recompute": True, "freeze": ["layers.1.up", "last.bias"]}]

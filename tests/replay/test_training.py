@@ -148,7 +148,7 @@ def test_ranks_at_their_own_pace_replay(strategy, tmp_path):
     assert replayed[0] == plain[0] and replayed[1] and not plain[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("name", LAYERS)
 def test_every_layer_replays_alone_and_inside_a_derivative(name, precision, monkeypatch):

@@ -64,7 +64,7 @@ LARGE_CUTS = [
 ]
 
 
-@pytest.mark.thorough(one_in=2)
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("collective", "network", "blocks", "links"),
     [

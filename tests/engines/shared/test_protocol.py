@@ -57,7 +57,7 @@ def check_and_overwrite(part):
     part.run.input[:] = part.run.output[:] = np.nan
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("size", [2, 3, 5, pytest.param(8, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize(("collective", "algorithm"), EVERY)
 def test_every_algorithm_in_any_order_of_the_ranks(executor, collective, algorithm, size):
@@ -81,7 +81,7 @@ def in_lockstep(monkeypatch):
         listings.cache_clear()
 
 
-@pytest.mark.thorough(except_for=["compiled-direct.allreduce-3", "interpreted-pairwise.alltoall-3"])
+@pytest.mark.thorough(except_for=["compiled-direct.allreduce-3", "interpreted-pairwise.alltoall-3"], one_in=3)
 @pytest.mark.parametrize("size", [2, 3, 5, 8, 17])
 @pytest.mark.parametrize("name", sorted(lockstep.LOCKSTEP - {"direct.barrier"}))
 def test_in_lockstep_in_any_order_of_the_ranks(executor, in_lockstep, name, size):

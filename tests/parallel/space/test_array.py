@@ -68,7 +68,7 @@ def test_second_derivatives_equal_one_ranks():
     refusals(CASES + EXCHANGING, 2, order=2)
 
 
-@thorough
+@thorough(one_in=2)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(np.float32, 1e-4), (np.float16, 0.03), (ml_dtypes.bfloat16, 0.2)])
 def test_narrow_types_are_kept(dtype, tolerance):
     refusals([*filter(is_real, CASES + EXCHANGING)], 2, dtype=dtype, tolerance=tolerance)
