@@ -48,9 +48,7 @@ def test_on_virtual_ranks(launch, their_tests):
 
 
 def test_under_exec(launch, their_tests):
-    """All but those that start other processes. Only with FULL=1 do they repeat each call with the module array."""
+    """All but those that start other processes."""
     program = their_tests / "main.py", *(f"-e{name}" for name in ("spawn", "dynproc", "test_util_pool"))
-    if not FULL:
-        program += ("--no-array",)
     code, printed = finish(launch(2, "-m", "mpitrain", "exec", *program, MPITRAIN_CHECK="0"))
     assert code == 0, printed
