@@ -337,7 +337,8 @@ def test_a_link_is_cut(tmp_path, digest, monkeypatch, link):
             for host in ("h2", "h3"):  # for what stands for ssh
                 (tmp_path / f"down-{host}").touch()
             job.cut("h1")
-            job.wait(lambda: "it waits up to" in job.output and len(job.processes("h2")) == 1)
+            # Where a rank ends over its peer, the launcher's daemon stays beside the keeper until the link is back.
+            job.wait(lambda: "it waits up to" in job.output and not job.ranks(also_down=True))
             for host in ("h1", "h2", "h3"):
                 job.bring_back(host)
         else:

@@ -192,10 +192,11 @@ class SurvivingJob:
         """Return the numbers of those that live, on one host or on all."""
         return [pid for pid, there, _ in self._environments() if host in (None, there)]
 
-    def ranks(self):
-        """Return the process and the host of each rank, by its number. Hosts that are down do not count."""
+    def ranks(self, also_down=False):
+        """Return the process and the host of each rank, by its number. Hosts that are down do not count, by default."""
         found = ((RANK.search(variables), pid, host) for pid, host, variables in sorted(self._environments())[::-1])
-        return {int(rank[1]): (pid, host) for rank, pid, host in found if rank and not self._has(f"down-{host}")}
+        counted = (one for one in found if also_down or not self._has(f"down-{one[2]}"))
+        return {int(rank[1]): (pid, host) for rank, pid, host in counted if rank}
 
     def metrics(self, run=None):
         with suppress(FileNotFoundError):
