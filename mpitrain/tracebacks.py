@@ -3,24 +3,23 @@
 `python -X dev` shows all frames. Needs nothing but Python.
 """
 
-import os
 import sys
 from collections.abc import Iterator
 from itertools import groupby
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from mpitrain.ownership import Owner, is_ours, owner_of
+
 if TYPE_CHECKING:
     from traceback import FrameSummary
-
-OURS = (os.path.dirname(__file__) + os.sep, "<frozen runpy>")
 
 MOST_LINES = 3
 """The most lines of the user's program that a refusal shows: the innermost ones."""
 
 
 def _is_ours(frame: "FrameSummary") -> bool:
-    return frame.filename.startswith(OURS)
+    return is_ours(frame.filename) or frame.filename == "<frozen runpy>"
 
 
 def format_error(error: BaseException, trace: TracebackType | None) -> str:
@@ -42,9 +41,9 @@ def format_error(error: BaseException, trace: TracebackType | None) -> str:
 def _shortened(stack: "list[FrameSummary]") -> Iterator[str]:
     from traceback import StackSummary
 
-    for is_ours, run in groupby(stack, _is_ours):
+    for is_hidden, run in groupby(stack, _is_ours):
         frames = list(run)
-        shown = frames if not is_ours else frames[-1:] * (frames[-1] is stack[-1])
+        shown = frames if not is_hidden else frames[-1:] * (frames[-1] is stack[-1])
         if (hidden := len(frames) - len(shown)) and frames[0] is not stack[0]:
             yield f"  [{hidden} frame{'s' * (hidden > 1)} in mpitrain]\n"
         yield from StackSummary(shown).format()
@@ -56,7 +55,6 @@ def format_refusal(error: BaseException, trace: TracebackType | None) -> str:
 
     if sys.flags.dev_mode:
         return format_error(error, trace)
-    libraries = (os.path.dirname(os.__file__), "<frozen")
-    own = [one for one in extract_tb(trace) if not _is_ours(one) and not one.filename.startswith(libraries)]
+    own = [one for one in extract_tb(trace) if owner_of(one.filename) in (Owner.LIBRARY, Owner.USER)]
     lines = (f"  at {one.filename}:{one.lineno}: {one.line}".rstrip(": ") for one in own[::-1][:MOST_LINES])
     return "\n".join([str(error), *lines])

@@ -18,13 +18,13 @@ from mpitrain.cli.arguments import nbytes_of
 from mpitrain.cli.inputs import algorithm_files, module_files, tuning_file
 from mpitrain.cli.train import network_of
 from mpitrain.collectives.source_lines import spot
-from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.outputs import check_nothing_lost, check_outputs
+from mpitrain.ownership import is_ours
 from mpitrain.tracebacks import format_error
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
@@ -262,7 +262,7 @@ def of_program(error: Exception) -> TracebackType | None:
     while at is not None:
         frames.append(at)
         at = at.tb_next
-    own = [not at.tb_frame.f_code.co_filename.startswith((str(PACKAGE), "<frozen")) for at in frames]
+    own = [not (is_ours(at.tb_frame) or at.tb_frame.f_code.co_filename.startswith("<frozen")) for at in frames]
     if True not in own:  # a script with a syntax error has not begun
         return None if isinstance(error, SyntaxError) else error.__traceback__
     found = None

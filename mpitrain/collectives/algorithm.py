@@ -1,5 +1,6 @@
 """Algorithms: functions of (rank, size) that yield steps, with what is known of them."""
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
@@ -15,6 +16,7 @@ from mpitrain.collectives.source_lines import last_use, told
 from mpitrain.collectives.steps import Step
 from mpitrain.compat.names import add_old_names
 from mpitrain.errors import ScheduleError
+from mpitrain.ownership import is_ours
 
 __all__ = ["Algorithm", "collective", "per_rank", "per_segment", "whole"]
 
@@ -134,7 +136,7 @@ class Algorithm:
     @property
     def built_in(self) -> bool:
         """Return True if the algorithm comes with mpitrain."""
-        return home(self.steps).startswith("mpitrain.")
+        return is_ours(sys.modules.get(home(self.steps)))
 
     def with_given(self, **given: Value) -> "Algorithm":
         """Return a copy with fixed parameters, which its name then shows.

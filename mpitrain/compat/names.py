@@ -17,6 +17,8 @@ from opcode import opname
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
 
+from mpitrain.ownership import is_ours
+
 _IN_NN = {
     "layers": "activation attention batch_norm convolution dropout embedding experts group_norm layer_norm linear lora "
     "pooling recurrent shape skip upsample",
@@ -401,7 +403,7 @@ def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(backward)
     def whole(layer: Any, *arguments: Any, **keywords: Any) -> Any:
         if type(layer).backward is not whole:
-            ours = next(kind for kind in type(layer).__mro__ if kind.__module__.startswith("mpitrain."))
+            ours = next(kind for kind in type(layer).__mro__ if is_ours(kind))
             layer = copy(layer)
             for half in ("backward_input", "backward_weights"):
                 setattr(layer, half, partial(getattr(ours, half), layer))

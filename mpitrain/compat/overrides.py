@@ -11,13 +11,15 @@ import textwrap
 from functools import cache
 from typing import Any
 
+from mpitrain.ownership import is_ours
+
 REPORTING = ("print", "append", "debug", "info", "warning")
 
 
 @cache
 def only_passes_on(kind: type, name: str) -> bool:
     """Return whether each override of a method in a program's class gives what the built-in one does."""
-    methods = [vars(base)[name] for base in kind.__mro__ if name in vars(base) and base.__module__[:9] != "mpitrain."]
+    methods = [vars(base)[name] for base in kind.__mro__ if name in vars(base) and not is_ours(base)]
     return bool(methods) and all(_passes_on(method, name) for method in methods)
 
 

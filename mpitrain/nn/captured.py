@@ -9,6 +9,7 @@ from typing import Any
 
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.ownership import Owner, is_ours, owner_of
 from mpitrain.replay import CAPTURE, with_effects
 
 
@@ -55,9 +56,9 @@ class OpaqueLayer:
 
 def has_own_method(layer: Layer) -> bool:
     """Return whether a program has replaced a method: on this one object, or in one of our classes."""
-    ours = (kind for kind in type(layer).__mro__ if kind.__module__.startswith("mpitrain."))
-    modules = (one.__globals__.get("__name__", "") for kind in ours for one in vars(kind).values() if isfunction(one))
-    is_patched = not all(module.startswith(("mpitrain.", "contextlib")) for module in modules)
+    ours = (kind for kind in type(layer).__mro__ if is_ours(kind))
+    files = (one.__code__.co_filename for kind in ours for one in vars(kind).values() if isfunction(one))
+    is_patched = not all(owner_of(file) in (Owner.MPITRAIN, Owner.PYTHON) for file in files)
     return is_patched or any(callable(getattr(type(layer), name, None)) for name in vars(layer))
 
 

@@ -21,6 +21,7 @@ from mpitrain.nn.modules.outline import Inlined, all_with_conditions
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
 from mpitrain.tape.counting import LISTENER
+from mpitrain.tape.refusals import is_users
 from mpitrain.tape.traced import Traced, flattened
 
 # Looking on while layers work, to count what they cost and keep.
@@ -94,8 +95,7 @@ def try_forward(model: Layer, x: Any, call: Call) -> Array:
     try:
         return model.forward(x, call)[0]
     except ValueError as error:
-        modules = {frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)}
-        if all(module.startswith(("mpitrain.", "numpy.", "cupy.")) for module in modules):
+        if not any(is_users(frame) for frame, _ in walk_tb(error.__traceback__)):
             raise InputMismatch(str(error)) from error
         raise
 

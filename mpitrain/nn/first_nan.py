@@ -22,6 +22,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.observer import CodeSite, Observed, PassObserver, float_arrays
 from mpitrain.ops.cast import is_half
+from mpitrain.ownership import is_ours, package_of
 from mpitrain.tape.refusals import is_users
 from mpitrain.tape.traced import Traced, flattened
 
@@ -114,7 +115,7 @@ class NanSearch(PassObserver):
         """Take NumPy's report of an error in arithmetic, which shows the line in a layer without a tape."""
         if self.current is not None and (note := self.current.note) is not None and note.error is None:
             caller = sys._getframe(1)
-            while caller.f_back is not None and caller.f_globals.get("__name__", "").startswith("numpy."):
+            while caller.f_back is not None and package_of(caller) == "numpy":
                 caller = caller.f_back
             note.error = message, CodeSite.of(caller) if is_users(caller) else None
 
@@ -237,8 +238,8 @@ class NanSearch(PassObserver):
         if message and source.site is not None:
             source.overflows = "overflow" in message
         else:  # our layers and losses fail in no other way; and a device reports nothing
-            is_ours = layer is None or type(layer).__module__.startswith("mpitrain.")
-            source.overflows = kind == "inf" or (is_ours and source.site is None)
+            is_built_in = layer is None or is_ours(type(layer))
+            source.overflows = kind == "inf" or (is_built_in and source.site is None)
         if observed.method and layer is not None:
             source.stored = _wrong_array_of(layer)
         source.is_mask = not message and isinstance(wrong[0], np.ndarray) and all(map(_has_only_minus_inf, wrong))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
 from mpitrain.ops.cast import converted
+from mpitrain.ownership import is_ours
 
 
 class HasValues(Protocol):
@@ -98,7 +99,7 @@ class ShapeOnly(NamedTuple):
 
 def is_built_in(layer: HasValues) -> bool:
     """Return whether the layer's own class is one of mpitrain's. What holds for that need not hold for a subclass."""
-    return str(type(layer).__module__).startswith("mpitrain.")
+    return is_ours(type(layer))
 
 
 def kept_for_weight(layer: HasValues, x: Array) -> Any:

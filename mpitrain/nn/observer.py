@@ -26,6 +26,7 @@ from mpitrain.array import Array
 from mpitrain.graph import Graph, arrays_of
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
+from mpitrain.ownership import is_ours
 from mpitrain.tape.refusals import is_users, users_frame
 from mpitrain.tape.rules.indexing import Scattered
 from mpitrain.tape.tape import OPEN, Tape, with_pulls
@@ -192,7 +193,7 @@ class PassObserver:
         caller, outer = frame.f_back, self.current
         if outer is None or caller is None or not is_users(caller):
             return None
-        if not frame.f_globals.get("__name__", "").startswith("mpitrain.") or frame.f_locals.get("self") is self:
+        if not is_ours(frame) or frame.f_locals.get("self") is self:
             return None
         return Observed("", outer.layer, _arguments(frame), outer.back, CodeSite.of(caller))
 

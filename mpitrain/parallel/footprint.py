@@ -19,6 +19,7 @@ import numpy as np
 
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.hybrid import Hybrid
@@ -59,7 +60,7 @@ def footprint(
         return Footprint(own * (size + half * master), whole, state * own * master, whole + own * size)
     parameters = whole + half * count * master
     if not (_is(kind, ShardedOptimiser) or _is(kind, DataParallel)):
-        is_known = _is(kind, Strategy) and kind.__module__.startswith("mpitrain.") and not kind.own_pace
+        is_known = _is(kind, Strategy) and is_ours(kind) and not kind.own_pace
         return Footprint(parameters, whole, is_known * state * count * master, parameters + whole)
     bucket_bytes = options.get("bucket_bytes", inspect.signature(DataParallel).parameters["bucket_bytes"].default)
     buckets = cut_buckets(layout.units if kind.keeps_gradients else layout.blocks, bucket_bytes, size)
@@ -92,7 +93,7 @@ def snapshot_bytes(layout: Layout, ranks: int, state: int, dtype: Any, several_n
 def state_numbers(optimiser: Callable[..., Optimiser]) -> int:
     """Return how many numbers an optimiser keeps for each parameter; 0 for a program's own, which is not tried out."""
     kind, _ = unwrapped(optimiser)
-    if not str(getattr(kind, "__module__", "")).startswith("mpitrain."):
+    if not is_ours(kind):
         return 0
     if "matrices" in inspect.signature(kind).parameters:  # Muon has one vector for these, and two for the rest
         return 1

@@ -5,19 +5,19 @@ converted copy (see `nn/notes.py`). All others are kept in full precision.
 
 Frozen weights are *constant* if they are many, or if one is of a half type. Those are read-only: so the ranks of a node
 hold each of them once, a run stores them once, and nodes may divide them (frozen_shards.py).
-Few others are a rank's own, and a layer may change them.
+Few others are a rank's own, and a layer or a callback may change them.
 """
 
 import json
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, to_host
 from mpitrain.device import Device
 from mpitrain.engines.agreement import TREE, differs, first_rank, texts
 from mpitrain.engines.shared.node_memory import node_memory
@@ -29,6 +29,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.notes import Converting, notes_on
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
+from mpitrain.ops.changes import checksum, take_changes
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
 from mpitrain.parallel.mesh import INSIDE, OWN_PARAMETERS, REPLICAS, Mesh, sharding_sides
 from mpitrain.parallel.partition import ModelPartition
@@ -139,6 +140,9 @@ class FrozenWeights:
         self.is_constant = False
         self.in_use: dict[str, Array] = {}  # what the layers read: of divided matrices, those of the block at work
         self._arrays: dict[str, np.ndarray] = {}
+        self._copies: dict[str, Array] = {}  # of the arrays that the layers cannot use as they are; flat and writable
+        self._on_device: list[Array] = []  # the vector that has all copies
+        self._loaded = 0  # its checksum, if the weights are constant
         self._starts: dict[str, int] = {}  # of each divided matrix: where this node's part begins
         self._filled_here: dict[str, np.ndarray] = {}  # writable, also if they are constant
         self._gathers: NodeGathers | None = None
@@ -162,9 +166,22 @@ class FrozenWeights:
                 release_pages()
         if self.is_constant:
             self._world.barrier()
-        for name, array in self._arrays.items():
-            if needs_copy(array.dtype, self._dtype, self._device.on_host):
-                cast(self._device.array(converted(array, wide_type(self._dtype))), self.in_use[name].reshape(-1))
+        for name, copy in self._copies.items():
+            cast(self._device.array(converted(self._arrays[name], wide_type(self._dtype))), copy)
+        self._loaded = checksum(self._on_device) if self.is_constant else 0
+
+    def changeable_copies(self) -> Iterable[Array]:
+        """Return the memory that the layers read in the place of the stored arrays, unless those are constant."""
+        return () if self.is_constant else self._on_device or self._copies.values()
+
+    def adopt_writes(self) -> None:
+        """Give the stored arrays each number that was written into the `changeable_copies`."""
+        for name, copy in self._copies.items():
+            take_changes(to_host(copy), self._arrays[name])
+
+    def has_changed_on_device(self) -> bool:
+        """Return whether constant weights were written on a device, where they cannot be made read-only."""
+        return checksum(self._on_device) != self._loaded
 
     def _allocate(self, types: Types) -> None:
         self.close()
@@ -172,8 +189,11 @@ class FrozenWeights:
         self._arrays, self._filled_here, self._gathers, self._gathered = {}, {}, None, []
         if self._device.on_host:
             self.in_use.clear()
+            self._copies = {}
         elif not self.in_use:  # only once, since CUDA graphs know the addresses
-            self.in_use |= self.layout.named(self._device.xp.zeros(self.layout.count, self._dtype))
+            self._on_device = [self._device.xp.zeros(self.layout.count, self._dtype)]
+            self.in_use |= self.layout.named(self._on_device[0])
+            self._copies = {name: array.reshape(-1) for name, array in self.in_use.items()}
         divides, place = self._may_divide and self.is_constant, self._mesh.place(self._dividing)
         node, nodes = node_among_replicas(self._mesh) if divides else (0, 1)
         division, sizes = self._sizes(node, nodes)
@@ -189,8 +209,10 @@ class FrozenWeights:
             self._arrays[name] = view = array.view()
             view.flags.writeable = not self.is_constant
             if self._device.on_host and name not in self._starts:
-                used = np.empty(view.shape, self._dtype) if needs_copy(view.dtype, self._dtype, True) else view
-                self.in_use[name] = used.reshape(self._slots[name].shape)
+                if needs_copy(view.dtype, self._dtype, on_host=True):
+                    self._copies[name] = np.empty(view.shape, self._dtype)
+                self.in_use[name] = self._copies.get(name, view).reshape(self._slots[name].shape)
+                self.in_use[name].flags.writeable = not self.is_constant
         if division is not None and buffer is not None:
             gathers = self._gathers = NodeGathers(self._mesh[self._dividing], node, division, self._arrays, buffer)
             for block in range(len(self._blocks)):

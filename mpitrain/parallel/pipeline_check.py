@@ -17,6 +17,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.ownership import is_ours
 from mpitrain.tape.traced import flattened, is_inexact, mapped
 
 
@@ -60,7 +61,7 @@ class OwnLayerWatch:
 
     def __init__(self, parts: Sequence[Layer] = ()):
         every = (pair for part in parts for pair in descendants(part))
-        self._layers = {path: layer for path, layer in every if not type(layer).__module__.startswith("mpitrain.")}
+        self._layers = {path: layer for path, layer in every if not is_ours(type(layer))}
         self._trial: dict[str, tuple[Shapes, Shapes]] = {}  # of input and result
         self.suspect: str | None = None
 

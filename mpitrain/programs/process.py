@@ -17,7 +17,6 @@ import logging
 import multiprocessing
 import random
 import sys
-import sysconfig
 import traceback
 import warnings
 from collections.abc import Iterator, Sequence
@@ -33,15 +32,10 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.engines.watch.stacks import outwards
+from mpitrain.ownership import Owner, owner_of
 from mpitrain.programs.logging_by_rank import Loggers, Settings
 from mpitrain.programs.system_by_rank import System, Systems
-
-SHARED = (*{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}, str(PACKAGE))
-"""Where modules lie that all ranks share."""
-
-INSTALLED = ("/site-packages/", "/dist-packages/")
 
 STATE = (
     *((vars(sys), name) for name in ("argv", "stdin", "stdout", "stderr", "excepthook", "path")),
@@ -233,7 +227,7 @@ def own(module: ModuleType) -> bool:
     path = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
     if path is None or in_c(module):
         return False
-    return not path.startswith(SHARED) and not any(part in path for part in INSTALLED)
+    return owner_of(module) is Owner.USER
 
 
 def in_c(module: ModuleType) -> bool:

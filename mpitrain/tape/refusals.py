@@ -1,12 +1,10 @@
 """Errors for what would lose a gradient. Each begins with the line of the user's program."""
 
 import sys
-import sysconfig
 from types import FrameType
 
 from mpitrain.errors import UsageError
-
-_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+from mpitrain.ownership import Owner, owner_of, package_of
 
 CUT_IT = "if no gradient is wanted, use nn.stop_gradient(x)"
 SPARSE = (
@@ -17,10 +15,7 @@ SPARSE = (
 
 def is_users(frame: FrameType) -> bool:
     """Return whether a frame runs code that is neither ours, nor that of NumPy, CuPy or Python's own library."""
-    package = frame.f_globals.get("__name__", "").partition(".")[0]
-    if package in sys.stdlib_module_names:  # a program may have a file of such a name
-        return not frame.f_code.co_filename.startswith((*_LIBRARIES, "<frozen"))
-    return package not in ("mpitrain", "numpy", "cupy")
+    return package_of(frame) not in ("numpy", "cupy") and owner_of(frame) in (Owner.LIBRARY, Owner.USER)
 
 
 def users_frame(frame: FrameType | None) -> FrameType | None:
@@ -28,7 +23,7 @@ def users_frame(frame: FrameType | None) -> FrameType | None:
     in_library = None
     while frame is not None:
         if is_users(frame):
-            if not frame.f_code.co_filename.startswith((*_LIBRARIES, "<frozen")):
+            if owner_of(frame) is Owner.USER:
                 return frame
             in_library = in_library or frame
         frame = frame.f_back

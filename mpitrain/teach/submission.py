@@ -38,6 +38,7 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.steps import Chunks, Combine, Copy, Move, Reduce, Send, Side, Space, Step
 from mpitrain.errors import ScheduleError
+from mpitrain.ownership import is_ours
 from mpitrain.teach.watching import CALLERS, CallWatch, frames_in
 
 Answer = dict[str, Any]
@@ -215,7 +216,7 @@ def _told(error: Exception, path: str) -> str:
         where += f", called in line {own[0]}"
     if isinstance(error, SyntaxError):
         return f"{spot(path, error.lineno or 1)}: {error.msg}"
-    fault = str(error) if type(error).__module__.startswith("mpitrain") else in_words(error).rstrip()
+    fault = str(error) if is_ours(type(error)) else in_words(error).rstrip()
     fault = re.sub(r"called at .*teach/watching\.py:\d+", "as the check's worker", fault)
     notes = [note for note in getattr(error, "__notes__", []) if not note.startswith("on virtual rank")]
     told = not where or re.match(rf"{re.escape(Path(path).name)}:\d+", fault)  # it says where by itself

@@ -4,7 +4,6 @@ Read off the thread's stack from another thread, so that calls need not note any
 """
 
 import contextlib
-import sysconfig
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.sites import INSIDE, PACKAGE, call_site, place
 from mpitrain.engines.watch.stacks import stack_of, variables_of
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
+from mpitrain.ownership import Owner, owner_of
 from mpitrain.world import Operation
 
 NO_WAIT = ("abort", "background", "compute", "explain", "move_on", "now", "observe", "probe", "sleep", "test")
@@ -20,9 +20,6 @@ NO_WAIT = ("abort", "background", "compute", "explain", "move_on", "now", "obser
 
 COLLECTIVE = ("barrier", "close", "plan", "split", "window")
 """Methods besides those of the catalogue's collectives that all ranks call."""
-
-STRANGERS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), sysconfig.get_path("platlib"), "<")
-"""Where code lies that is not the program's."""
 
 
 MPI4PY = str(PACKAGE / "programs" / "mpi" / "place.py")
@@ -109,7 +106,7 @@ def place_of(thread: int) -> str:
     frames = stack_of(thread)
     if not frames:
         return "its end"
-    own = next((frame for frame in frames if not frame.f_code.co_filename.startswith(STRANGERS)), frames[0])
+    own = next((frame for frame in frames if owner_of(frame) is Owner.USER), frames[0])
     return f"{place(own)} in {own.f_code.co_name}"
 
 

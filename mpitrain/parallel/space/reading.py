@@ -5,6 +5,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 
 from mpitrain.data.samples.batch import Batch
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.array import Split
 from mpitrain.parallel.space.slabs import Slabs, with_length
@@ -29,7 +30,7 @@ class SlabSamples(NamedTuple):
     def of(cls, samples: Any, mesh: Mesh) -> Self | None:
         """Return this rank's slab of the samples; None without space ranks, or if they cannot be read in slabs."""
         kind = type(samples)
-        if mesh.sides["space"] == 1 or not (hasattr(kind, "_slab") and kind.__module__.startswith("mpitrain.")):
+        if mesh.sides["space"] == 1 or not (hasattr(kind, "_slab") and is_ours(kind)):
             return None
         if (no_rows := samples._slab(range(0))) is None:
             return None

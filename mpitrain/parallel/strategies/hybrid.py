@@ -24,6 +24,7 @@ from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.pieces import Shard, ShardLayout
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
@@ -142,7 +143,7 @@ class Hybrid(Strategy):
         self._meeting = self.world.now() - began
         self.inner.begin(step)
         self.outer.begin(step)
-        may_write = not type(self.outer).begin.__module__.startswith("mpitrain.")
+        may_write = not is_ours(type(self.outer).begin)
         if may_write or self._is_stale:
             self.inner.publish()
             self._is_stale = False

@@ -22,6 +22,7 @@ from mpitrain.collectives.source_lines import begins
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import Event, World
@@ -69,7 +70,7 @@ class OwnModels(Strategy):
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         loss_sum, score_sum = map(float, self.sums)
-        with nullcontext() if type(self).__module__.startswith("mpitrain.") else self._watched():
+        with nullcontext() if is_ours(type(self)) else self._watched():
             moved = math.isfinite(loss_sum) and self.learn(lr)
         if moved is None:
             where = begins(type(self).learn)

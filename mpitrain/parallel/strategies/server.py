@@ -34,6 +34,7 @@ class ParameterServer(OwnModels):
     """
 
     own_pace = True
+    _keeps_writes = False
     algorithms, why = "parameter server", "each rank at its own pace"
 
     def __init__(

@@ -112,6 +112,7 @@ class Strategy:
     """The seconds for which it has exchanged during the passes of this step so far."""
     _more_vectors = 0  # like the masters, that it keeps besides those of the update and of compression
     _has_mixed = True  # the last step may have taken something from other replicas
+    _keeps_writes = True  # the next step begins with the masters as they are now
     _averaged = False  # the masters and their moving average have changed places
 
     def __init__(self, world: World, layout: Layout):

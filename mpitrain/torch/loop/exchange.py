@@ -17,11 +17,11 @@ import torch
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Parameter
 from mpitrain.nn.layout import Layout, Slot
+from mpitrain.ownership import is_ours
 from mpitrain.parallel import DataParallel, Strategy
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import NOTHING
 from mpitrain.torch.loop.values import as_real
-from mpitrain.training.trainer.assembly import is_built_in
 from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
@@ -111,7 +111,7 @@ class StrategyExchange:
             raise self._unfit("is sharded or asynchronous", "one in which all ranks take each step with a whole model")
         self._update = cast(UsersUpdate, strategy.update)
         self._update.moves = not strategy.alike
-        self._is_custom = not is_built_in(type(strategy))
+        self._is_custom = not is_ours(type(strategy))
         self._gradients = vectors.views(strategy.gradients)
         self._values = vectors.views(strategy.values) if strategy.values.size else {}
 

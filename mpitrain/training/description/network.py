@@ -14,6 +14,7 @@ from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import SyncBatchNorm
 from mpitrain.nn.modules.module import Module
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
 
@@ -82,14 +83,14 @@ def settings_of(thing: object) -> dict[str, Any]:
     """
     attributes = {name: value for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
     found = {}
-    for name, is_ours in _parameters(type(thing)):  # type: ignore[arg-type]
+    for name, is_built_in in _parameters(type(thing)):  # type: ignore[arg-type]
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
-        if kept_as is not None and (is_ours or is_plain(attributes[kept_as])):
+        if kept_as is not None and (is_built_in or is_plain(attributes[kept_as])):
             found[name] = attributes[kept_as]
             continue
         if kept_as is None and hasattr(type(thing), name):  # a default, which only some instances replace
             found[name] = getattr(type(thing), name)
-        if not is_ours:
+        if not is_built_in:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
     settings: dict[str, Any] = {}
     for name, value in found.items():
@@ -106,9 +107,8 @@ def _parameters(kind: type) -> tuple[tuple[str, bool], ...]:
     def of_base(base: type) -> Iterator[tuple[str, bool]]:
         constructor = vars(base).get("__init__")
         if inspect.isfunction(constructor):
-            is_ours = base.__module__.startswith("mpitrain.")
             for one in list(inspect.signature(constructor).parameters.values())[1:]:
-                if not (is_ours and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)):
-                    yield one.name, is_ours
+                if not (is_ours(base) and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)):
+                    yield one.name, is_ours(base)
 
     return tuple(found for base in kind.__mro__ for found in of_base(base))

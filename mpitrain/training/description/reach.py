@@ -5,19 +5,18 @@ The code leads to its globals, closures and defaults, and to each attribute of t
 """
 
 import dis
-import site
 import sys
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import islice, pairwise
-from pathlib import Path
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 
+from mpitrain.ownership import Owner, owner_of
 from mpitrain.world import World
 
 MOST_ITEMS, MOST_THINGS = 64, 20_000
@@ -25,9 +24,6 @@ MOST_ITEMS, MOST_THINGS = 64, 20_000
 
 CHANGING = frozenset(("add", "append", "clear", "extend", "insert", "pop", "setdefault", "update"))
 """Methods that change their list, set or dict."""
-
-
-LIBRARIES = (str(Path(dis.__file__).parent), *site.getsitepackages(), site.getusersitepackages())
 
 
 class Reach:
@@ -74,10 +70,8 @@ class Reach:
     def is_followed(self, module: str | None) -> bool:
         """Return whether the module of this name belongs to the program, and not to a library."""
         package = (module or "").partition(".")[0]
-        if package == "mpitrain" or package in sys.builtin_module_names:
-            return False
-        file = getattr(sys.modules.get(package), "__file__", None) or ""
-        return package in self._packages or not file.startswith(LIBRARIES)
+        owner = owner_of(sys.modules[package]) if package in sys.modules else Owner.USER
+        return owner is Owner.USER or (owner is Owner.LIBRARY and package in self._packages)
 
     def _inside(self, name: str, thing: Any) -> Iterator[tuple[str, Any]]:
         """Yield the things to which one leads, with their names."""

@@ -18,6 +18,7 @@ from mpitrain.models.published.model import Pretrained
 from mpitrain.models.task import Task
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.network import Component, Network
@@ -86,7 +87,7 @@ class Exchange(NamedTuple):
             "algorithm" in parameters or passes_on,
             bool(getattr(known, "keeps_values", True)),
             (made is None and not isinstance(kind, type))
-            or known.__module__.startswith("mpitrain.")
+            or is_ours(known)
             or bool(getattr(known, "elementwise", False)),
         )
 

@@ -90,6 +90,7 @@ def fit(
         signals = given or Signals()
         if given is None:
             at_the_end.enter_context(listening_to(world, signals))
+        at_the_end.enter_context(trainer._driven_by_fit())
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
         folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings)
         signals.stuck = folder.saved is None

@@ -18,9 +18,10 @@ from mpitrain.launch.lifeline import tell
 from mpitrain.launch.times import TIMES
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.training.description.changes import stored
-from mpitrain.training.trainer.assembly import drifting_algorithm, is_built_in
+from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.hardware import REPEATS, Comparisons, Dissent
 from mpitrain.world import World
@@ -55,7 +56,7 @@ class HardwareChecks:
             (one.strategy._between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
             for one in networks
         ]
-        self._has_own_update = not all(is_built_in(type(part)) for some in parts for part in some)
+        self._has_own_update = not all(is_ours(type(part)) for some in parts for part in some)
         has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several
         is_asked = attempt is not None and attempt.compares_cores
         self._compares_cores = is_asked and has_one_model and self._comparisons.can_compare_cores
@@ -70,10 +71,7 @@ class HardwareChecks:
         step = self._trainer.done
         if self._passed == step:
             return
-        if self._compares_replicas and (found := self._comparisons.of_replicas()) is not None:
-            line = f"step {step}: the parameters or the optimiser's state of {found} differ from {_others(found)}"
-            self._compares_replicas = self._compares_cores = self._compares_rates = False
-            self._judge_replicas(found, line)
+        self.check_replicas()
         if self._compares_rates and self._rates_differ(self._trainer.world):
             self._compares_rates = False
             self._warn(f"step {step}: the ranks have had different learning rates; the training goes on; {SAME_RATES}")
@@ -82,6 +80,13 @@ class HardwareChecks:
         if cores and self._compares_cores:
             self._check_cores()
         self._passed = step
+
+    def check_replicas(self) -> None:
+        """Compare what the replicas hold. Raise `WrongBits` on all ranks if it differs without a known cause."""
+        if self._compares_replicas and (found := self._comparisons.of_replicas()) is not None:
+            what = f"the parameters or the optimiser's state of {found}"
+            self._compares_replicas = self._compares_cores = self._compares_rates = False
+            self._judge_replicas(found, f"step {self._trainer.done}: {what} differ from {_others(found)}")
 
     def _judge_replicas(self, found: Dissent, line: str) -> None:
         """End the run over replicas that differ, unless they may do so by design."""
@@ -135,7 +140,7 @@ class HardwareChecks:
     def _has_own_model(self) -> bool:
         """Whether a pass runs code of the program."""
         loss, layers = self._trainer.replica.objective, descendants(self._trainer.model)
-        return not (loss.is_built_in and all(is_built_in(type(one)) for _, one in layers))
+        return not (loss.is_built_in and all(is_ours(type(one)) for _, one in layers))
 
     def _check_cores(self, at_start: bool = False) -> None:
         """Compare the cores, and let `run` hear of a difference that lasts, unless the program is its cause.

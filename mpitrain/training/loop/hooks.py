@@ -14,6 +14,7 @@ from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import described
+from mpitrain.ownership import is_ours
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import YIELDING, is_built_in
@@ -44,6 +45,8 @@ class Hooks:
             hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)]
             for hook in ("on_start", "after_step", "after_evaluation", "on_end")
         }
+        custom = {number for number, callback in enumerate(callbacks) if not is_ours(type(callback))}
+        self._custom = {hook for hook, numbers in self._having.items() if custom.intersection(numbers)}
         for callback in callbacks if world.rank == 0 else ():
             for name in (name for name in dir(type(callback)) if re.match("on_|after_|before_", name)):
                 if name not in self._having:
@@ -61,6 +64,10 @@ class Hooks:
     def has(self, hook: str) -> bool:
         """Return whether any callback acts at this hook."""
         return bool(self._having[hook])
+
+    def has_custom(self, hook: str) -> bool:
+        """Return whether a callback of the program acts at this hook."""
+        return hook in self._custom
 
     def call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
         """Call a hook of each callback. If `agreeing`, each sees what rank 0 has logged before it: collective."""

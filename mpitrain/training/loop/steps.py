@@ -7,7 +7,7 @@ may be one before it, too, which notes that the evaluation is due. A run that co
 import json
 import math
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -199,7 +199,7 @@ class TrainingLoop(Run):
         self._profile = StepProfile(trainer) if profile else None
         epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
         with self._life.running(), closing(self._timeline):
-            self._hooks.call("on_start", lambda: (self,), agreeing=True)
+            self._call("on_start", lambda: (self,), agreeing=True)
             agreed(world, self._hooks.state)  # a state that cannot be saved is refused now
             self._screen = display(world, progress, epochs, last, score, network is not None)
             with closing(self._screen), signals.seen_to():
@@ -369,7 +369,7 @@ class TrainingLoop(Run):
         self._totals.add(done)
         hooks.taken.update(done.terms, done.results)
         if hooks.has("after_step"):
-            hooks.call("after_step", lambda: (self, done))
+            self._call("after_step", lambda: (self, done))
             if trainer.strategy.alike and self.world.allreduce(np.array([int(hooks.wish is not None)]), "max")[0]:
                 hooks.agree()
         if self.world.rank == 0:
@@ -382,6 +382,16 @@ class TrainingLoop(Run):
         if done.exchanged.asked is None and trainer.pace is None:
             return self._questions.ask(asked, done.ended - done.begun)
         return Asked(*done.exchanged.asked or ())
+
+    def _call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
+        """Call the callbacks as `Hooks.call` does, and adopt what those of the program write into the weights."""
+        trainer = self.trainer
+        is_watched = self._hooks.has_custom(hook) or trainer._is_left_to_program
+        if is_watched:
+            trainer._watch_writes()
+        self._hooks.call(hook, arguments, agreeing)
+        if is_watched and not trainer._is_left_to_program:
+            trainer._end_watch()
 
     def _profiled_step(self, profile: StepProfile, asked: Asked) -> StepDone:
         """Take a step. After the last one of the profile, store that and show it."""
@@ -405,6 +415,7 @@ class TrainingLoop(Run):
     def _report(self, epoch_ended: bool, evaluate: bool) -> None:
         """Evaluate, sum up an epoch, or both; write the line and show it. Collective."""
         trainer, totals = self.trainer, self._all_totals()
+        trainer._settle_writes()
         distance = {"apart": apart(trainer)} if epoch_ended and not trainer.strategy.alike else {}
         held_out = self._evaluate(totals) if evaluate else None
         results = {f"test_{name}": value for name, value in held_out.metrics.items()} if held_out else {}
@@ -445,8 +456,11 @@ class TrainingLoop(Run):
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
             with self._cut_short_by_signals(self._life.saved == self.step):  # else half of the callbacks would be saved
-                self._hooks.call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
+                self._call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
             self._evaluated = self.step
+            if self._hooks.has_custom("after_evaluation"):  # its writes may be saved before the next step
+                self.trainer._settle_writes()
+                self._checks.check_replicas()
         return held_out
 
     @contextmanager
@@ -459,6 +473,7 @@ class TrainingLoop(Run):
             self.trainer._asked_to_end = None
 
     def _check_hardware(self, compares_cores: bool = True) -> None:
+        self.trainer._settle_writes()
         with self._life.not_useful():
             self._checks.check(compares_cores)
 
@@ -491,7 +506,7 @@ class TrainingLoop(Run):
                     "evaluated, use trainer.weights() or KeepBest",
                     files.weights,
                 )
-        self._hooks.call("on_end", lambda: (self,))
+        self._call("on_end", lambda: (self,))
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
         summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}

@@ -128,6 +128,7 @@ class Trainer(BaseTrainer):
         Raises:
             Diverged: The loss or the gradient is not finite. The passes are repeated once, to say where that began.
         """
+        self._end_watch()
         self.passes.clock.begin()
         step = self.passes.next_step(self.done, asked)
         if isinstance(step, Meeting):
@@ -209,6 +210,7 @@ class Trainer(BaseTrainer):
         statistics that each rank has kept for itself become their mean, unless each replica has a model of its own.
         """
         self._check_open("evaluate")
+        self._settle_writes()
         return evaluate(self)
 
     def predict(self, inputs: Any, mask: Array | None = None) -> Any:
@@ -224,6 +226,7 @@ class Trainer(BaseTrainer):
             model has several outputs, a tuple or a dict of such arrays.
         """
         self._check_open("predict")
+        self._settle_writes()
         with self._main.statistics_kept():
             return predict(self, inputs, mask)
 

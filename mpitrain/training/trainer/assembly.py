@@ -33,6 +33,7 @@ from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of
+from mpitrain.ownership import is_ours
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
@@ -354,7 +355,7 @@ def _partition(
         )
     if not device.on_host:
         partition.frozen = partition.frozen.aligned(ON_DEVICES)
-        if is_built_in(given.strategy):  # a program's own expects vectors without padding
+        if is_ours(given.strategy):  # a program's own expects vectors without padding
             partition.layout = partition.layout.aligned(ON_DEVICES)
     return partition
 
@@ -467,8 +468,3 @@ def group_settings(model: Layer, groups: Sequence[ParameterGroup]) -> dict[str, 
         for name in select(model, group.patterns, "groups"):
             settings[name] = settings.get(name, GroupSettings())._replace(**given)
     return settings
-
-
-def is_built_in(function: Callable[..., Any]) -> bool:
-    """Return whether a function or a class is one of mpitrain's."""
-    return str(getattr(unwrapped(function)[0], "__module__", "")).startswith("mpitrain.")

@@ -15,6 +15,7 @@ from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.ops.product_precision import Products
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
@@ -96,6 +97,42 @@ class BaseTrainer(ABC):
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
         self._connect()
+        self._is_left_to_program = self._main._run.caller == "program"  # its code may run between any two steps
+        if self._is_left_to_program:
+            self._watch_writes()
+
+    def _watch_writes(self) -> None:
+        """Look out for writes into the weights, until the next step or `_end_watch`. Collective."""
+        for learner in self._learners.values():
+            learner.writes.end()
+            learner.writes.begin()
+
+    def _end_watch(self) -> None:
+        """Adopt the writes since `_watch_writes`. Collective."""
+        for learner in self._learners.values():
+            learner.writes.end()
+
+    def _settle_writes(self, all_come: bool = True) -> None:
+        """Adopt the writes so far; a watch goes on. Compare them between the ranks, if these shard or `all_come`."""
+        for learner in self._learners.values():
+            if learner.writes.end():
+                learner.writes.begin()
+            if all_come or learner.strategy.part is not None:
+                learner.writes.compare(self.done)
+
+    @contextmanager
+    def _driven_by_fit(self) -> Iterator[None]:
+        """Watch no longer between all steps while this lasts, unless a subclass may write there. Collective."""
+        self._end_watch()
+        self._settle_writes()
+        was_left = self._is_left_to_program
+        self._is_left_to_program = was_left and not is_ours(type(self))
+        try:
+            yield
+        finally:
+            self._is_left_to_program = was_left
+        if was_left:
+            self._watch_writes()
 
     def _connect(self) -> None:
         """Take over what the learners have, after these have got their parts or other samples."""
@@ -142,6 +179,8 @@ class BaseTrainer(ABC):
         self.done = done
         for learner in self._learners.values():
             learner.replica.mark_trained()
+        if self._is_left_to_program:
+            self._watch_writes()
         if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):
             return
         self._checks_gradients = False
@@ -204,6 +243,7 @@ class BaseTrainer(ABC):
 
     def parameters(self) -> Iterator[tuple[str, Array]]:
         """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
+        self._settle_writes(all_come=False)
         blocks = chain.from_iterable(one.parameter_blocks() for one in self._learners.values())
         return ((name, self.device.xp.asarray(array)) for name, array in join_blocks(blocks, self._shapes))
 
@@ -259,6 +299,7 @@ class BaseTrainer(ABC):
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Give all replicas the weights that are evaluated, with the mean of their statistics, while this lasts."""
+        self._settle_writes(all_come=False)
         with ExitStack() as stack:
             for learner in self._learners.values():
                 stack.enter_context(learner.consensus(self._statistics_differ_in(learner)))
@@ -273,6 +314,7 @@ class BaseTrainer(ABC):
 
         `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
         """
+        self._end_watch()
         for learner in self._learners.values():
             learner.batches.close()
         if self.passes.replay is not None:

@@ -17,16 +17,18 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.old_padding import marks_of
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gathered_on_first
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.assembly import Ingredients, assemble, is_built_in, task_for
+from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.trainer.initial import Start
 from mpitrain.training.trainer.model_checks import compare_ranks
+from mpitrain.training.trainer.write_watch import WriteWatch
 from mpitrain.world import World
 
 Blocks = Iterator[tuple[str, np.ndarray]]
@@ -60,6 +62,7 @@ class BoundLearner:
         largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
         squares_at_start: The sum of their squares, for the same purpose.
         first_loss: The loss of the first step in this process, likewise.
+        writes: Adopts what the program writes into the weights between two steps.
     """
 
     def __init__(self, world: World, run: Description, given: Ingredients):
@@ -83,6 +86,7 @@ class BoundLearner:
         self.largest_at_start = largest_magnitude(self.strategy.masters)
         self.squares_at_start = squared_norm(self.strategy.masters)
         self.first_loss = math.nan
+        self.writes = WriteWatch(self.mesh, self.strategy, self.replica.frozen, run.options.weights == "shared")
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
@@ -93,7 +97,7 @@ class BoundLearner:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
         strategy, sharings = self.strategy, self.partition.sharings
         between = strategy._between_replicas
-        self._unifies_always = every or not (is_built_in(type(between)) and is_built_in(type(self.update.plain)))
+        self._unifies_always = every or not (is_ours(type(between)) and is_ours(type(self.update.plain)))
         sums_norms = self.update._needs.norms and (strategy.part is not None or self.partition.group.size > 2)
         if not (self._unifies_always or strategy.feedback or hasattr(between, "compressor")):
             has_orders = max(strategy.world.size, between.world.size) > 2 or sums_norms  # a + b is b + a
@@ -228,7 +232,7 @@ class BoundLearner:
                 mean = ranks.allreduce(buffers * float(weight), "mean")
                 buffers[...] = xp.where(highest == -minus_lowest, buffers, mean)
         means = self.layout.named_buffers(buffers)
-        norms = {path for path, layer in leaves(self.model) if is_built_in(type(layer))}
+        norms = {path for path, layer in leaves(self.model) if is_ours(type(layer))}
         for name, array in self.layout.named_buffers(own).items():
             if name.rpartition(".")[0] in norms:  # a batch norm goes on from the mean
                 array[...] = means[name]
@@ -250,12 +254,18 @@ class BoundLearner:
     @contextmanager
     def consensus(self, statistics_differ: bool) -> Iterator[None]:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
+        is_watched = self.writes.end()
         with nullcontext() if self.strategy.alike else self.statistics_kept():
             if statistics_differ:
                 self.average_statistics()
             with self.strategy.consensus():
                 self.unify_copies()
+                if is_watched:
+                    self.writes.begin()
                 yield
+                self.writes.end()
+        if is_watched:
+            self.writes.begin()
 
     @contextmanager
     def statistics_kept(self) -> Iterator[None]:

@@ -168,6 +168,7 @@ class StepTrainer(BaseTrainer):
             Diverged: A loss or a gradient is not finite.
         """
         self._check_open("step")
+        self._end_watch()
         step, batches, clock = self.done, self.batches, self.passes.clock
         clock.begin()
         self._resume()
@@ -275,6 +276,7 @@ class StepTrainer(BaseTrainer):
         if self._evaluate is None or not self.held_out_count:
             lack = "the StepTrainer has no evaluate=" if self._evaluate is None else "nothing is held out"
             raise UsageError(f"evaluate: {lack}, expected a function of a batch, and held-out samples", agreed=True)
+        self._settle_writes()
         world, count, results = self.world, self.held_out_count, Results("evaluate")
         at_once = self.global_batch or EVALUATED_AT_ONCE  # the same batches on any number of ranks
         for bound in self._each:

@@ -30,13 +30,13 @@ from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.nn.old_padding import copy_marks, implied_marks, marks_of, take_marks
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
-from mpitrain.training.trainer.assembly import is_built_in
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
@@ -164,7 +164,7 @@ def _is_stacked(learner: BoundLearner, array: Array, is_own: bool) -> bool:
     is_divided = (strategy.part is not None and strategy.world.size > 1) or not learner.partition.complete
     if not (learner.mesh.sides["shard"] > 1 if is_own else is_divided) or strategy._is_vector(array):
         return False
-    is_custom = not (is_built_in(type(strategy._between_replicas)) and is_built_in(type(learner.update.plain)))
+    is_custom = not (is_ours(type(strategy._between_replicas)) and is_ours(type(learner.update.plain)))
     return is_custom and 1 < count <= array.size and array.size % count == 0
 
 

@@ -23,7 +23,6 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.old_padding import copy_marks
 from mpitrain.nn.selection import frozen_parameters, select
-from mpitrain.ops.cast import cast
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -38,6 +37,7 @@ from mpitrain.training.trainer.initial import Initial, Start, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
 from mpitrain.training.trainer.passes import wait_for_passes
+from mpitrain.training.trainer.write_watch import adopt_values
 from mpitrain.world import World
 
 
@@ -217,18 +217,8 @@ class StepLearner(BoundLearner):
 
     def adopt_writes(self) -> None:
         """Give the masters each number that the program has written into the vector with which the layers compute."""
-        values, masters, part = self.strategy.values, self.strategy.masters, self.strategy.part
-        if masters is values or self.options.weights == "shared":
-            return
-        xp, own, published = namespace(values), values, masters
-        if part is not None:
-            part.take(values, own := xp.empty(masters.shape, values.dtype))
-        if masters.dtype != values.dtype:
-            cast(masters, published := xp.empty(masters.shape, values.dtype))
-        bits = f"u{values.itemsize}"
-        written = own.view(bits) != published.view(bits)
-        if not self.device.on_host or written.any():  # to ask a GPU would make the host wait
-            masters[...] = xp.where(written, own.astype(masters.dtype), masters)
+        if self.strategy.masters is not self.strategy.values and self.options.weights != "shared":
+            adopt_values(self.strategy)
 
     def _arrays(self) -> dict[str, Array]:
         """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""

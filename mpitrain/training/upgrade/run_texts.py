@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import Layer, described, is_plain
 from mpitrain.nn.layers.attention import Attention
+from mpitrain.ownership import is_ours
 from mpitrain.training.description.changes import Change
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description
@@ -119,17 +120,17 @@ def is_network_of(text: str, model: Layer) -> bool:
     """Return whether a stored text has the checksum of this network, or of it without some gained attributes."""
     layers = [layer for _, layer in descendants(model)]
     doubtful = {(type(layer), name) for layer in layers for name in _attributes(layer) if not _is_old(layer, name)}
-    names = sorted({(_is_ours(kind), name) for kind, name in doubtful})
+    names = sorted({(is_ours(kind), name) for kind, name in doubtful})
     # An attribute comes to one class, or through a base to all that have it.
-    sets = [{pair for pair in doubtful if (_is_ours(pair[0]), pair[1]) == name} for name in names]
-    sets += [{pair} for pair in sorted(doubtful, key=repr) if not _is_ours(pair[0]) and {pair} not in sets]
+    sets = [{pair for pair in doubtful if (is_ours(pair[0]), pair[1]) == name} for name in names]
+    sets += [{pair} for pair in sorted(doubtful, key=repr) if not is_ours(pair[0]) and {pair} not in sets]
     tries = (set().union(*some) for count in range(len(sets) + 1) for some in combinations(sets, count))
     return any(f"parameters ({_digest(_as_text(model, some))})" in text for some in islice(tries, MOST_TRIES))
 
 
 def _as_text(layer: Layer, exceptions: Collection[tuple[type, str]]) -> str:
     """Return the `repr` that a layer had in format 7, with `exceptions` for some attributes of some classes."""
-    if not _is_ours(type(layer).__repr__):  # a program's own text may hold ours, of this layer and of those in it
+    if not is_ours(type(layer).__repr__):  # a program's own text may hold ours, of this layer and of those in it
         text = repr(layer)
         for _, one in descendants(layer):
             text = text.replace(described(one), _first_line(one, exceptions))
@@ -149,7 +150,7 @@ def _first_line(layer: Layer, exceptions: Collection[tuple[type, str]]) -> str:
     kept = [
         f"{name}={value!r}"
         for name, value in _attributes(layer).items()
-        if _is_old(layer, name) or _is_ours(kind) == ((kind, name) in exceptions)
+        if _is_old(layer, name) or is_ours(kind) == ((kind, name) in exceptions)
     ]
     return f"{kind.__name__}({', '.join(kept)})"
 
@@ -163,11 +164,7 @@ def _attributes(layer: Layer) -> dict[str, Any]:
 
 def _is_old(layer: Layer, name: str) -> bool:
     """Return whether one of our classes has given a layer this attribute in format 7."""
-    return any(name in ATTRIBUTES.get(base.__name__, "").split() for base in type(layer).__mro__ if _is_ours(base))
-
-
-def _is_ours(thing: Any) -> bool:
-    return str(getattr(thing, "__module__", "")).startswith("mpitrain.")
+    return any(name in ATTRIBUTES.get(base.__name__, "").split() for base in type(layer).__mro__ if is_ours(base))
 
 
 def _digest(text: str) -> str:
