@@ -23,6 +23,7 @@ from typing import Any, Literal
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.attributes import constructor_parameters
 from mpitrain.memory import empty
 from mpitrain.nn.captured import all_for_capture
 from mpitrain.nn.declaration import Declaration, Scope, declaration_of
@@ -73,7 +74,11 @@ class Container(Layer):
                     _unshared(layer, {id(one) for _, one in found}),
                     (*self._repeated, layer),
                 )
+            copies = dict(descendants(self.layers[name], name)) if found else {}
             for path, one in found:
+                if not isinstance(one, Container) and constructor_parameters(type(one)):  # type: ignore[arg-type]
+                    vars(copies[path]).pop("_repeats", None)
+                    one._repeats = (*one._repeats, copies[path])
                 if one.buffers():
                     raise ValueError(
                         f"{path} is the same object as {first[id(one)]}, and keeps running statistics: expected a "
@@ -96,6 +101,11 @@ class Container(Layer):
         lines = [f"{name}: {layer!r}".replace("\n", "\n    ") for name, layer in self.children().items()]
         tied = [f"{user} is {owner}" for user, owner in self.ties.items()]
         return "\n    ".join([described(self), *lines, *tied])
+
+    def _takes_argument(self, name: str) -> bool:
+        if self._runs_on_tape:  # a module may have any attributes
+            return name not in ("layers", "ties") and super()._takes_argument(name)
+        return name in vars(self).get("layers", ()) or super()._takes_argument(name)
 
     def children(self) -> Mapping[str, Layer]:
         return self.layers
@@ -286,11 +296,11 @@ def with_layers(container: Container, layers: Mapping[str, Layer]) -> Any:
     return container._with_layers(layers)
 
 
-def copied(layer: Layer) -> Layer:
-    """The same network, whose layers may be changed: the other's stay as they are."""
+def copied(layer: Layer, keeps: Callable[[Layer], bool] = lambda _: False) -> Layer:
+    """Return the same model with copies of its layers, which may be changed; but not of those that it `keeps`."""
     if not isinstance(layer, Container):
-        return copy(layer)
-    return with_layers(layer, {name: copied(child) for name, child in layer.children().items()})
+        return layer if keeps(layer) else copy(layer)
+    return with_layers(layer, {name: copied(child, keeps) for name, child in layer.children().items()})
 
 
 def _unshared(layer: Layer, repeated: Collection[int]) -> Layer:

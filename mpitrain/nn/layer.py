@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array
+from mpitrain.attributes import CheckedAttributes
 from mpitrain.errors import UsageError
 from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.notes import NO_NOTES, notes_on
@@ -234,7 +235,11 @@ class Guarded(Mapping[str, Array]):
     """Values that a layer may read only while `open`, a list that others fill and empty, has an entry.
 
     At other times their memory holds something else, and to read them raises `UsageError` with the text `why`.
+    On a mesh, a `working_copy` may compute in the layer's place; or another class, if the layer `is_divided`.
     """
+
+    working_copy: "Layer | None" = None
+    is_divided = False
 
     def __init__(self, values: Mapping[str, Array], open: list[Any], why: str):
         self._values, self._open, self._why = values, open, why
@@ -271,7 +276,7 @@ class Measured(partial[Any]):
     """A method that stands on one layer object while it is profiled. A copy of the layer does not get it."""
 
 
-class Layer:
+class Layer(CheckedAttributes):
     """The base class of all layers. Derive from it to write a backward of your own; else see `Module`.
 
     A subclass defines `forward` and `backward_input`. If it learns, it also defines `parameters` and
@@ -290,9 +295,22 @@ class Layer:
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
     _runs_on_tape = False  # it is a module
+    _repeats: tuple["Layer", ...] = ()  # the copies that work where it was given to a container once more
 
     def __repr__(self) -> str:
         return described(self)
+
+    def _why_in_vain(self, name: str) -> str:
+        if isinstance(values := vars(self).get("values"), Guarded) and values.is_divided:
+            return "the ranks of a mesh have divided this layer; set it before you make the trainer"
+        return super()._why_in_vain(name)
+
+    def _set_argument(self, name: str, value: Any) -> None:
+        super()._set_argument(name, value)
+        working_copy = getattr(vars(self).get("values"), "working_copy", None)
+        for other in (*self._repeats, working_copy):
+            if other is not None:
+                other._set_argument(name, value)
 
     def __getstate__(self) -> Any:
         state = super().__getstate__()

@@ -52,6 +52,7 @@ class Adagrad(Optimiser):
         tables: the embedding tables, in which a step may be limited to some rows. They must not decay.
     """
 
+    _fixed_arguments = ("tables",)
     _needs = Needs(weights=True)
 
     def __init__(

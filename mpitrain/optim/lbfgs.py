@@ -59,6 +59,7 @@ class LBFGS(Optimiser):
         weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
     """
 
+    _fixed_arguments = ("history_size",)
     _needs = Needs(weights=True, repeated_passes=True)
     _recipe: ClassVar[Mapping[str, object]] = {
         "lr": 1.0,

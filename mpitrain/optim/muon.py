@@ -62,6 +62,7 @@ class Muon(AdamW):
             number from each rank's own part of a vector.
     """
 
+    _fixed_arguments = ("matrices",)
     _needs = Needs(weights=True, owned_matrices=True)
     _owners: Callable[..., Iterator[tuple[int, Array]]] | None = None
 

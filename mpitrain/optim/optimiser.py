@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array, namespace
+from mpitrain.attributes import CheckedAttributes
 from mpitrain.errors import UsageError
 
 
@@ -57,7 +58,7 @@ def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
     return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
 
 
-class Optimiser:
+class Optimiser(CheckedAttributes):
     """The base class of optimisers, which update a flat vector of parameters in place.
 
     The learning rate comes with each step, so schedules are the caller's. Most optimisers take `weights`, the slices of

@@ -16,6 +16,7 @@ from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import converted
+from mpitrain.ownership import is_ours
 from mpitrain.parallel.copies import Sharing
 from mpitrain.parallel.expert import expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
@@ -219,7 +220,8 @@ def cut(
     if "sequence" in sharing:
         check_divisible(model)
     if stages > 1:
-        model = copied(model)  # whose layers will know other ties
+        # The layers will know other ties. A dropout has none, and the program may still set its `p`.
+        model = copied(model, keeps=lambda layer: is_ours(type(layer)) and not (layer.parameters() or layer.buffers()))
     if "expert" in sharing:
         model = expert(model, sharing["expert"])
     if "tensor" in sharing:

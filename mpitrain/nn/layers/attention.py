@@ -79,6 +79,7 @@ class Attention(Layer):
         ValueError: If `heads` does not divide `width`, rotary heads have an odd width, or a number is out of range.
     """
 
+    _fixed_arguments = ("width", "heads", "key_heads", "norm_all_heads")
     queries_a_key = 1  # heads of queries that share one head of keys and values
     _ranks = 1  # whose samples it computes
 

@@ -246,6 +246,8 @@ class WeightNormConv1d(Layer):
         ValueError: If `groups` does not divide `channels`, or `kernel` is less than 1.
     """
 
+    _fixed_arguments = ("kernel",)
+
     def __init__(self, channels: int, kernel: int, groups: int):
         if groups < 1 or channels % groups:
             raise ValueError(f"groups must divide channels, found {groups} for {channels}")
@@ -344,6 +346,11 @@ class Transposed(Convolution):
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 2 * math.prod(self.parameters()[0].shape[:-2]) * self.outputs // self.groups * math.prod(x_shape)
+
+    def _set_argument(self, name: str, value: Any) -> None:
+        if name == "output_padding" and isinstance(value, int):
+            value = (value,) * len(self._windows()) + (value,)
+        super()._set_argument(name, value)
 
     def _set_output_padding(self, output_padding: tuple[int, ...], strides: tuple[int, ...]) -> None:
         if not all(0 <= more < stride for more, stride in zip(output_padding, strides, strict=True)):

@@ -31,9 +31,12 @@ class Dropout(Layer):
     _draws_by_path = True
 
     def __init__(self, p: float = 0.1):
-        if not 0 <= p < 1 or drop_level(p) == LEVELS:
-            raise ValueError(f"p = {p}: expected a probability of at least 0 and below 1")
-        self.p, self.level = p, drop_level(p)
+        self.p, self.level = p, _level_of(p)
+
+    def _set_argument(self, name: str, value: Any) -> None:
+        if name == "p":
+            self.level = _level_of(value)
+        super()._set_argument(name, value)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if not call.training or not self.level:
@@ -76,6 +79,13 @@ class Dropout(Layer):
     def _define(self, x: Any, scope: Scope) -> Any:
         """Multiply by the layer's mask: what it makes of ones, which have no gradient."""
         return x * scope.run(self, np.ones_like(x)) if scope.call.training else x
+
+
+def _level_of(p: float) -> int:
+    """Return the level of a probability, or raise `ValueError`."""
+    if not 0 <= p < 1 or drop_level(p) == LEVELS:
+        raise ValueError(f"p = {p}: expected a probability of at least 0 and below 1")
+    return drop_level(p)
 
 
 def _led(piece: Array, lead: int) -> Array:

@@ -115,6 +115,8 @@ class MixtureOfExperts(Layer):
         ValueError: If `per_token` is not between 1 and `experts`, or the activation does not suit.
     """
 
+    _fixed_arguments = ("experts",)
+
     def __init__(
         self,
         width: int,

@@ -41,6 +41,7 @@ class AxisWindow(NamedTuple):
 class Windowed(Layer):
     """A layer that slides a window over its input: a convolution, a pooling or an upsampling."""
 
+    _fixed_arguments = ("window",)
     window: Window
     _axis = 0  # the axis of `window` that slides along axis 1 of the input
 
@@ -71,6 +72,8 @@ def _along(window: Window, axis: int) -> AxisWindow:
 
 class OnVolumes(Windowed):
     """A layer whose window slides over volumes. Sizes are triples (deep, down, across); `window` has the last two."""
+
+    _fixed_arguments = ("window", "kernel", "stride", "padding", "dilation")
 
     def __init__(
         self,

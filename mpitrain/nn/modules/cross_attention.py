@@ -42,6 +42,7 @@ class CrossAttention(Module):
         ValueError: If `heads` does not divide `width`.
     """
 
+    _fixed_arguments = ("width", "heads", "memory_width")
     static = True
 
     def __init__(

@@ -4,17 +4,15 @@ A setting is declared if the layer's constructor has a parameter of its name. So
 its stored runs still know it.
 """
 
-import inspect
-from collections.abc import Collection, Iterator, Mapping
-from functools import cache
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
+from mpitrain.attributes import constructor_parameters
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import SyncBatchNorm
 from mpitrain.nn.modules.module import Module
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
 
@@ -83,7 +81,7 @@ def settings_of(thing: object) -> dict[str, Any]:
     """
     attributes = {name: value for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
     found = {}
-    for name, is_built_in in _parameters(type(thing)):  # type: ignore[arg-type]
+    for name, is_built_in in constructor_parameters(type(thing)):  # type: ignore[arg-type]
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
         if kept_as is not None and (is_built_in or is_plain(attributes[kept_as])):
             found[name] = attributes[kept_as]
@@ -98,17 +96,3 @@ def settings_of(thing: object) -> dict[str, Any]:
             fields = value._asdict() if hasattr(value, "_asdict") else {"": value}
             settings |= {joined(name, field): own for field, own in fields.items()}
     return settings
-
-
-@cache
-def _parameters(kind: type) -> tuple[tuple[str, bool], ...]:
-    """Return the parameters of a class's constructor and those of its bases, each with whether mpitrain defines it."""
-
-    def of_base(base: type) -> Iterator[tuple[str, bool]]:
-        constructor = vars(base).get("__init__")
-        if inspect.isfunction(constructor):
-            for one in list(inspect.signature(constructor).parameters.values())[1:]:
-                if not (is_ours(base) and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)):
-                    yield one.name, is_ours(base)
-
-    return tuple(found for base in kind.__mro__ for found in of_base(base))

@@ -252,12 +252,17 @@ class Replica:
         partition refuse to compute from now on.
         """
         layers = {id(layer): layer for _, layer in descendants(self.model)}
-        for _, layer in descendants(whole):
+        working = dict(descendants(self.model))
+        for path, layer in descendants(whole):
             if id(layer) in layers:
                 continue
             if layer.parameters() and not layer.children():
                 stored = notes_on(layer).stored
                 layer.values = Guarded({}, [], "this model is cut into parts for the ranks of a mesh")
+                if type(working.get(path)) is type(layer):
+                    layer.values.working_copy = working[path]
+                else:
+                    layer.values.is_divided = path in working
                 annotate(layer, stored=stored)
             annotate(layer, loaded=False, schema=None, trained=False)
             layers[id(layer)] = layer
