@@ -103,6 +103,7 @@ class NanSearch(PassObserver):
         self._sources: dict[int, tuple[Any, Source]] = {}  # by the address of an array, with a weak reference to it
         self._spreading: dict[Source, int] = {}  # since no call has made them finite; with when each was last passed on
         self._harmful: list[Source] = []
+        self.has_wrong_gradient = False
         self._calls = 0
         self._position = [0, 0, 0]  # in the outermost call: 1 for a backward; the layers and operations that have ended
 
@@ -133,7 +134,8 @@ class NanSearch(PassObserver):
 
     def note_gradient(self, unit: str, gradient: Array) -> None:
         """Look at the complete gradient of a unit's parameters."""
-        if not self._harmful and not _is_finite(gradient):
+        self.has_wrong_gradient = self.has_wrong_gradient or not _is_finite(gradient)
+        if self.has_wrong_gradient and not self._harmful:
             own = Source(self._order(), _kind([gradient]), f"the backward of {unit}", overflows=True)
             self._harmful.append(self._latest or own)
 

@@ -13,6 +13,9 @@ import numpy as np
 
 from mpitrain.array import Array
 
+LEAST_SCALE = 2.0**-24
+"""The smallest number of float16. A gradient that is not finite at a smaller scale has not overflowed."""
+
 
 class LossScale(NamedTuple):
     """A dynamic scale of the loss, which keeps small float16 gradients from becoming 0.

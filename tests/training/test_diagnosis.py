@@ -376,3 +376,41 @@ def test_seterr_holds_for_the_users_code_alone(tmp_path, mesh, column, value):
     fields.x[5, 0, column] = value * 2
     with pytest.raises(FloatingPointError, match=f"^invalid value encountered in {'log' if column else 'sqrt'}"):
         virtual.run(partial(program, "faulty"), ranks)
+
+
+class MaskedRoot(nn.Module):
+    """Its result is finite, and its gradient is NaN at any scale of the loss."""
+
+    def __init__(self):
+        self.up = nn.Linear(WIDTH, 2)
+
+    def __call__(self, x):
+        h = self.up(x - 1)
+        return np.where(h > 0, np.sqrt(h), 0)
+
+
+def in_float16(world, model, epochs, **options):
+    trainer = Trainer(
+        world, model, models.NUMBERS, Fields(), lr=0.01, global_batch=COUNT, epochs=epochs, precision="fp16", **options
+    )
+    with np.errstate(all="ignore"):
+        for _ in range(epochs):
+            trainer.step()
+    return trainer.update.skipped
+
+
+@pytest.mark.thorough(except_for=["1-sync-99-41", "1-sync-2-2"])
+@pytest.mark.parametrize(
+    ("ranks", "strategy", "epochs", "step"),
+    [(1, "sync", 99, 41), (1, "sync", 2, 2), (3, "sync", 99, 41), (3, "sync", 2, 2), (2, "local", 99, 41)],
+)
+def test_a_nan_at_any_scale_of_the_loss_ends_a_run_in_float16(ranks, strategy, epochs, step):
+    with pytest.raises(Diverged, match=rf"^step {step}\b.*{line_of(MaskedRoot, 'np.sqrt')}"):  # 2**16 / 2**41 < 2**-24
+        virtual.run(lambda world: in_float16(world, MaskedRoot(), epochs, strategy=strategy), ranks)
+
+
+def test_a_run_that_is_too_short_for_its_scale_to_fall_only_warns(caplog):
+    model = nn.Linear(WIDTH, 2, nn.initialise.normal(300.0))
+    assert in_float16(SoloWorld(), model, epochs=2) == 2
+    assert caplog.text.count("each step was skipped") == 1
+    assert 2 < in_float16(SoloWorld(), model, epochs=20) < 20 and len(caplog.messages) == 1

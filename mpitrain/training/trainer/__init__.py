@@ -8,6 +8,7 @@ from mpitrain.compat.names import add_old_names
 from mpitrain.data import Samples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.models.task import Task
+from mpitrain.nn.first_nan import NanSearch
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -166,11 +167,15 @@ class Trainer(BaseTrainer):
         exchanged, updated, terms, lr = descended
         own_loss, added = exchanged.loss_sum / (batch.targets or 1), sum(terms.values())
         loss = own_loss + added
-        if self._main.has_diverged(loss, updated):
+        has_diverged = self._main.has_diverged(loss, updated)
+        if has_diverged or (self.strategy.alike and self._main.has_skipped_all(self.done + 1)):
             diagnosis = Diagnosis(self._main, self.done + 1, symptom_of(loss, terms), self.last_loss)
-            raise diagnosis.error(
-                lambda search: self.passes.repeat(self.batches, self.done, counted, search.note_gradient), self.batches
-            )
+
+            def repeat(search: NanSearch) -> None:
+                self.passes.repeat(self.batches, self.done, counted, search.note_gradient)
+
+            if has_diverged or diagnosis.fails_at_any_scale(repeat):
+                raise diagnosis.error(repeat, self.batches)
         self.passes.count(UPDATE_FLOPS * self.layout.count)
         self._count_steps(self.done + 1, together=self.pace is None)
         self.last_loss = loss

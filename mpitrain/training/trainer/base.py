@@ -179,6 +179,11 @@ class BaseTrainer(ABC):
         self.done = done
         for learner in self._learners.values():
             learner.replica.mark_trained()
+            if learner.has_skipped_all(done) and self.world.rank == 0:
+                logger.warning(
+                    "fp16: each step was skipped, since its gradient was not finite, so the weights are the initial "
+                    "ones: expected more steps, in which the scale of the loss can fall; or use bf16"
+                )
         if self._is_left_to_program:
             self._watch_writes()
         if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):

@@ -17,6 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.old_padding import marks_of
+from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.ownership import is_ours
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
@@ -86,6 +87,7 @@ class BoundLearner:
         self.largest_at_start = largest_magnitude(self.strategy.masters)
         self.squares_at_start = squared_norm(self.strategy.masters)
         self.first_loss = math.nan
+        self._has_updated = False  # in this process
         self.writes = WriteWatch(self.mesh, self.strategy, self.replica.frozen, run.options.weights == "shared")
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
@@ -170,7 +172,13 @@ class BoundLearner:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
         if math.isnan(self.first_loss) and math.isfinite(loss):
             self.first_loss = loss
-        return not (math.isfinite(loss) and (updated or self.update.loss_scale is not None))
+        self._has_updated |= updated
+        may_overflow = self.update.loss_scale is not None and self.update.scale >= LEAST_SCALE
+        return not (math.isfinite(loss) and (updated or may_overflow))
+
+    def has_skipped_all(self, done: int) -> bool:
+        """Return whether the run ends when so many steps are `done`, and the scale of the loss has skipped each."""
+        return not self._has_updated and self.update.skipped >= done == self.batches.last
 
     def without_gradient(self) -> list[str]:
         """Return the trainable parameters that no backward of any rank has reached. Only modules can have such."""

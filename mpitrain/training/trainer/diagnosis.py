@@ -25,6 +25,7 @@ from mpitrain.nn.first_nan import DataPlace, NanSearch, Source, are_usual, huge_
 from mpitrain.nn.observer import Observed, PassObserver, is_profiled
 from mpitrain.nn.profile import replaced
 from mpitrain.ops.cast import is_half
+from mpitrain.optim.loss_scale import LEAST_SCALE, LossScale
 from mpitrain.parallel.mesh import INSIDE
 from mpitrain.training.batches import Batches
 from mpitrain.training.trainer.replica import Replica
@@ -121,13 +122,28 @@ class Diagnosis:
             return Diverged(self._line(failure), agreed=self._is_agreed and self._ranks.size == 1)
         return Diverged(text, self._is_agreed)
 
+    def fails_at_any_scale(self, repeat: Callable[[NanSearch], Any]) -> bool:
+        """Repeat the passes with the least scale of the loss, and return whether a gradient is still not finite.
+
+        If so, that scale stays, so that `error` finds no overflow first. Collective.
+        """
+        update = self._learner.update
+        before, update.loss_scale = update.loss_scale, LossScale(LEAST_SCALE)
+        fails = first_rank(self._ranks, self._searched(repeat).has_wrong_gradient) is not None
+        if not fails:
+            update.loss_scale = before
+        return fails
+
     def _search(self, repeat: Callable[[NanSearch], Any]) -> Source | None:
         """Repeat the passes, and return this rank's first source."""
+        return self._searched(repeat).result()
+
+    def _searched(self, repeat: Callable[[NanSearch], Any]) -> NanSearch:
         stage = self._learner.partition.stage
         search = NanSearch(stage.parts, [*map(stage.place, range(len(stage.parts)))], stage.last)
         with self._state_kept(), observing(search, self._learner.replica):
             repeat(search)
-        return search.result()
+        return search
 
     def _has_diverged(self, overflows: bool) -> bool:
         """Return whether the course of the training explains a fault, after `_judge_weights`."""
