@@ -578,3 +578,10 @@ class Wrapper(Layer):
 
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
         return self.layer.units()
+
+
+def all_layers(layer: Layer) -> Iterator[Layer]:
+    """Yield a layer and all in it, also behind wrappers, in forward order."""
+    yield layer
+    for child in [layer.layer] if isinstance(layer, Wrapper) else layer.children().values():
+        yield from all_layers(child)

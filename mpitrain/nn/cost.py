@@ -3,7 +3,7 @@
 import gc
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from traceback import walk_tb
 from types import FunctionType, MethodType
@@ -14,6 +14,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import Loan
 from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import sketched
 from mpitrain.nn.modules.layer_step import LayerStep, shapes_for_flops
@@ -29,22 +30,16 @@ from mpitrain.tape.traced import Traced, flattened
 Saw = Callable[[str, Any, Array, Any], None]
 
 
-@contextmanager
-def watching(layers: Mapping[str, Layer], saw: Saw) -> Iterator[None]:
-    """While it lasts, `saw(path, x, y, context)` is called after each forward of one of these layers, by path."""
-    for path, layer in layers.items():
+def watching(layers: Mapping[str, Layer], saw: Saw) -> AbstractContextManager[None]:
+    """Call `saw(path, x, y, context)` after each forward of one of these layers, by path, in a `with` block."""
 
-        def forward(x: Any, call: Call, path: str = path, layer: Layer = layer) -> tuple[Array, Any]:
-            y, context = type(layer).forward(layer, x, call)
-            saw(path, x, y, context)
-            return y, context
+    def forward(path: str, method: Callable[..., Any], x: Any, call: Call) -> tuple[Array, Any]:
+        y, context = method(x, call)
+        saw(path, x, y, context)
+        return y, context
 
-        layer.forward = forward  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        for layer in layers.values():
-            vars(layer).pop("forward", None)  # one layer may have several paths
+    drop_own_forwards(layers.values())
+    return hooked(layers.items(), forward=forward)
 
 
 SawCode = Callable[[str, Any, Any, float, list[Any]], None]

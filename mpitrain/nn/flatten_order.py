@@ -19,6 +19,7 @@ from mpitrain.log import logger
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.cost import InputMismatch, explicit_layers, try_forward
 from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.layers.shape import Windowed
 from mpitrain.nn.notes import is_built_in, notes_on
@@ -138,24 +139,27 @@ class _Trial:
                 x[..., changed::2] *= -10
             return x
 
-        def forward(path: str, x: Any, call: Call) -> tuple[Any, None]:
+        def forward(path: str, method: Any, x: Any, call: Call) -> tuple[Any, None]:
             layer, at = self._layers[path], len(seen)
             seen.append((path, np.array(flattened(x)[0][0])))
             if self._flattens(path):
                 x = drawn(x, False) if x.ndim > 2 else x
-                return type(layer).forward(layer, np.moveaxis(x, -1, 1).copy() if at in reordered else x, call)[0], None
+                return method(np.moveaxis(x, -1, 1).copy() if at in reordered else x, call)[0], None
             if at not in self._results:
-                self._results[at] = type(layer).forward(layer, x, call)[0]
+                self._results[at] = method(x, call)[0]
             follows_image = changed is not None and not np.array_equal(seen[at][1], self._plain[at][1])
             return mapped(
                 partial(drawn, is_image=follows_image or isinstance(layer, Windowed)), self._results[at]
             ), None
 
-        for path, layer in self._layers.items():
-            if self.declared[path].torch_names or self._flattens(path) or isinstance(layer, Windowed):
-                vars(layer)["forward"] = partial(forward, path)
+        replacing = {
+            path: layer
+            for path, layer in self._layers.items()
+            if self.declared[path].torch_names or self._flattens(path) or isinstance(layer, Windowed)
+        }
+        drop_own_forwards(replacing.values())
         try:
-            with seeded(()), np.errstate(all="ignore"):
+            with seeded(()), np.errstate(all="ignore"), hooked(replacing.items(), forward=forward):
                 x = mapped(partial(drawn, is_image=self._takes_images), self._x)
                 y = try_forward(self._probe, x, INFERENCE._replace(samples=np.arange(1)))
         except InputMismatch as error:

@@ -22,6 +22,7 @@ import numpy as np
 
 from mpitrain.array import Array, to_host
 from mpitrain.nn.container import descendants, joined, put_off
+from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import Call, Later, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.outline import Inlined
@@ -96,20 +97,20 @@ def _unbound_copy(layer: Layer) -> Layer:
 def _record_inputs(model: Layer, x: Any, call: Call) -> list[tuple[str, Layer, Any, Call]]:
     """Run a forward. Return the path, layer, input and call of all that worked, each container after its layers."""
     records: dict[int, tuple[str, Layer, Any, Call]] = {}
+    layers = dict(descendants(model))
 
-    def forward(path: str, layer: Layer, x: Any, call: Call) -> Any:
+    def forward(path: str, method: Any, x: Any, call: Call) -> Any:
+        layer = layers[path]
         record = (path, layer, _copy(x), call)
-        result = type(layer).forward(layer, x, call)
+        result = method(x, call)
         if not (isinstance(result, tuple) and len(result) == 2):
             raise AssertionError(f"{_label(path, layer)}: forward does not return a pair: return y, context")
         records.setdefault(id(layer), record)
         return result
 
-    for path, layer in descendants(model):
-        vars(layer)["forward"] = partial(forward, path, layer)
-    model.forward(x, call)
-    for _, layer in descendants(model):
-        vars(layer).pop("forward", None)
+    drop_own_forwards(layers.values())
+    with hooked(layers.items(), forward=forward):
+        model.forward(x, call)
     return list(records.values())
 
 

@@ -272,8 +272,8 @@ def is_plain(value: object) -> bool:
     return all(map(is_plain, value)) if isinstance(value, tuple) else isinstance(value, bool | int | float | str | None)
 
 
-class Measured(partial[Any]):
-    """A method that stands on one layer object while it is profiled. A copy of the layer does not get it."""
+class Hook(partial[Any]):
+    """A method that stands on one layer object for a while; see hooks.py. A copy of the layer does not get it."""
 
 
 class Layer(CheckedAttributes):
@@ -315,7 +315,7 @@ class Layer(CheckedAttributes):
     def __getstate__(self) -> Any:
         state = super().__getstate__()
         if isinstance(state, dict) and "forward" in state:
-            return {name: value for name, value in state.items() if type(value) is not Measured}
+            return {name: value for name, value in state.items() if type(value) is not Hook}
         return state
 
     def __call__(self, *inputs: Any, mask: Any = ...) -> Any:

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from mpitrain.nn.container import Wrapper
+from mpitrain.nn.container import Wrapper, all_layers
 from mpitrain.nn.cost import owned, pass_flops
-from mpitrain.nn.layer import Call, Layer, Measured
+from mpitrain.nn.hooks import hooked, is_hooked, replaced
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import notes_on
@@ -23,6 +24,8 @@ from mpitrain.tape.tape import Tape, with_pulls
 
 LOSS, EXCHANGE, COUNTING = "(loss)", "(exchanges in the backward)", "(counting)"
 """Rows that are no layers. The last is the profile's own work."""
+
+BACKWARDS = ("backward", "backward_input", "backward_weights")
 
 
 @dataclass
@@ -36,32 +39,12 @@ class LayerTimes:
     kept: int = 0
 
 
-@contextmanager
-def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Give an object an attribute of its own in a `with` block."""
-    own = vars(owner)
-    before = {name: own[name]} if name in own else {}
-    own[name] = value
-    try:
-        yield
-    finally:
-        own.pop(name, None)
-        own.update(before)
-
-
-def _inside(layer: Layer) -> Iterator[Layer]:
-    """Yield a layer and all in it, also behind wrappers, in forward order."""
-    yield layer
-    for child in [layer.layer] if isinstance(layer, Wrapper) else layer.children().values():
-        yield from _inside(child)
-
-
 class LayerProfile:
     """The `rows` of the `parts` of a model, by path. `wait` returns once the device has done all its work."""
 
     def __init__(self, parts: Sequence[Layer], wait: Callable[[], None]):
         self._wait = wait
-        self._layers = list({id(one): one for part in parts for one in _inside(part)}.values())
+        self._layers = list({id(one): one for part in parts for one in all_layers(part)}.values())
         self.rows = defaultdict[str, LayerTimes](LayerTimes)
         for layer in (one for one in self._layers if not isinstance(one, Wrapper)):
             self.rows[layer.path].kind = type(layer).__name__
@@ -82,7 +65,7 @@ class LayerProfile:
 
     def _measure(self, stack: ExitStack, layer: Layer) -> Layer:
         """Replace the methods of a layer until the `stack` ends, and return it."""
-        if type(vars(layer).get("forward")) is Measured:
+        if is_hooked(layer):
             return layer
         if isinstance(layer, Inlined):
             adapt = layer._conditions.adapt
@@ -90,9 +73,8 @@ class LayerProfile:
             stack.enter_context(
                 replaced(layer, "_conditions", layer._conditions._replace(watch=self._code, adapt=measured))
             )
-        stack.enter_context(replaced(layer, "forward", Measured(self._forward, layer, layer.forward)))
-        for name in ("backward", "backward_input", "backward_weights"):
-            stack.enter_context(replaced(layer, name, Measured(self._backward, layer, name, getattr(layer, name))))
+        hooks = {name: partial(self._backward, layer, name) for name in BACKWARDS}
+        stack.enter_context(hooked([(layer.path, layer)], forward=partial(self._forward, layer), **hooks))
         return layer
 
     def timed(self, path: str, back: bool, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
@@ -111,10 +93,10 @@ class LayerProfile:
             if self._inner:
                 self._inner[-1] += seconds
 
-    def _forward(self, layer: Layer, forward: Callable[..., Any], x: Any, call: Call) -> tuple[Any, Any]:
+    def _forward(self, layer: Layer, path: str, forward: Callable[..., Any], x: Any, call: Call) -> tuple[Any, Any]:
         if not self._inner:
             self._seen, self._kept = set(self._weights), defaultdict(int)
-        y, context = self.timed(layer.path, False, forward, x, call)
+        y, context = self.timed(path, False, forward, x, call)
         self.timed(COUNTING, False, self._count, layer, x, y, None if call.forgetting else context)
         return y, context
 
@@ -131,11 +113,13 @@ class LayerProfile:
         self._kept[path] += sum(new.values())
         self.rows[path].kept = max(self.rows[path].kept, self._kept[path])
 
-    def _backward(self, layer: Layer, name: str, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def _backward(
+        self, layer: Layer, name: str, path: str, method: Callable[..., Any], *arguments: Any, **options: Any
+    ) -> Any:
         if name == "backward" and len(arguments) > 3 and arguments[3] is not None:  # `finished`
             arguments = (*arguments[:3], partial(self.timed, EXCHANGE, True, arguments[3]), *arguments[4:])
-        self.rows[layer.path].flops += self._backward_flops.get(id(layer), {}).get(name, 0.0)
-        return self.timed(layer.path, True, method, *arguments, **options)
+        self.rows[path].flops += self._backward_flops.get(id(layer), {}).get(name, 0.0)
+        return self.timed(path, True, method, *arguments, **options)
 
     def _code(self, path: str, tape: Tape | None, code: Callable[[Any], Any], x: Any) -> Any:
         """Run the code of a module, as `Conditions.watch`."""

@@ -6,16 +6,16 @@ layers keep to those. A user's own may not: a dropout that multiplies by a float
 What travels is an array with a row for each sample, or a tuple of such arrays. Only those of floats have a gradient.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.nn.container import descendants
+from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.ownership import is_ours
 from mpitrain.tape.traced import flattened, is_inexact, mapped
@@ -65,22 +65,9 @@ class OwnLayerWatch:
         self._trial: dict[str, tuple[Shapes, Shapes]] = {}  # of input and result
         self.suspect: str | None = None
 
-    @contextmanager
-    def watching(self) -> Iterator[None]:
+    def watching(self) -> AbstractContextManager[None]:
         """Look at each forward and backward of the layers while this lasts. The first forward is the trial."""
-        replaced = []
-        for path, layer in self._layers.items():
-            for name, watched in (("forward", self._forward), ("backward", self._backward)):
-                replaced.append((layer, name, vars(layer).get(name)))
-                setattr(layer, name, partial(watched, path, getattr(layer, name)))
-        try:
-            yield
-        finally:
-            for layer, name, own in reversed(replaced):
-                if own is None:
-                    delattr(layer, name)
-                else:
-                    setattr(layer, name, own)
+        return hooked(self._layers.items(), forward=self._forward, backward=self._backward)
 
     def _forward(self, path: str, forward: Callable[..., Any], x: Any, call: Call) -> tuple[Array, Any]:
         y, context = forward(x, call)

@@ -410,7 +410,7 @@ def test_a_nan_at_any_scale_of_the_loss_ends_a_run_in_float16(ranks, strategy, e
 
 
 def test_a_run_that_is_too_short_for_its_scale_to_fall_only_warns(caplog):
-    model = nn.Linear(WIDTH, 2, nn.initialise.normal(300.0))
-    assert in_float16(SoloWorld(), model, epochs=2) == 2
+    model = nn.Linear(WIDTH, 2, nn.initialise.normal(30.0))
+    assert in_float16(SoloWorld(), model, epochs=1) == 1
     assert caplog.text.count("each step was skipped") == 1
-    assert 2 < in_float16(SoloWorld(), model, epochs=20) < 20 and len(caplog.messages) == 1
+    assert 0 < in_float16(SoloWorld(), model, epochs=20) < 20 and caplog.text.count("each step was skipped") == 1

@@ -52,7 +52,6 @@ class Windowed(Layer):
     def _with_first_padding(self, zeros: int) -> Self:
         """Return a copy with so many `zeros` as its padding along axis 1. It shares the arrays that are bound now."""
         other = copy.copy(self)
-        vars(other).pop("forward", None)  # that of `watching`, which would run this layer
         other.window = self.window.with_padding(self._axis, zeros)
         return other
 

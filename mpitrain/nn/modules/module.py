@@ -22,7 +22,7 @@ from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.declaration import Declaration, TorchName
-from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Later, Layer, Measured, Parameter
+from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Hook, Later, Layer, Parameter
 from mpitrain.nn.modules.calls import call_module
 from mpitrain.nn.modules.direction import Code, from_forward_input
 from mpitrain.nn.modules.module_backward import run_backward
@@ -199,7 +199,7 @@ class Module(Inlined):
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the outline, which knows layers by their addresses."""
         own = vars(self).items()
-        return {name: value for name, value in own if name != "_Module__outline" and type(value) is not Measured}
+        return {name: value for name, value in own if name != "_Module__outline" and type(value) is not Hook}
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:
         """Compute the module's result. A subclass defines this."""

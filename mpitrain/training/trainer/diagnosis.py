@@ -22,8 +22,8 @@ from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.errors import Diverged
 from mpitrain.nn.first_nan import DataPlace, NanSearch, Source, are_usual, huge_numbers, samples_by_rows
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.observer import Observed, PassObserver, is_profiled
-from mpitrain.nn.profile import replaced
 from mpitrain.ops.cast import is_half
 from mpitrain.optim.loss_scale import LEAST_SCALE, LossScale
 from mpitrain.parallel.mesh import INSIDE

@@ -19,7 +19,7 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
-from mpitrain.nn.container import Wrapper
+from mpitrain.nn.container import all_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
@@ -329,11 +329,10 @@ class Replay:
 
 def layers_in(layer: Layer) -> Iterator[Layer]:
     """Yield a layer and all layers in it, also in wrappers, and the modules whose code its copies run."""
-    yield layer
-    if (source := getattr(layer, "_source", layer)) is not layer and isinstance(source, Layer):
-        yield source
-    for inner in [layer.layer] if isinstance(layer, Wrapper) else layer.children().values():
-        yield from layers_in(inner)
+    for one in all_layers(layer):
+        yield one
+        if (source := getattr(one, "_source", one)) is not one and isinstance(source, Layer):
+            yield source
 
 
 def has_users_code(replica: Replica) -> bool:
