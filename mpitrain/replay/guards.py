@@ -1,99 +1,95 @@
-"""What a user's code reads beside its arrays, which a record would keep as it was: settings, and random numbers."""
+"""What a pass reads beside its arrays, which a record would keep as it was. It is compared before each step.
 
-import dis
-import gc
+    Settings    what some layers and functions hold, as far as that is cheap to compare
+    Used        what the user's lines have named: each link of a dotted name, and all that is in its end
+
+`Used` looks into arrays, Python's containers and the program's own objects. Of anything else that could change, it only
+says that it is `opaque`. Then no step is replayed.
+"""
+
+import builtins
 import inspect
 import operator
-import os
 import pickle
 import random
-import sys
-import time
 import zlib
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from datetime import date, datetime
-from functools import lru_cache, partial
-from io import IOBase
+from argparse import Namespace
+from collections import deque
+from collections.abc import Iterable
+from enum import Enum
+from functools import partial
 from itertools import compress, count
-from pathlib import Path
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
+from mpitrain.bytecode import Key, all_names_in, assigned_by, function_of
+from mpitrain.nn.captured import is_transparent
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
-from mpitrain.replay import CAPTURE
+from mpitrain.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.replay.lines import GENERATORS, PROGRESS, WEIGHTS, Reader, Uses, attribute_reader, read_or_ellipsis
 from mpitrain.replay.proxy import Proxy
-from mpitrain.tape.refusals import is_users, refusal
-from mpitrain.tape.traced import Traced, flattened
 
 MOST_ITEMS, SMALL_BYTES = 256, 4 << 10
 """The contents of larger lists, dicts and arrays are watched only if a line of the pass names them."""
 
-DEPTH = 5
-"""How many references the watch follows from a layer, a loss or a name."""
+DEPTH, DEPTH_OF_USES = 5, 40
+"""How many references the watch follows from a layer or a loss, and from a name."""
 
-BOUND = ("values", "gradients", "running")
+BOUND = (*WEIGHTS, "running")
 PASSES = ("forward", "backward", "prepare_backward", "backward_input", "backward_weights")
-PROGRESS = ("done", "step", "epoch")  # of a trainer and of its run
-GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
-DRAWS = "this draws from a generator that a replay cannot follow, expected self.random in a module; or omit graphs"
 
-CLOCKS = (date, datetime, *filter(inspect.isbuiltin, vars(time).values()))
-FILES = (open, Path, np.load, np.loadtxt, np.genfromtxt, np.fromfile, os.path, os.path.exists, os.stat, os.listdir)
-OUTSIDE = frozenset(map(id, (*CLOCKS, *FILES, os.environ, os.getenv)))
-"""The usual ways to read what may change without any change in the program's objects."""
+BY_NAME = (getattr, hasattr, vars, operator.attrgetter, inspect.getattr_static)
+"""How Python reads an attribute whose name is a value. `__dict__` is one more way."""
 
-Reader = Callable[[], Any]
+OF_ANY_VARIABLE = ("eval", "exec", "globals", "locals", "__import__")
+"""Python's functions that may read what no line names."""
+
+CONTAINERS = (list, tuple, dict, deque)
 
 
 class Settings:
     """What some `roots`, layers and functions with their names, can reach now. It is cheap to compare in every step.
 
+    With `only_ours`, it does not look into what the user's modules and layers hold: their lines say what they use.
+
     Attributes:
         reached: All objects that it has found, by their ids.
     """
 
-    def __init__(self, roots: list[tuple[str, Any]]):
+    def __init__(self, roots: list[tuple[str, Any]], only_ours: bool = False):
         self._names: list[str] = []
         self._readers: list[Reader] = []
         self._values: list[Any] = []
-        self._are_named = False
+        self._only_ours = only_ours
+        self._packages = {package_of(root) for _, root in roots if not is_ours(root)} - {"numpy", "scipy", "torch"}
         self.reached: dict[int, Any] = {id(root): root for _, root in roots}  # so that each keeps its name
         for name, root in roots:
-            del self.reached[id(root)]
+            self.reached.pop(id(root), None)
             self._enter(name, root, DEPTH)
-
-    def add(self, named: Iterable[tuple[str, Reader, int]]) -> None:
-        """Also watch what the lines of a pass have `named`: see `watching_lines`."""
-        self._are_named = True
-        layers = {key: one for key, one in self.reached.items() if isinstance(one, Layer | type | FunctionType)}
-        earlier, self.reached = self.reached, layers
-        for name, read, depth in named:
-            self._watch(name, read, 0 if inspect.isroutine(_read(read)) else depth)  # code has lines of its own
-        self.reached |= earlier
 
     def changed(self) -> str:
         """Return the name of a setting that has another value now; "" if there is none."""
         try:
             found = list(map(operator.call, self._readers))
         except (LookupError, AttributeError, ValueError):
-            found = list(map(_read, self._readers))
+            found = list(map(read_or_ellipsis, self._readers))
         for at in compress(count(), map(operator.is_not, found, self._values)):
             new, old = found[at], self._values[at]
             if not (type(new) is type(old) and isinstance(new, int | float | str | bytes | np.generic) and new == old):
                 return self._names[at]
         return ""
 
-    def _watch(self, name: str, read: Reader, depth: int = 0) -> None:
+    def _watch(self, name: str, read: Reader, depth: int = 0) -> Any:
+        """Compare what a reader reads from now on, and return it."""
         self._names.append(name)
         self._readers.append(read)
-        self._values.append(value := _read(read))
+        self._values.append(value := read_or_ellipsis(read))
         if depth:
             self._enter(name, value, depth - 1)
+        return value
 
     def _enter(self, name: str, thing: Any, depth: int) -> None:
         """Watch what a `thing` holds."""
@@ -104,177 +100,281 @@ class Settings:
             self.reached[id(thing.base)] = thing.base
             if thing.nbytes <= SMALL_BYTES:
                 self._watch(name, thing.tobytes)
-            elif self._are_named and thing.flags.writeable:
-                self._watch(name, lambda: zlib.crc32(thing.tobytes("A")))
         elif isinstance(thing, GENERATORS) and not isinstance(thing, random.SystemRandom):
             self._watch(name, partial(pickle.dumps, thing))
         elif isinstance(thing, set):
             self._watch(name, partial(operator.eq, thing, set(thing)))
-        elif isinstance(thing, list | tuple | dict | deque):
-            self._enter_items(name, thing, depth)
+        elif isinstance(thing, CONTAINERS):
+            self._watch(name, thing.__len__)
+            for label, read in _items(name, thing) if len(thing) <= MOST_ITEMS else ():
+                self._watch(label, read, depth)
         elif isinstance(thing, partial):
             self._enter(name, (thing.func, *thing.args, thing.keywords), depth + 1)
         elif isinstance(thing, MethodType):
             self._enter(name, (thing.__func__, thing.__self__), depth + 1)
         elif isinstance(thing, property | staticmethod | classmethod):
-            self._enter(name, thing.fget if isinstance(thing, property) else thing.__func__, depth)
+            self._enter(name, function_of(thing), depth)
         elif isinstance(thing, FunctionType):
             self._enter_code(inspect.unwrap(thing), depth)
-        elif isinstance(thing, Layer) or _has_settings(thing):
+        elif isinstance(thing, Layer) or (self._is_programs(thing) and hasattr(thing, "__dict__")):
             self._enter_attributes(name, thing, depth)
         elif isinstance(thing, type) and issubclass(thing, Layer):  # a program may patch one of ours
             for method in PASSES:
                 self._watch(f"{name}.{method}", partial(vars(thing).get, method))
-        elif self._are_named and is_built_in(thing):
-            for key in PROGRESS:
-                self._watch(f"{name}.{key}", _attribute(thing, key))
+
+    def _is_programs(self, thing: Any) -> bool:
+        """Return whether an object, a class or a function belongs to the program, or is a namespace for it to fill."""
+        if isinstance(thing, SimpleNamespace | Namespace | ModuleType):
+            return not isinstance(thing, ModuleType)
+        code = thing if isinstance(thing, FunctionType | type) else type(thing)
+        owner = owner_of(code)
+        return owner is Owner.USER or (owner is Owner.LIBRARY and package_of(code) in self._packages)
 
     def _enter_attributes(self, name: str, thing: Any, depth: int) -> None:
         own, is_layer = vars(thing), isinstance(thing, Layer)
+        has_lines = self._only_ours and not is_built_in(thing)
+        if has_lines and is_layer and not thing._runs_on_tape:
+            has_lines = not is_transparent(thing)
         for key in [key for key in own if key == "__call__" or not key.startswith(("__", "_Module__outline"))]:
             is_internal = key[:1] == "_" and (is_built_in(thing) or key.startswith(("_Module__", "_conditions")))
             is_bound = is_layer and key in BOUND  # the record reads their numbers anew
             if not is_bound or (key == "values" and own[key]):
-                self._watch(f"{name}.{key}", partial(own.get, key), 0 if is_internal or is_bound else depth)
+                is_left_out = is_internal or is_bound or has_lines
+                self._watch(f"{name}.{key}", partial(own.get, key), 0 if is_left_out else depth)
         if is_layer and isinstance(own.get("values"), dict):
-            self._enter_items(f"{name}.values", own["values"], 0)
+            for label, read in _items(f"{name}.values", own["values"]):
+                self._watch(label, read)
         self._watch(f"the set of attributes of {name}", own.__len__)
         for kind in type(thing).__mro__:
             self._enter(kind.__name__, kind, depth)
 
-    def _enter_items(self, name: str, items: Any, depth: int) -> None:
-        self._watch(name, items.__len__)
-        if len(items) <= MOST_ITEMS or self._are_named:
-            take = items.get if isinstance(items, dict) else items.__getitem__
-            for key in list(items) if isinstance(items, dict) else range(len(items)):
-                self._watch(f"{name}[{key!r}]", partial(take, key), depth)
-
     def _enter_code(self, function: Any, depth: int) -> None:
-        if not (isinstance(function, FunctionType) and _has_settings(function)):
+        if self._only_ours or not (isinstance(function, FunctionType) and self._is_programs(function)):
             return
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            self._watch(name, partial(getattr, cell, "cell_contents"), depth)
-        for name in _globals_of(function.__code__):
+        for name, read in _cells(function):
+            self._watch(name, read, depth)
+        for name in sorted({one.parts[0] for one in all_names_in(function.__code__) if one.scope == "global"}):
             self._watch(name, partial(function.__globals__.get, name), depth)
+        for name in assigned_by(function.__code__) & function.__globals__.keys():
+            self._watch(name, partial(function.__globals__.get, name))
         for defaults in filter(None, (function.__defaults__, function.__kwdefaults__)):
             self._enter(f"the defaults of {function.__name__}", defaults, depth)
 
 
-def _read(read: Reader) -> Any:
-    try:
-        return read()
-    except (LookupError, AttributeError, ValueError):  # an item, an attribute or a variable that is not there
-        return ...
+class Used(Settings):
+    """The settings of our layers among some `roots`, and all that the `uses` lead to.
 
-
-def _has_settings(thing: Any) -> bool:
-    """Return whether an object, a class or a function belongs to the program, or is a namespace that it has filled."""
-    if type(thing).__name__ in ("SimpleNamespace", "Namespace"):
-        return True
-    package = str(inspect.getattr_static(thing, "__module__", "builtins"))
-    package = (str(thing.__module__) if isinstance(thing, FunctionType | type) else package).partition(".")[0]
-    is_library = package in sys.stdlib_module_names or package in ("mpitrain", "numpy", "scipy", "torch")
-    return not is_library and not isinstance(thing, ModuleType) and hasattr(thing, "__dict__")
-
-
-def _globals_of(code: CodeType) -> list[str]:
-    own = [one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "STORE_GLOBAL")]
-    inner = (name for one in code.co_consts if isinstance(one, CodeType) for name in _globals_of(one))
-    return sorted({*own, *inner})
-
-
-@contextmanager
-def watching_lines(named: dict[Any, tuple[str, Reader, int]], is_world: Callable[[Any], bool]) -> Iterator[None]:
-    """Look at the dotted names on each line of the user's that runs. Add to `named` those that a record would keep.
-
-    Raises:
-        UsageError: A line uses a file, a clock, a lasting or unseeded generator, or a method of a world. The
-            generators' states could not show that, since a thread that reads data may draw, too.
+    Attributes:
+        opaque: The words for something that is used, and whose changes would not be seen; "" if there is none.
     """
 
-    def on_call(frame: FrameType, event: str, argument: Any) -> Any:
-        if frame.f_code is random.SystemRandom.getrandbits.__code__:  # from which NumPy takes a missing seed
-            raise refusal(f"graphs: {DRAWS}")
-        return on_line if is_users(frame) else None
+    def __init__(self, roots: list[tuple[str, Any]], uses: Uses):
+        super().__init__([(name, root) for name, root in roots if isinstance(root, Layer)], only_ours=True)
+        self._packages |= {package_of(root) for _, root in roots} - {"numpy", "scipy", "torch"}
+        self.opaque = ""
+        self._lasting: dict[int, tuple[str, Any]] = {}  # what a local variable may hold, and is older than the pass
+        self._with_lines: dict[int, tuple[str, Any]] = {}  # objects of which only the named attributes are watched
+        self._whole, self._links = set[int](), set[Any]()
+        self._loose: set[Any] = set()  # attributes of results, as in `blocks[i].scale`; None for any
+        for name, root in roots if uses else ():
+            self._take(name, root)
+        waiting, known = dict(uses), -1
+        while known < (known := len(self._lasting) + len(self._loose) + len(self._links)):
+            waiting = {key: use for key, use in waiting.items() if not self._follow_use(use, key[1])}
+            for name, thing in list(self._with_lines.values()):
+                own = getattr(thing, "__dict__", {}).keys() | getattr(thing, "__slots__", ())
+                for key in sorted(own if None in self._loose else self._loose):
+                    if inspect.getattr_static(thing, key, ...) is not ... and not _is_internal(thing, key):
+                        self._follow(name, thing, (key,))
 
-    def on_line(frame: FrameType, event: str, argument: Any) -> Any:
-        for names in _names_by_line(frame.f_code).get(frame.f_lineno, ()) if event == "line" else ():
-            _follow(frame, names, named, is_world)
-        return on_line
-
-    earlier, collects = sys.gettrace(), gc.isenabled()
-    gc.disable()  # its callbacks and finalisers would count as lines of the pass
-    sys.settrace(on_call)
-    try:
-        yield
-    finally:
-        sys.settrace(earlier)
-        if collects:
-            gc.enable()
-
-
-def _follow(frame: FrameType, names: list[str], named: dict[Any, Any], is_world: Callable[[Any], bool]) -> None:
-    """Do the work of `watching_lines` for one dotted name in a `frame`."""
-    owner = None
-    for at, name in enumerate(names):
-        read = _attribute(owner, name) if at else partial(frame.f_globals.get, name)
-        is_local = not at and name in frame.f_locals
-        found = frame.f_locals[name] if is_local else _read(read)
-        if is_world(owner) and callable(found):
-            raise refusal(f"graphs: this calls {name} of a world, expected no exchange in a pass; omit graphs")
-        is_outer = is_local and name in frame.f_code.co_freevars
-        if _draws(found) and (not is_local or is_outer):  # else it may be seeded here
-            raise refusal(f"graphs: {DRAWS}")
-        if isinstance(found, Iterator) and not isinstance(found, IOBase) and (not is_local or is_outer):
-            raise refusal(f"graphs: {name} is an iterator, which no replay advances: expected a sequence")
-        is_open = name == "open" and found is None and not (at or is_local)
-        if (is_open or id(found) in OUTSIDE or isinstance(found, Path)) and CAPTURE.get() is not None:
-            raise refusal(
-                f"graphs: {name} stands for a file, a clock or the environment, which no replay reads again: expected "
-                "an input or a frozen nn.Weight, which a callback may set; or omit graphs"
+    def _follow_use(self, use: Any, key: int) -> bool:
+        """Watch what a use leads to. Return False if it begins with a local variable that is not known to last."""
+        name, home = use
+        first, rest = name.parts[0], name.parts[1:]
+        if name.scope == "global":
+            thing = self._link(first, home, partial(home.get, first, ...))
+            if thing is ... and first in OF_ANY_VARIABLE:
+                self.opaque = self.opaque or f"{first}()"
+            self._follow(first, vars(builtins).get(first) if thing is ... else thing, rest)
+        elif home is not None:
+            self._follow(first, home, rest)
+        elif name.scope == "import":
+            self.opaque = self.opaque or f"the import of {first or 'a module'} within a function"
+        elif name.scope == "local" and key in self._lasting:
+            if rest or not isinstance(self._lasting[key][1], Layer):
+                self._follow(*self._lasting[key], rest)
+        else:
+            self._loose.update(
+                None if part == "__dict__" else part
+                for part in name.parts[name.scope == "local" :]
+                if isinstance(part, str)
             )
-        if isinstance(found, Proxy | Traced) or (isinstance(owner, Layer) and name in BOUND[:2]):
-            break
-        is_last = at == len(names) - 1 or isinstance(found, np.ndarray | list | tuple | dict | set | deque)
-        if not is_local and CAPTURE.get() is not None:
-            key = id(owner if at else frame.f_globals), name, is_last
-            named[key] = ".".join(names[: at + 1]), read, DEPTH * is_last
-        elif is_outer and is_last and not any(isinstance(x, Proxy | Traced) for x in flattened(found)[0]):
-            named[id(found)] = name, partial(operator.getitem, (found,), 0), DEPTH
-        if is_last:
-            break
-        owner = found
+            return name.scope != "local"
+        return True
+
+    def _link(self, name: str, owner: Any, read: Reader) -> Any:
+        """Watch one link of a dotted name, and return what it leads to."""
+        if (key := (id(owner), name)) in self._links:
+            return read_or_ellipsis(read)
+        self._links.add(key)
+        thing = self._watch(name, read)
+        self._lasting.setdefault(id(thing), (name, thing))
+        return thing
+
+    def _follow(self, name: str, thing: Any, parts: tuple[Any, ...]) -> None:
+        """Watch the links from a `thing` along the `parts` of a name, and take what they end with."""
+        for at, part in enumerate(parts):
+            if type(thing) is dict and part == "get" and parts[at + 1 :]:
+                continue
+            if isinstance(part, Key):
+                if type(thing) not in (dict, list, tuple):
+                    break
+                name = f"{name}[{part.value!r}]"
+                thing = self._link(name, thing, partial(thing.__getitem__, part.value))
+                continue
+            if isinstance(thing, Layer) and part in WEIGHTS:
+                return
+            if isinstance(thing, (np.ndarray, *CONTAINERS)) or part == "__dict__":
+                break
+            read = attribute_reader(thing, part)
+            found = read_or_ellipsis(read)
+            if isinstance(thing, ModuleType) and (package_of(thing) == "numpy" or is_ours(thing)):
+                self._link(f"{name}.{part}", thing, read)
+                return
+            is_own = part in getattr(thing, "__dict__", ()) and not isinstance(thing, type)
+            is_code = not is_own and (callable(found) or hasattr(type(found), "__get__"))
+            if is_ours(type(thing)) and not isinstance(thing, Layer) and isinstance(found, property):
+                self.opaque = self.opaque or f"{name}.{part}"
+            if found is ... or (is_code and not self._is_programs(function_of(found))):
+                break  # code without lines of ours may read all of the object
+            if not isinstance(thing, ModuleType):
+                self._keep_lines_of(name, thing)
+            name = f"{name}.{part}"
+            thing = function_of(self._link(name, thing, read))
+        else:
+            at = len(parts)
+        self._loose.update(None if part == "__dict__" else part for part in parts[at:] if isinstance(part, str))
+        self._take(name, thing)
+
+    def _keep_lines_of(self, name: str, thing: Any) -> None:
+        """Watch of an object what the lines of its methods name, and the variables of the functions around these."""
+        if id(thing) in self._with_lines:
+            return
+        self._lasting.setdefault(id(thing), (name, thing))
+        if self._is_programs(thing):
+            self._with_lines[id(thing)] = name, thing
+            for kind in filter(self._is_programs, (thing if isinstance(thing, type) else type(thing)).__mro__):
+                for key, value in vars(kind).items():
+                    if isinstance(function := function_of(value), FunctionType) and key != "__init__":
+                        self._take(f"{kind.__name__}.{key}", function)
+
+    def _take(self, name: str, thing: Any, depth: int = DEPTH_OF_USES) -> None:
+        """Watch all that a `thing` holds, since the pass may do anything with it."""
+        if id(thing) in self._whole or isinstance(thing, Proxy):
+            return
+        self._whole.add(id(thing))
+        self._lasting.setdefault(id(thing), (name, thing))
+        self.reached[id(thing)] = thing
+        if any(thing is one for one in BY_NAME):
+            self._loose.add(None)
+        inside = self._inside(name, thing) if depth else None
+        if inside is None:
+            self.opaque = self.opaque or f"{name} of type {type(thing).__name__}"
+        for label, read in inside or ():
+            self._take(label, self._watch(label, read), depth - 1)
+
+    def _inside(self, name: str, thing: Any) -> Iterable[tuple[str, Reader]] | None:
+        """Return a name and a reader for each part of a `thing`; None if it has parts that cannot be read."""
+        if isinstance(thing, np.ndarray):
+            self.reached[id(thing.base)] = thing.base
+            if thing.nbytes <= SMALL_BYTES:
+                self._watch(name, thing.tobytes)
+            elif thing.flags.writeable or (isinstance(thing.base, np.ndarray) and thing.base.flags.writeable):
+                self._watch(name, lambda: zlib.crc32(thing.tobytes("A")))
+            arrays = [key for key, one in getattr(thing, "__dict__", {}).items() if isinstance(one, np.ndarray)]
+            return None if thing.dtype.hasobject else [(name, partial(getattr, thing, key)) for key in arrays]
+        if isinstance(thing, set):
+            self._watch(name, partial(operator.eq, thing, set(thing)))
+            return ()
+        if isinstance(thing, CONTAINERS):
+            self._watch(name, thing.__len__)
+            return [*_items(name, thing), *_attributes(name, thing)]
+        if isinstance(thing, partial):
+            return [(f"{name}.{key}", partial(getattr, thing, key)) for key in ("func", "args", "keywords")]
+        if isinstance(thing, FunctionType):
+            return self._around(name, thing)
+        if isinstance(thing, MethodType) and self._is_programs(thing.__func__):
+            self._keep_lines_of(name, thing.__self__)
+            return [(name, partial(getattr, thing, "__func__"))]
+        if isinstance(thing, Layer) or (self._is_programs(thing) and self._is_programs(_called_by(thing))):
+            self._keep_lines_of(name, thing)
+            return ()
+        if self._is_programs(thing) or (isinstance(thing, ModuleType) and owner_of(thing) is Owner.USER):
+            self._keep_lines_of(name, thing)
+            kinds = [] if isinstance(thing, ModuleType) else filter(self._is_programs, type(thing).__mro__)
+            return [*_attributes(name, thing), *(one for kind in kinds for one in _attributes(kind.__name__, kind))]
+        if callable(thing) and hasattr(thing, "__name__"):  # a function of a library, or a method
+            owner = getattr(thing, "__self__", None)
+            return [] if owner is None else [(name, partial(getattr, thing, "__self__"))]
+        if is_ours(type(thing)):
+            return [(f"{name}.{key}", attribute_reader(thing, key)) for key in PROGRESS]
+        return () if isinstance(thing, ModuleType | slice) or _is_value(thing) else None
+
+    def _around(self, name: str, function: FunctionType) -> list[tuple[str, Reader]]:
+        """Watch the outer variables of a function. Return readers of the functions of the program among them."""
+        has_lines, found = self._is_programs(function), []
+        for label, read in _cells(function):
+            thing = self._watch(label, read)
+            self._lasting.setdefault(id(thing), (label, thing))
+            if callable(thing) and not isinstance(thing, type) and self._is_programs(thing):
+                found.append((label, read))
+        if has_lines:
+            defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+            self._lasting |= {id(one): (f"a default of {name}", one) for one in defaults}
+            self._watch(f"the defaults of {name}", partial(getattr, function, "__defaults__"))
+        return found
 
 
-def _attribute(owner: Any, name: str) -> Reader:
-    """Return a function that reads an attribute without running code of the user's. That has lines of its own."""
-    declared = inspect.getattr_static(type(owner), name, None)
-    is_ours = isinstance(declared, property) and name in PROGRESS and is_built_in(owner)
-    if is_ours or inspect.ismemberdescriptor(declared):
-        return partial(getattr, owner, name)
-    own = getattr(owner, "__dict__", {})
-    return partial(own.get, name, inspect.getattr_static(owner, name, None))
+def _items(name: str, items: Any) -> list[tuple[str, Reader]]:
+    """Return a name and a reader for each item of a container."""
+    if isinstance(items, dict):
+        return [(f"{name}[{key!r}]", partial(dict.get, items, key)) for key in dict.keys(items)]
+    return [(f"{name}[{at}]", partial(items.__getitem__, at)) for at in range(len(items))]
 
 
-def _draws(thing: Any) -> bool:
-    """Return whether this is a generator, a method of one, or a function of PyTorch that draws."""
-    if not inspect.isroutine(thing):
-        return isinstance(thing, GENERATORS)
-    if getattr(thing, "__module__", "") == "torch":
-        return thing.__name__.startswith(("rand", "normal", "bernoulli", "multinomial", "poisson"))
-    return isinstance(getattr(thing, "__self__", None), GENERATORS)
+def _attributes(name: str, thing: Any) -> list[tuple[str, Reader]]:
+    """Return a name and a reader for each attribute of an object or a class, and for their number."""
+    own = getattr(thing, "__dict__", {})
+    slots = [key for key in dir(type(thing)) if inspect.ismemberdescriptor(getattr(type(thing), key, None))]
+    keys = [key for key in (*own, *slots) if not key.startswith(("__", "_abc_"))]
+    keys = [key for key in keys if not inspect.isdatadescriptor(own.get(key))]
+    return [
+        (f"the set of attributes of {name}", own.__len__),
+        *((f"{name}.{key}", attribute_reader(thing, key)) for key in keys),
+    ]
 
 
-@lru_cache(256)
-def _names_by_line(code: CodeType) -> dict[int | None, list[list[str]]]:
-    """Return the dotted names that each line reads, such as ["self", "rng", "normal"]."""
-    found, name = defaultdict(list), list[str]()
-    for one in dis.get_instructions(code):
-        if one.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            name.append(one.argval)
-        elif "LOAD_FAST" in one.opname or one.opname in ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME"):
-            name = [one.argval[-1] if isinstance(one.argval, tuple) else one.argval]
-            found[one.positions.lineno if one.positions else None].append(name)
-        elif one.opname != "EXTENDED_ARG":
-            name = []
-    return found
+def _cells(function: FunctionType) -> list[tuple[str, Reader]]:
+    """Return the name and a reader of each outer variable of a function."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return [(name, partial(getattr, cell, "cell_contents")) for name, cell in cells]
+
+
+def _called_by(thing: Any) -> Any:
+    """Return the method that a call of an object runs; None if it has none."""
+    return inspect.getattr_static(type(thing), "__call__", None) if callable(thing) else None
+
+
+def _is_internal(thing: Any, key: str) -> bool:
+    """Return whether an attribute is Python's, or one that mpitrain keeps in a layer."""
+    return key.startswith("__") or (isinstance(thing, Layer) and key.startswith((*BOUND, "_Module__", "_conditions")))
+
+
+def _is_value(thing: Any) -> bool:
+    """Return whether a thing cannot change. By Python's rules that holds if it is hashed and compared by its value."""
+    kind = type(thing)
+    if thing is None or thing is ... or isinstance(thing, Enum):
+        return True
+    if kind.__hash__ in (None, object.__hash__) or kind.__eq__ is object.__eq__:
+        return False
+    return isinstance(thing == thing, bool | np.bool_)

@@ -180,7 +180,7 @@ def _with_weights(
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
     take_marks(model, weights)
     if config is None:
-        _warn_of_other_layers(model, name, checkpoint, run)
+        _warn_of_other_layers(model, name, checkpoint, run, best)
     if not name:
         annotate(model, input_shapes=run_notes(checkpoint.state.find("run")).get("inputs", ()))
     return SavedNetwork(model, weights, checkpoint, form, config)
@@ -197,7 +197,7 @@ def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
     return str(name)
 
 
-def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: Path) -> None:
+def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: Path, best: bool) -> None:
     """Say so if the network, whose weights fit, differs from the one that the run has trained."""
     stored, how = checkpoint.origin.description, None
     if "text" in stored and not is_network_of(stored["text"], model):
@@ -209,9 +209,11 @@ def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: 
         logger.warning(
             "%s: the weights fit, but the model's layers or their settings differ from the run's%s", run, how
         )
-    elif not name:  # without single values, which a callback may have changed in this model during the training
-        forward = {key: sketch for key, sketch in sketch_forward(model).items() if sketch[0] != "value"}
-        if edits := describe_edits(run_notes(checkpoint.state.find("run")), name, forward):
+    elif not name:
+        # A callback may have set single values, such as a temperature; and arrays since the best evaluation.
+        omitted = ("value", "array") if best else ("value",)
+        forward = {key: sketch for key, sketch in sketch_forward(model).items() if sketch[0] not in omitted}
+        if edits := describe_edits(run_notes(checkpoint.state.find("run")), name, forward, continues=False):
             logger.warning("%s: %s", run, edits)
 
 

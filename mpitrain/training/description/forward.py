@@ -2,21 +2,20 @@
 
 Ranks compare these before the first step, and a checkpoint stores them. No code runs for this, so they cost the same
 for a model of any size, and depend on no kernel, mesh or precision. Comments, line breaks and the names of local
-variables do not count.
+variables do not count, nor does a constant that is not certain to matter (reach.py).
 """
 
-import dis
 import sys
-from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping
 from enum import Enum
 from hashlib import blake2b
-from types import BuiltinFunctionType, CodeType, FunctionType
+from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import namespace, to_host
+from mpitrain.bytecode import VERSION, plain_code
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.data.wording import listed
 from mpitrain.nn.container import descendants
@@ -33,7 +32,7 @@ Sketch = list[Any]
 
 Sketches = Mapping[str, Sketch]
 
-CODE = f"code {sys.implementation.cache_tag} {sys.flags.optimize}"
+CODE = f"code {VERSION}"
 """The kind of a function. Another Python has other bytecode, which is not compared."""
 
 BOUND = ("values", "gradients", "running", "path")
@@ -59,15 +58,14 @@ def sketch_forward(model: Layer, drawn_late: bool = False) -> dict[str, Sketch]:
     """
     reach = reach_of(model)
     communicates = any(isinstance(thing, World | Mesh) for thing in reach.found.values()) and reach.names_any(EXCHANGES)
-    reports = reach.names_any(("print", "debug", "info"))
     sketches = {}
     for name, thing in reach.found.items():
-        if (name in reach.changed) != drawn_late or (drawn_late and not isinstance(thing, np.ndarray)):
+        if name not in (reach.set_late if drawn_late else reach.certain):
             continue
-        if reports and name.lower().endswith("rank"):  # as in `if rank == 0: print(...)`
+        if drawn_late and not isinstance(thing, np.ndarray):
             continue
-        if isinstance(thing, FunctionType) and reach.is_followed(thing.__globals__.get("__name__")):
-            sketches[name] = [CODE, _hashed(_plain_code(thing.__code__))]
+        if isinstance(thing, FunctionType) and reach.is_followed(thing):
+            sketches[name] = [CODE, _hashed(plain_code(thing.__code__))]
         elif not communicates and (sketch := sketch_of(thing)) is not None:
             sketches[name] = sketch
     return sketches
@@ -121,33 +119,15 @@ def _hashed(value: Any) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
 
 
-def _plain_code(code: CodeType) -> list[tuple[str, Any]]:
-    """Return the instructions of a function without what depends on its layout, or on the file around it."""
-    steps = [one for one in dis.get_instructions(code) if one.opname not in ("NOP", "EXTENDED_ARG", "PUSH_NULL")]
-    offsets = [step.offset for step in steps]
-
-    def argument(step: dis.Instruction) -> Any:
-        if step.opcode in dis.hasconst:
-            value = code.co_consts[step.arg or 0]
-            if isinstance(value, CodeType):
-                return _plain_code(value)
-            return sorted(map(repr, value)) if isinstance(value, frozenset) else value
-        if step.opcode in dis.hasjrel:
-            return bisect_left(offsets, step.argval)
-        return step.argval if step.opcode in dis.hasname else step.arg
-
-    return [(step.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument(step)) for step in steps]
-
-
 def differing(old: Sketches, new: Sketches) -> Iterator[str]:
-    """Yield the names of what differs between two forwards. A constant that only one of them has does not count."""
-    is_same_python = all(kind == CODE for kind, *_ in old.values() if kind.startswith("code "))
-    for name in {**new, **old}:
-        was, now = old.get(name), new.get(name)
-        if any(one and one[0].startswith("code ") for one in (was, now)):
-            if is_same_python and was != now:
-                yield name
-        elif was and now and (was[:2] != now[:2] or (was[2:] and not _are_close(was[2:], now[2:]))):
+    """Yield the names of what differs between two forwards. What only one of them has does not count."""
+    for name, now in new.items():
+        was = old.get(name)
+        if was is None or name.endswith("'") or f"{name}'" in old or f"{name}'" in new:  # it may be another thing
+            continue
+        if was[0].startswith("code ") and was[0] != CODE:
+            continue
+        if was[:2] != now[:2] or (was[2:] and not _are_close(was[2:], now[2:])):
             yield name
 
 
@@ -155,10 +135,20 @@ def _are_close(was: list[float], now: list[float]) -> bool:
     return bool(np.abs(np.subtract(was[1:], now[1:])).max() <= max(was[0], now[0]) * max(was[1], now[1]))
 
 
-def describe_edits(notes: Mapping[str, Any], learner: str, now: Sketches) -> str:
-    """Return a sentence that names what differs from a learner's forward in the `notes` of a checkpoint, if any."""
-    stored = notes.get("forward", {}).get(learner)
-    names = list(differing(stored, now)) if stored is not None else []
+def describe_edits(notes: Mapping[str, Any], learner: str, now: Sketches, continues: bool) -> str:
+    """Return a sentence that names what differs from a learner's forward in the `notes` of a checkpoint, if any.
+
+    A callback may have changed constants during the training. A model whose training `continues` may have them as they
+    were at first. Any other needs those of the checkpoint; where an earlier release has not noted them, none count.
+    """
+    first, last = (notes.get(key, {}).get(learner) for key in ("forward", "last_forward"))
+    if first is None:
+        return ""
+    names = list(differing(first if last is None else last, now))
+    if continues and last is not None:
+        names = list(differing(first, {name: now[name] for name in names}))
+    elif not continues and last is None:
+        names = [name for name in names if now[name][0] not in ("array", "value")]
     if not names:
         return ""
     return f"the model's forward has changed in {listed(names, 5)}: the stored weights and results are of the old one"

@@ -171,7 +171,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: allowed_changes(found, folder.files.path))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
-        if edits := describe_edits(notes, name, learner.forward):
+        if edits := describe_edits(notes, name, learner.forward, continues=True):
             logger.warning("%s: %s; to train this one from the start, choose another folder", saved.path, edits)
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)

@@ -23,6 +23,7 @@ from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import stored
+from mpitrain.training.description.forward import sketch_forward
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.checks import HardwareChecks
@@ -178,7 +179,9 @@ class TrainingLoop(Run):
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
-            due |= {"forward": forwards} if any(forwards.values()) else {}
+            if any(forwards.values()):
+                last = {name: sketch_forward(one.model) for name, one in self.trainer._learners.items()}
+                due |= {"forward": forwards, "last_forward": last}
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
             due |= {"inputs": notes_on(self.trainer.model).input_shapes}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}

@@ -6,12 +6,12 @@ import random
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from types import FunctionType
 from typing import Any
 
 import numpy as np
 
+from mpitrain.bytecode import all_names_in
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.generators import global_states
@@ -23,7 +23,7 @@ from mpitrain.nn.modules.outline import Group, Inlined
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
 from mpitrain.training.description.network import Network
-from mpitrain.training.description.reach import Reach, instructions
+from mpitrain.training.description.reach import Reach
 from mpitrain.world import World
 
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
@@ -128,8 +128,7 @@ class RandomnessWatch:
 
 def _makes_generator(function: Any) -> bool:
     """Return whether this is a function that calls `default_rng()` or the like without an argument."""
-    steps = instructions(function.__code__) if isinstance(function, FunctionType) else []
+    names = all_names_in(function.__code__) if isinstance(function, FunctionType) else []
     return any(
-        name.argval in ("default_rng", "RandomState", "Random", "seed") and "CALL" in call.opname and not call.arg
-        for name, call in pairwise(step for step in steps if step.opname != "PUSH_NULL")
+        name.parts[-1] in ("default_rng", "RandomState", "Random", "seed") and name.arguments == 0 for name in names
     )

@@ -3,15 +3,14 @@
 The answer errs on the side of no: an array, a world or any other object may be state, or a way to other ranks.
 """
 
-import dis
 from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 
+from mpitrain.bytecode import all_names_in, assigned_by
 from mpitrain.nn.layer import is_plain
-from mpitrain.training.description.reach import instructions
 
 LIBRARIES = frozenset(("cupy", "math", "mpitrain", "numpy", "scipy"))
 WITH_EFFECTS = frozenset(("init", "input", "open", "print", "random"))
@@ -34,14 +33,14 @@ def is_pure(thing: Any, seen: frozenset[int] = frozenset()) -> bool:
         reached += [cell.cell_contents for cell in thing.__closure__ or ()]
     except ValueError:  # a variable that has no value yet
         return False
-    for step in instructions(thing.__code__):
-        is_outer = step.opname == "STORE_DEREF" and step.argval in thing.__code__.co_freevars
-        if is_outer or step.opname in ("STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME"):
+    if assigned_by(thing.__code__):
+        return False
+    for name in all_names_in(thing.__code__):
+        read = name.parts[1:] if name.scope == "local" else name.parts
+        if name.scope == "import" or not WITH_EFFECTS.isdisjoint(read):
             return False
-        if step.opcode in dis.hasname and step.argval in WITH_EFFECTS:
-            return False
-        if step.opname == "LOAD_GLOBAL" and step.argval in thing.__globals__:
-            reached.append(thing.__globals__[step.argval])
+        if name.scope == "global" and name.parts[0] in thing.__globals__:
+            reached.append(thing.__globals__[name.parts[0]])
     return all(is_pure(part, seen | {id(thing)}) for part in reached)
 
 

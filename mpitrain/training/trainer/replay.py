@@ -26,7 +26,8 @@ from mpitrain.nn.notes import is_built_in
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.replay import with_effects
 from mpitrain.replay.capture import Capture
-from mpitrain.replay.guards import Settings, watching_lines
+from mpitrain.replay.guards import Settings, Used
+from mpitrain.replay.lines import Uses, watching_lines
 from mpitrain.replay.record import SHARED_BYTES, Record
 from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened, mapped
@@ -143,7 +144,7 @@ class Replay:
     def forget(self) -> None:
         """Drop all records, and free their memory."""
         self.records: dict[Any, Kept] = {}
-        self._named: dict[Any, Any] = {}  # by the lines of the user's, in all captures
+        self._uses: Uses = {}  # by the lines of the user's, in all captures
         self._seen = Counter[Any]()
         self._arena: np.ndarray | None = None
         self._settings: Settings | None = None
@@ -256,18 +257,19 @@ class Replay:
         capture, settings = Capture(), Settings(_roots_of(self._replica))
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
-        named: dict[Any, Any] = {}
-        watching = watching_lines(named, _is_world) if self._is_asked else nullcontext()
+        watching = watching_lines(self._uses, _is_world) if self._is_asked else nullcontext()
         with self._reports.held() as reports, capture.opened(), watching:
             self._pass(x, targets, call)
         if capture.fault:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
         elif changed := settings.changed():
             self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
+        elif (used := Used(_roots_of(self._replica), self._uses)).opaque:
+            way_out = "give the pass what it needs of that as a number, an array or a frozen nn.Weight"
+            self._stop(f"the pass uses {used.opaque}, whose changes cannot be seen ({way_out})", step)
         else:
-            self._named |= named
-            settings.add(self._named.values())
-            self._keep(kind, Record(capture, self._arena), settings, step)
+            used.reached |= settings.reached
+            self._keep(kind, Record(capture, self._arena), used, step)
         capture.close()
         for report in reports:
             report()
