@@ -372,7 +372,7 @@ def _is_internal(thing: Any, key: str) -> bool:
 
 def _is_value(thing: Any) -> bool:
     """Return whether a thing cannot change. By Python's rules that holds if it is hashed and compared by its value."""
-    kind = type(thing)
+    kind: Any = type(thing)
     if thing is None or thing is ... or isinstance(thing, Enum):
         return True
     if kind.__hash__ in (None, object.__hash__) or kind.__eq__ is object.__eq__:

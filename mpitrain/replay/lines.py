@@ -82,7 +82,8 @@ def watching_lines(uses: Uses, is_world: Callable[[Any], bool]) -> Iterator[None
 
 def _look_at(frame: FrameType, name: Name, uses: Uses, is_world: Callable[[Any], bool]) -> None:
     """Do the work of `watching_lines` for one dotted name in a `frame`."""
-    first, home = name.parts[0], None
+    first = name.parts[0]
+    home: Any = None
     if name.scope == "global":
         found = (home := frame.f_globals).get(first)
     elif name.scope == "local":

@@ -24,8 +24,8 @@ POINTS = np.random.default_rng(0).standard_normal((24, 5)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS, POINTS[:, :2], POINTS, POINTS[:, :2])
 
 WAYS = {
-    "bf16": (2, {"precision": "bf16"}),
-    "sharded": (3, {"shard": "optimiser"}),
+    "plain bf16": (2, {"precision": "bf16"}),
+    "sharded optimiser": (3, {"shard": "optimiser"}),
     "fp16 alone": (1, {"precision": "fp16"}),
     "sharded gradients in bf16": (5, {"shard": "gradients", "precision": "bf16"}),
     "hybrid": (4, {"mesh": "data=2,shard=2", "shard": "optimiser"}),
@@ -72,7 +72,7 @@ def fitted(folder, *callbacks):
     return program
 
 
-@pytest.mark.thorough(except_for=["bf16-after_step", "hybrid-after_step"])
+@pytest.mark.thorough(except_for=["plain bf16-after_step", "hybrid-after_step"])
 @pytest.mark.parametrize("hook", ["on_start", "after_step", "after_evaluation"])
 @every_way
 def test_a_pruned_model_is_stored_as_in_plain_float32(tmp_path, way, hook, caplog):
@@ -88,7 +88,7 @@ def test_a_pruned_model_is_stored_as_in_plain_float32(tmp_path, way, hook, caplo
     assert "write" not in caplog.text
 
 
-@pytest.mark.thorough(except_for=["sharded]"])
+@pytest.mark.thorough(except_for=["sharded optimiser"])
 @every_way
 def test_a_callback_that_writes_nothing_changes_no_bit(tmp_path, way):
     watched = on_ranks(way, fitted(tmp_path / "watched", calling("after_step", Trainer.evaluate)), average=0.5)
@@ -110,7 +110,7 @@ def test_a_run_without_a_callback_of_the_program_pays_nothing_in_its_steps(tmp_p
     assert count(1) == count(3)
 
 
-@pytest.mark.thorough(except_for=["sharded]"])
+@pytest.mark.thorough(except_for=["sharded optimiser"])
 @every_way
 def test_a_write_in_a_loop_of_the_program_lasts(way):
     def program(trainer):
@@ -135,7 +135,7 @@ def test_a_write_outlasts_an_evaluation_in_the_same_callback(tmp_path):
 
 def test_a_write_into_the_masters_is_not_undone(tmp_path):
     callback = calling("after_step", lambda trainer: trainer.strategy.masters.fill(1 / 3))
-    assert np.all(on_ranks("bf16", fitted(tmp_path, callback))["up.weight"] == np.float32(1 / 3))
+    assert np.all(on_ranks("plain bf16", fitted(tmp_path, callback))["up.weight"] == np.float32(1 / 3))
 
 
 @pytest.mark.parametrize("device", ["cpu", pytest.param("emulated", marks=pytest.mark.kernels)])
@@ -180,9 +180,9 @@ def prune_on(rank):
     return lambda trainer: prune(trainer) if trainer.world.rank == rank else None
 
 
-@pytest.mark.thorough(except_for=["sharded-0"])
+@pytest.mark.thorough(except_for=["sharded optimiser-0"])
 @pytest.mark.parametrize("rank", [0, 2])
-@pytest.mark.parametrize("way", ["sharded", "hybrid", "sharded gradients in bf16"])
+@pytest.mark.parametrize("way", ["sharded optimiser", "hybrid", "sharded gradients in bf16"])
 def test_a_write_of_one_shard_alone_is_refused_before_it_is_saved(tmp_path, way, rank):
     with pytest.raises(UsageError, match=r"^step 2: ranks that shard one model have written different .* all ranks"):
         on_ranks(way, fitted(tmp_path, calling("after_step", prune_on(rank))))
@@ -192,7 +192,7 @@ def test_a_write_of_one_shard_alone_is_refused_before_it_is_saved(tmp_path, way,
 @pytest.mark.parametrize("precision", ["bf16", "fp32"])
 def test_a_write_of_one_replica_after_the_last_evaluation_ends_the_run(tmp_path, precision):
     with pytest.raises(WrongBits, match="code that changes them on some ranks"):
-        on_ranks("bf16", fitted(tmp_path, calling("after_evaluation", prune_on(1))), precision=precision, steps=2)
+        on_ranks("plain bf16", fitted(tmp_path, calling("after_evaluation", prune_on(1))), precision=precision, steps=2)
 
 
 @pytest.mark.parametrize("options", [{}, {"strategy": "local(every=2)", "freeze": "up"}])
@@ -203,7 +203,7 @@ def test_a_write_of_one_replica_in_a_loop_gets_one_warning(caplog, options):
             prune_on(1)(trainer)
             trainer.evaluate()
 
-    on_ranks("bf16", program, **options)
+    on_ranks("plain bf16", program, **options)
     assert caplog.messages == [
         "step 1: the replicas differ after a write into their weights: expected the same write on all ranks"
     ]
@@ -211,7 +211,7 @@ def test_a_write_of_one_replica_in_a_loop_gets_one_warning(caplog, options):
 
 @pytest.mark.parametrize(("act", "warnings"), [(prune_on(1), 1), (lambda trainer: None, 0)])
 def test_a_parameter_server_says_that_it_drops_a_write(tmp_path, caplog, act, warnings):
-    on_ranks("bf16", fitted(tmp_path, calling("after_step", act)), strategy="server", precision="fp32")
+    on_ranks("plain bf16", fitted(tmp_path, calling("after_step", act)), strategy="server", precision="fp32")
     assert caplog.text.count("a write into the weights has no effect") == warnings
 
 

@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from functools import cached_property
 from numbers import Integral
-from typing import Any, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 from mpitrain.array import Array
 from mpitrain.nn.declaration import Declaration, Scope
@@ -41,7 +41,7 @@ class AxisWindow(NamedTuple):
 class Windowed(Layer):
     """A layer that slides a window over its input: a convolution, a pooling or an upsampling."""
 
-    _fixed_arguments = ("window",)
+    _fixed_arguments: ClassVar[tuple[str, ...]] = ("window",)
     window: Window
     _axis = 0  # the axis of `window` that slides along axis 1 of the input
 

@@ -57,7 +57,7 @@ class Reach:
         self._packages = {package_of(type(root)) for root in roots.values()} - {"torch"}
         self._methods, self._skipped = sorted(methods), skipped
         self.found: dict[str, Any] = dict(roots)
-        self._labels = {id(root): label for label, root in reversed(roots.items())}
+        self._labels = {id(root): label for label, root in reversed([*roots.items()])}
         self._mattering: dict[str, Reached] = {}
         self._read, self._assigned, self._changed = set[Any](), set[str](), set[int]()
         self._seen: set[Any] = set()
