@@ -162,7 +162,7 @@ class Settings:
 
 
 class Used(Settings):
-    """The settings of our layers among some `roots`, and all that the `uses` lead to.
+    """The settings of our layers among some `roots`, and all that the `uses` lead to. It removes those that repeat.
 
     Attributes:
         opaque: The words for something that is used, and whose changes would not be seen; "" if there is none.
@@ -186,6 +186,9 @@ class Used(Settings):
                 for key in sorted(own if None in self._loose else self._loose):
                     if inspect.getattr_static(thing, key, ...) is not ... and not _is_internal(thing, key):
                         self._follow(name, thing, (key,))
+
+        for key in waiting:  # their values were of the pass, so only their names need to stay
+            uses[key[0], id(None)] = uses.pop(key)
 
     def _follow_use(self, use: Any, key: int) -> bool:
         """Watch what a use leads to. Return False if it begins with a local variable that is not known to last."""
@@ -375,6 +378,8 @@ def _is_value(thing: Any) -> bool:
     kind: Any = type(thing)
     if thing is None or thing is ... or isinstance(thing, Enum):
         return True
-    if kind.__hash__ in (None, object.__hash__) or kind.__eq__ is object.__eq__:
+    try:
+        hash(thing)
+    except (TypeError, ValueError):
         return False
-    return isinstance(thing == thing, bool | np.bool_)
+    return kind.__eq__ is not object.__eq__ and isinstance(thing == thing, bool | np.bool_)
