@@ -61,6 +61,8 @@ class WriteWatch:
 
     def begin(self) -> None:
         """Take the weights as they are now for unwritten."""
+        if not (self._watches_values or self._frozen.types):
+            return
         self._before = self._checksums()
         if self._meets:
             self._strategy.world.barrier()
