@@ -14,7 +14,7 @@ class Accepted(NamedTuple):
 
 TRAINING = "(fit's (held-out )?losses|trained predictions)"
 COMMAND = "(command's (held-out )?losses|outputs)"
-SAMPLES = "(scale: .*|(shape of )?(training|held-out) (inputs|targets))"
+SAMPLES = "(scale: .*|variable channels.npy|(shape of )?(training|held-out) (inputs|targets))"
 ALL_OF_SHAPE = f"({SAMPLES}|{TRAINING}|{COMMAND}|parameters|names of .*|shape of (trained predictions|outputs))"
 OTHER_WIDTH = "stored: exit code before shape of loaded predictions"
 """A program whose model has the old number of channels is refused. The stored run of the command is still compared."""
