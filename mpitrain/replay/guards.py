@@ -106,8 +106,9 @@ class Settings:
             self._watch(name, partial(operator.eq, thing, set(thing)))
         elif isinstance(thing, CONTAINERS):
             self._watch(name, thing.__len__)
-            for label, read in _items(name, thing) if len(thing) <= MOST_ITEMS else ():
-                self._watch(label, read, depth)
+            if len(thing) <= MOST_ITEMS:
+                for label, read in _items(name, thing):
+                    self._watch(label, read, depth)
         elif isinstance(thing, partial):
             self._enter(name, (thing.func, *thing.args, thing.keywords), depth + 1)
         elif isinstance(thing, MethodType):
@@ -176,8 +177,9 @@ class Used(Settings):
         self._with_lines: dict[int, tuple[str, Any]] = {}  # objects of which only the named attributes are watched
         self._whole, self._links = set[int](), set[Any]()
         self._loose: set[Any] = set()  # attributes of results, as in `blocks[i].scale`; None for any
-        for name, root in roots if uses else ():
-            self._take(name, root)
+        if uses:
+            for name, root in roots:
+                self._take(name, root)
         waiting, known = dict(uses), -1
         while known < (known := len(self._lasting) + len(self._loose) + len(self._links)):
             waiting = {key: use for key, use in waiting.items() if not self._follow_use(use, key[1])}

@@ -64,9 +64,10 @@ def watching_lines(uses: Uses, is_world: Callable[[Any], bool]) -> Iterator[None
         return on_line if is_users(frame) else None
 
     def on_line(frame: FrameType, event: str, argument: Any) -> Any:
-        for name in names_in(frame.f_code) if event == "line" else ():
-            if name.line == frame.f_lineno:
-                _look_at(frame, name, uses, is_world)
+        if event == "line":
+            for name in names_in(frame.f_code):
+                if name.line == frame.f_lineno:
+                    _look_at(frame, name, uses, is_world)
         return on_line
 
     earlier, collects = sys.gettrace(), gc.isenabled()
