@@ -122,6 +122,44 @@ def test_each_kind_of_batch_runs_in_python_twice(monkeypatch, kept, forwards):
     np.testing.assert_array_equal(found[1], trained(*given)[1])
 
 
+class Scaled(nn.Module):
+    static = True
+
+    def __init__(self):
+        self.first, self.drop, self.gain, self.losses = nn.Linear(6, 3), nn.Dropout(0.3), 1.0, []
+
+    def __call__(self, x):
+        return self.drop(self.first(x)) * self.gain
+
+
+@pytest.mark.parametrize(
+    ("change", "launches", "warnings"),
+    [
+        (lambda model, step: model.losses.append(step), 10, 0),
+        (lambda model, step: setattr(model.drop, "p", 0.3 if step < 5 else 0.0), 8, 0),
+        (lambda model, step: setattr(model, "gain", 1.0 if step < 5 else 2.0), 8, 0),
+        (lambda model, step: setattr(model, "gain", 1 + step / 10), 0, 1),
+    ],
+    ids=["a growing list", "dropout", "an attribute", "in every step"],
+)
+def test_graphs_follow_the_attributes_of_layers(monkeypatch, caplog, change, launches, warnings):
+    launched, device = [], find("emulated")
+    monkeypatch.setattr(cuda_graph, "note_checks", launched.append)  # after each launch
+
+    def losses(graphs):
+        model, samples = Scaled(), OneBatch(Batch(POINTS, LABELS))
+        with (
+            reach_devices(SoloWorld(), device) as world,
+            Trainer(
+                world, model, CLASSES, samples, lr=0.1, global_batch=14, epochs=12, device=device, graphs=graphs
+            ) as trainer,
+        ):
+            return [change(model, step) or trainer.step().loss for step in range(12)]
+
+    assert losses(True) == losses(False)
+    assert (len(launched), caplog.text.count("Scaled.gain keeps changing")) == (launches, warnings)
+
+
 def test_a_layer_that_reads_the_device_is_refused():
     class Peeking(nn.Layer):
         def forward(self, x, call):

@@ -4,7 +4,7 @@ A small network is done with its kernels sooner than Python can launch them one 
 when it was recorded, and its kernels keep their arguments. So all that differs from step to step is copied into place
 first: the batch, its masks, the step and samples from which dropout draws, and the scale of a masked loss. All other
 memory comes from a pool that only the graphs use. A batch of another shape, another scale of an unmasked loss, or a
-microbatch that adds to the gradients has its own graph.
+microbatch that adds to the gradients has its own graph. If an attribute of a layer changes, all are recorded again.
 
     CUDA C++ Programming Guide, "CUDA Graphs"
 """
@@ -21,18 +21,25 @@ from mpitrain.array import Array, namespace
 from mpitrain.data.samples.batch import Batch, count_targets
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
+from mpitrain.replay.guards import Settings
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
+from mpitrain.training.trainer.replay import MOST_RENEWALS, roots_of
 from mpitrain.training.trainer.replica import Replica, check_outputs
 from mpitrain.training.trainer.terms import Summands
 
 KEPT = 16
 """Graphs at most. Usual are those of the first and of later microbatches, in an epoch's last step and in the others."""
+
+KEEPS_CHANGING = (
+    "graphs: %s keeps changing up to step %d, and such steps get no graph: make it a frozen nn.Weight, or an input"
+)
 
 
 class Given(NamedTuple):
@@ -55,6 +62,8 @@ class GraphedPasses(Passes):
         super().__init__(*arguments)
         self.graphs = Graphs(self.replica.device)
         self._classes = 0  # of the network's output, if the loss takes labels
+        self._settings: Settings | None = None  # of the layers, after their code has last run
+        self._renewals = 0  # steps in a row that have begun with a changed setting
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         batches = super().deal(samples, ignored)
@@ -66,6 +75,7 @@ class GraphedPasses(Passes):
             return super().forward_and_backward(batches, step, counted)
         scale, weight = (self.strategy.update.scale / (count or 1) for count in (counted.targets, counted.samples))
         sums, summands = [], Summands()
+        self._follow_settings(step)
         for number in range(batches.microbatches):
             batch, (samples, counts) = batches.take(step, number), batches.dealt(step, number)
             if batch.targets.dtype.names:
@@ -86,6 +96,20 @@ class GraphedPasses(Passes):
         self.own_sums = total([loss for loss, _ in sums]), total([score for _, score in sums])
         self.strategy.scored(*self.own_sums)
         self.gradients.end()
+        if self._settings is None:
+            self.replica.mark_trained()  # which would else change the layers after this step
+            self._settings = Settings(roots_of(self.replica), only_ours=True)
+
+    def _follow_settings(self, step: int) -> None:
+        """Drop the graphs if an attribute of a layer has changed. Warn once if that happens in every step."""
+        if not (changed := self._settings.changed() if self._settings else ""):
+            if self._renewals < MOST_RENEWALS:
+                self._renewals = 0
+            return
+        self.graphs.clear()
+        self._renewals += 1
+        if self._renewals == MOST_RENEWALS and self.world.rank == 0:
+            logger.warning(KEEPS_CHANGING, changed, step + 1)
 
     def _count_pass(self, batch: Batch, number: int) -> None:
         """Take note that a microbatch is done."""
@@ -97,6 +121,7 @@ class GraphedPasses(Passes):
     def _pass(self, call: Call, scale: float, accumulate: bool, given: Given) -> tuple[tuple[Any, Any], Summands]:
         """Do all that happens on the device between a batch and its gradients. Return its sums, and its terms."""
         replica, batch = self.replica, given.batch
+        self._settings = None
 
         def loss(output: Any, batch: Batch, call: Call) -> Scored:
             if replica.objective.takes_labels:
@@ -204,6 +229,12 @@ class Graphs:
             _forget(self._device, self._recorded, self._pool)
         with _keeping_plans(self._device, self._plans[kind]):
             return work(nested(placed))
+
+    def clear(self) -> None:
+        """Drop all graphs. The next call of each kind runs as it is, since it may need other kernels now."""
+        _forget(self._device, self._recorded, self._pool)
+        self._recorded.clear()
+        self._plans.clear()
 
     def _record(self, work: Callable[[], Any]) -> tuple[Any, Any]:
         """Record some work, and launch it. Return the graph, and the work's result."""

@@ -254,7 +254,7 @@ class Replay:
         """Run a pass on proxies, and keep its record."""
         if self._arena is None:
             self._arena = np.empty(SHARED_BYTES, np.uint8)
-        capture, settings = Capture(), Settings(_roots_of(self._replica))
+        capture, settings = Capture(), Settings(roots_of(self._replica))
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
         watching = watching_lines(self._uses, _is_world) if self._is_asked else nullcontext()
@@ -264,7 +264,7 @@ class Replay:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
         elif changed := settings.changed():
             self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
-        elif (used := Used(_roots_of(self._replica), self._uses)).opaque:
+        elif (used := Used(roots_of(self._replica), self._uses)).opaque:
             way_out = "give the pass what it needs of that as a number, an array or a frozen nn.Weight"
             self._stop(f"the pass uses {used.opaque}, whose changes cannot be seen ({way_out})", step)
         else:
@@ -343,7 +343,7 @@ def has_users_code(replica: Replica) -> bool:
     return not replica.objective.is_built_in or any(not is_built_in(one) or has_own_method(one) for one in layers)
 
 
-def _roots_of(replica: Replica) -> list[tuple[str, Any]]:
+def roots_of(replica: Replica) -> list[tuple[str, Any]]:
     """Return the layers and the functions on whose settings a record depends, each with a name."""
     layers = layers_in(replica.partition.stage.parts[0])
     function = replica.objective.function
