@@ -1,6 +1,7 @@
 """Dropout: in training each number is left out with a probability, so that no other can rely on it."""
 
 import math
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -35,7 +36,9 @@ class Dropout(Layer):
 
     def _set_argument(self, name: str, value: Any) -> None:
         if name == "p":
-            self.level = _level_of(value)
+            may_be_any = () if type(self).forward is Dropout.forward else (TypeError, ValueError)  # in a subclass
+            with suppress(*may_be_any):
+                self.level = _level_of(value)
         super()._set_argument(name, value)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
