@@ -249,7 +249,7 @@ class Guarded(Mapping[str, Array]):
         if not self._open:
             raise UsageError(
                 f"{self._why}: expected trainer.evaluate(); or gather the weights on all ranks, with "
-                f"mpitrain.nn.load_weights(model, dict(trainer.weights()))"
+                f"mpitrain.nn.load_weights(model, dict(trainer.weights())). They cannot be written while it trains"
             )
         return self._values[name]
 
