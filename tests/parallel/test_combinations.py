@@ -16,6 +16,7 @@ from combinations import (
 from suites import FULL
 
 from mpitrain.parallel.copies import Copies
+from mpitrain.training.trainer import write_watch
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
 pytestmark = pytest.mark.thorough
@@ -41,6 +42,11 @@ def test_copies_that_drift_are_found_and_shrunk_to_their_cause(monkeypatch):
     assert shrunk(PLAIN | cause | {"masks": True, "clip": 0.5, "batch": 7}).keys() - {"model"} == cause.keys() - {
         "model"
     }
+
+
+def test_a_write_that_is_lost_is_found(monkeypatch):
+    monkeypatch.setattr(write_watch, "adopt_values", lambda strategy: None)
+    assert fault_of(PLAIN | {"writes": True, "precision": "bf16"})
 
 
 def test_statistics_that_are_not_averaged_are_found(monkeypatch):

@@ -193,6 +193,11 @@ MODELS = {
     "terms": Kind(lambda ties: speaking(ties, Block(True), *pair(), Block(True)), "text", "tensor"),
     "fields": Kind(Stepper, "fields", "space", parts=1, local_statistics=True),
     "subclasses": Kind(subclasses, "text", "tensor sequence expert"),
+    "branches": Kind(
+        lambda ties: speaking(ties, nn.Branches(mlp=nn.Sequential(*pair()), mix=nn.Attention(WIDTH, 3, True)), *pair()),
+        "text",
+        "tensor sequence",
+    ),
     "buffers": Kind(
         lambda ties: speaking(ties, Block(False), Centre(WIDTH), *pair()),
         "text",

@@ -6,7 +6,8 @@ Each run must
     - store the model that it evaluates, with all copies of a parameter equal;
     - compute what one rank does in float64, or as many plain replicas if each has a model. Compression and asynchronous
       strategies have no such oracle, nor does a run in float16 that skips a step;
-    - end with the same bits if it is resumed on the same mesh.
+    - end with the same bits if it is resumed on the same mesh, or if a branch goes on in another folder;
+    - keep what a callback writes into its weights.
 
 A failure is shrunk to the fewest options that still fail. A new option needs a line in `OPTIONS` and in `keywords`.
 """
@@ -21,6 +22,7 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
 from itertools import combinations, product, takewhile
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -28,6 +30,8 @@ from combination_models import MODELS, TASKS, Drawn
 
 import mpitrain
 from mpitrain import UsageError, optim, parallel, virtual
+from mpitrain.callbacks import Callback
+from mpitrain.nn.container import descendants
 from mpitrain.nn.selection import frozen_parameters
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.description import rules
@@ -62,7 +66,8 @@ OPTIONS = {
     "batch": (6, 7),
     "reproducible": (False, True),
     "graphs": (False, True),
-    "resume": (None, "same mesh", "other mesh"),
+    "resume": (None, "same mesh", "other mesh", "branch"),
+    "writes": (False, True),
 }
 """The values of each option. A failure shrinks towards the first."""
 
@@ -119,6 +124,27 @@ def keywords(run):
     }
 
 
+def takes_writes(run):
+    """Return whether docs/trainer.md promises that a write into any weight of this run lasts."""
+    sharded = run["sharded"] or ("parameters" if run["shard"] > 1 else None)
+    is_whole = run["pipeline"] == run["tensor"] == run["expert"] == 1 and sharded != "parameters"
+    return is_whole and run["strategy"] != "server"
+
+
+def written_weights(model):
+    """Return the first and the last weight of a model. The option `freeze` may freeze either."""
+    weights = [(layer, name) for _, layer in descendants(model) for name in getattr(layer, "values", ())]
+    return [layer.values[name] for layer, name in (weights[0], weights[-1])]
+
+
+class Pruning(Callback):
+    """Sets every third number of two weights to zero."""
+
+    def after_step(self, run, step):
+        for weight in written_weights(run.trainer.model):
+            weight[..., ::3] = 0
+
+
 def is_allowed(run):
     """Return whether the mesh suits the model, and the run breaks no rule."""
     kind = MODELS[run["model"]]
@@ -129,6 +155,8 @@ def is_allowed(run):
     if run["sharded"] == "shared" and ranks_of(run) > 8:  # a node of the network `cluster`
         return False
     if run["algorithm"] and run["strategy"] not in STRATEGIES[:3]:  # the others have no such argument
+        return False
+    if run["writes"] and not takes_writes(run):
         return False
     try:
         given = Ingredients(example(run["model"], run["ties"]), *arguments(run), 0.1)
@@ -200,7 +228,7 @@ def has_one_model(run):
     return run["strategy"] == "sync" and not run["compress"]
 
 
-def train(run, folder, steps=STEPS):
+def train(run, folder, steps=STEPS, start=None):
     """Train up to some step. Return the summary, and the outputs for the held-out samples."""
     lr = {"sgd": 0.03, "lars": 1.0, "lbfgs": 1.0}.get(run["optimiser"], 0.003)
     steps //= 2 if run["optimiser"] == "lbfgs" else 1  # each has many passes
@@ -209,7 +237,8 @@ def train(run, folder, steps=STEPS):
     def program(world):
         model = MODELS[run["model"]].build(run["ties"])
         with mpitrain.Trainer(world, model, *arguments(run), lr=lr, steps=steps, **keywords(run)) as trainer:
-            summary = mpitrain.fit(trainer, folder, progress="none")
+            callbacks = [Pruning()] if run["writes"] else []
+            summary = mpitrain.fit(trainer, folder, callbacks=callbacks, start=start, progress="none")
             assert summary["replicas_alike"]
             for slot in () if trainer.strategy.part else trainer.layout.slots:
                 bits = trainer.strategy.masters[slot.span].tobytes()
@@ -252,17 +281,20 @@ def check(run):
 def _check(run, folder):
     kind, tolerance = MODELS[run["model"]], TOLERANCES[run["precision"]]
     if run["resume"]:
-        train(run, f"{folder}/run", STEPS // 2)
-    found = train(on_other_mesh(run) if run["resume"] == "other mesh" else run, f"{folder}/run")
+        train(run, f"{folder}/trunk" if run["resume"] == "branch" else f"{folder}/run", STEPS // 2)
+    start = next(Path(folder).glob("trunk/checkpoints/*"), None)
+    found = train(on_other_mesh(run) if run["resume"] == "other mesh" else run, f"{folder}/run", start=start)
 
     stored = mpitrain.load(f"{folder}/run", kind.build(run["ties"]))
     batch, is_half = Drawn(kind.data, run["masks"]).test_batch(slice(None)), "16" in run["precision"]
     outputs = stored.predict(batch.inputs, batch.mask)
     assert_close(outputs, found.outputs, tolerance if is_half else 1e-5, "the stored model")
+    if run["writes"] and not run["average"] and run["strategy"] != "adpsgd":  # which mixes models of other steps
+        assert not any(np.any(weight[..., ::3]) for weight in written_weights(stored)), "a write is not stored"
 
     if run["strategy"] in ("adpsgd", "server"):
         return
-    if run["resume"] == "same mesh":
+    if run["resume"] in ("same mesh", "branch"):
         np.testing.assert_array_equal(found.outputs, train(run, f"{folder}/whole").outputs, "a resume changes bits")
     if not (run["compress"] or found.skipped):  # float16 skips a step that overflows
         plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "sharded", "algorithm", "precision")}
