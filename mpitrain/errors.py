@@ -1,6 +1,8 @@
 """The errors that are no bug: what the user can mend, and a training run that went wrong by its numbers."""
 
-from typing import TYPE_CHECKING
+import errno
+import sys
+from typing import TYPE_CHECKING, Self
 
 from mpitrain.compat.names import add_old_names
 from mpitrain.escaping import visible
@@ -38,6 +40,25 @@ class UsageError(Exception):
             text = f"{text[: self.LONGEST // 2]} ... {text[-self.LONGEST // 3 :]}"
         super().__init__(text)
         self.agreed = agreed
+        self._causes = causes_of(sys.exception())
+
+    def _because(self, *causes: str) -> Self:
+        """Add some `causes_of` this error, and return it."""
+        self._causes |= set(causes)
+        return self
+
+
+def causes_of(error: BaseException | None) -> frozenset[str]:
+    """Return the names by which code tells why an error was raised, so that none reads a message.
+
+    An error of the system has the name of its number, such as "ENOSPC". A `UsageError` has the causes of the error that
+    was handled when it was made, and those of `_because`. It keeps them on its way to other ranks: see agreement.py.
+    """
+    if isinstance(error, UsageError):
+        return error._causes
+    if isinstance(error, OSError) and error.errno in errno.errorcode:
+        return frozenset([errno.errorcode[error.errno]])
+    return frozenset() if error is None else causes_of(error.__context__)
 
 
 class ScheduleError(Exception):

@@ -9,6 +9,8 @@ import pytest
 from python_steps import steps_of_python
 from simulated_job import Fault, History
 
+from mpitrain import virtual
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch import first_node
 from mpitrain.launch.events import Answered
@@ -156,6 +158,25 @@ def test_a_scale_that_cannot_be(monkeypatch, text):
         check_scale()
 
 
+def on_another_rank(fault):
+    """Return what rank 0 raises if rank 2 has met an error of the system, and has put it into words."""
+
+    def read(rank):
+        try:
+            if rank == 2:
+                raise fault
+        except OSError:
+            raise UsageError("it has failed") from None
+
+    def program(world):
+        try:
+            agreed(world, lambda: read(world.rank))
+        except UsageError as error:
+            return error
+
+    return virtual.run(program, 3).results[0]
+
+
 def raised_from(cause, link="__cause__"):
     error = KeyError("sample 7")
     setattr(error, link, cause)
@@ -171,7 +192,10 @@ def raised_from(cause, link="__cause__"):
         (OSError("500000 requested and 282608 written"), "disk"),
         (OSError(errno.EROFS, ""), ""),
         (OSError(errno.EDQUOT, ""), "disk"),
-        (UsageError(f"cannot read a: {os.strerror(errno.EIO)}; try again", agreed=True), "elsewhere"),
+        (on_another_rank(OSError(errno.EIO, "")), "elsewhere"),
+        (on_another_rank(OSError(errno.EROFS, "")), "disk"),
+        (on_another_rank(OSError(errno.EACCES, "")), ""),
+        (UsageError(f"label {os.strerror(errno.EIO)!r} is unknown: {os.strerror(errno.EIO)}", agreed=True), ""),
         (RuntimeError("cudaErrorECCUncorrectable: uncorrectable ECC error encountered"), "here"),
         (RuntimeError("CUDA_ERROR_UNKNOWN: unknown error"), "here"),
         (RuntimeError("NCCL_ERROR_REMOTE_ERROR: remote process exited or there was a network error"), "elsewhere"),

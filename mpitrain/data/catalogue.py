@@ -25,7 +25,7 @@ from mpitrain.data.samples.preprocessing import BEYOND_THE_TABLE
 from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.tasks import function_named
-from mpitrain.errors import UsageError
+from mpitrain.errors import UsageError, causes_of
 from mpitrain.escaping import one_line
 from mpitrain.files import unreadable
 
@@ -374,10 +374,10 @@ def _read_as(format: str, request: Request) -> DescribedSamples:
     request.format = FORMATS[format][1]
     try:
         samples = reader(request)
-    except UsageError as error:  # which may have come from another rank, as text
+    except UsageError as error:
         own = request.options.preprocessing
         may_grow = request.schema is None and request.rules.tokenizes_as_transformers
-        if not (may_grow and own is not None and own.vocabulary and BEYOND_THE_TABLE in str(error)):
+        if not (may_grow and own is not None and own.vocabulary and BEYOND_THE_TABLE in causes_of(error)):
             raise
         options = replace(request.options, preprocessing=replace(own, vocabulary=0))
         request.options, request.notes = options, notes

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from mpitrain.errors import UsageError
+from mpitrain.errors import UsageError, causes_of
 from mpitrain.rank_names import numbered
 from mpitrain.world import World
 
@@ -35,14 +35,25 @@ def agreed(world: World, action: Callable[[], Result]) -> Result:
     try:
         result = action()
     except UsageError as error:
-        fault = str(error)
+        fault = encode_error(error)
     faults = _texts_or_one(world, fault)
     first = next(filter(None, faults), None)
     if first is None:
         return result
     ranks = [rank for rank, text in enumerate(faults) if text == first]
     where = "" if len(ranks) == len(faults) else f" (on {numbered(ranks)} of {world.size})"
-    raise UsageError(f"{first}{where}", agreed=True)
+    raise decode_error(f"{first}{where}")
+
+
+def encode_error(error: BaseException) -> str:
+    """Return an error with its causes as a text for other ranks."""
+    return f"{','.join(sorted(causes_of(error)))}\n{error}"
+
+
+def decode_error(encoded: str) -> UsageError:
+    """Return the error that all ranks raise for a text of `encode_error`."""
+    causes, _, text = encoded.partition("\n")
+    return UsageError(text, agreed=True)._because(*filter(None, causes.split(",")))
 
 
 def texts(world: World, text: str) -> list[str]:

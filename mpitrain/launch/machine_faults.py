@@ -1,23 +1,21 @@
 """Errors that only a machine causes. Under --survive they count as a rank's death, though they come as exceptions."""
 
-import errno
-import os
 import re
 from collections.abc import Iterator
+from errno import errorcode
 
-from mpitrain.errors import UsageError
+from mpitrain.errors import UsageError, causes_of
 from mpitrain.escaping import visible
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 
-OF_THE_SYSTEM = {
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), "disk"),
-    **dict.fromkeys((errno.ESTALE, errno.EIO), "here"),
-}
-"""The causes (roll.py) by the number of an error."""
-
 FOLDER_GONE = "the folder is gone"
-"""The reason in the line of a write that has found its disk absent."""
+"""The cause, and the reason in the line, of a write that has found its disk absent."""
+
+OF_THE_SYSTEM = {"ENOSPC": "disk", "EDQUOT": "disk", "EFBIG": "disk", "ESTALE": "here", "EIO": "here"}
+"""The causes (roll.py) by the `causes_of` an error."""
+
+OF_OUR_FILES = OF_THE_SYSTEM | {"EROFS": "disk", FOLDER_GONE: "disk"}  # we have written there before
 
 OF_LIBRARIES = {
     "here": (
@@ -33,14 +31,12 @@ OF_LIBRARIES = {
 def cause_of(error: BaseException | None) -> str:
     """Return the cause (roll.py) if a machine has caused an `error`, or one that it was raised from; else ""."""
     for one in _chain(error):
-        if isinstance(one, OSError) and one.errno in OF_THE_SYSTEM:
-            return OF_THE_SYSTEM[one.errno]
+        if isinstance(one, OSError) and (cause := OF_THE_SYSTEM.get(errorcode.get(one.errno or 0, ""))):
+            return cause
         if isinstance(one, OSError) and re.search(r"\d+ requested and \d+ written", str(one)):  # by NumPy
             return "disk"
-        if isinstance(one, UsageError):  # of another rank's error, only the line is left
-            reasons = {os.strerror(number): cause for number, cause in OF_THE_SYSTEM.items()}
-            reasons |= dict.fromkeys((FOLDER_GONE, os.strerror(errno.EROFS)), "disk")  # we have written there before
-            for cause in (cause for reason, cause in reasons.items() if re.search(rf"[:(\]] ?{reason}", str(one))):
+        if isinstance(one, UsageError):
+            for cause in (cause for name, cause in OF_OUR_FILES.items() if name in causes_of(one)):
                 return "elsewhere" if one.agreed and cause == "here" else cause
         elif isinstance(one, RuntimeError) or type(one).__name__.startswith("NVML"):
             for cause in (cause for cause, pattern in OF_LIBRARIES.items() if re.search(pattern, str(one))):

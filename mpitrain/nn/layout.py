@@ -37,6 +37,10 @@ ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
 
 
+class WrongShape(UsageError):
+    """The error that given weights lack a parameter of the model, or have it in another shape."""
+
+
 class Slot(NamedTuple):
     """The place of one parameter in the flat vectors of a `Layout`.
 
@@ -257,9 +261,9 @@ class Layout:
                 raise UsageError(f"{where}: found {name}, expected only parameters of this model; {remedy}")
         for name, shape in shapes.items():
             if name in missing:
-                raise UsageError(f"{where}: found none for {name}, expected shape {shape}: all weights of this model")
+                raise WrongShape(f"{where}: found none for {name}, expected shape {shape}: all weights of this model")
             if (found := tuple(arrays[name].shape)) != shape:
-                raise UsageError(
+                raise WrongShape(
                     f"{where}: found {found} for {name}, expected shape {shape}: the weights of this model, in our "
                     f"own layout, where a Linear has (inputs, outputs) (`mpitrain checkpoint export --layout mpitrain`)"
                 )

@@ -20,7 +20,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
-from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, spread
+from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
 from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands
 from mpitrain.data.samples.report import Keys
@@ -292,9 +292,8 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
 def _statistics(request: Request, rows: Rows) -> Statistics:
     try:
         return Statistics.of(rows)
-    except UsageError as error:
-        named = str(error).startswith(str(request.path))  # by the reader of the rows
-        raise error if named else UsageError(f"{request.path}: {error}") from None
+    except Infinite as error:  # the reader of the rows names the file in its own errors
+        raise UsageError(f"{request.path}: {error}") from None
 
 
 def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:

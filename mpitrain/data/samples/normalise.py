@@ -37,6 +37,10 @@ SHORT_ROW = 64
 """Channels, below which a row is too short for NumPy's loops."""
 
 
+class Infinite(UsageError):
+    """The error that `Statistics.of` has met infinite numbers. Its text does not say in which file."""
+
+
 class Statistics(NamedTuple):
     """Mean and deviation of each channel, float64 (channels,); the deviation of a constant counts as 1."""
 
@@ -201,7 +205,7 @@ def _of_numbers(rows: Rows) -> Statistics:
     for part in parts_of(rows):
         values = part.astype(np.float64)
         if np.isinf(values).any():
-            raise UsageError("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")
+            raise Infinite("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")
         there = ~np.isnan(values)
         more = there.sum(axis=0)
         own_mean = np.where(there, values, 0).sum(axis=0) / np.maximum(more, 1)

@@ -35,7 +35,7 @@ LARGEST_SIDE = 1 << 13  # pixels
 LONGEST_TEXT = 512  # tokens of a whole text, if the model does not say
 PROCESSOR, WHOLE_PROCESSOR = "preprocessor_config.json", "processor_config.json"
 BEYOND_THE_TABLE = "the rows of the model's table"
-"""How an error says that a token has no row."""
+"""The cause of the error that a token has no row, and the words for it."""
 
 BLANK, UNKNOWN, SPACE = "<pad>", "<unk>", "|"
 """Our names of three letters of a model that transcribes, whatever its own files call them."""

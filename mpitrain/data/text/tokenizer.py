@@ -212,7 +212,7 @@ class ModelTokenizer(Tokenizer):
             raise UsageError(
                 f"{self.where}: token {most:,} ({self.decode([most])!r}), expected ids below {self.vocabulary:,}, "
                 f"{BEYOND_THE_TABLE}; {remedy}"
-            )
+            )._because(BEYOND_THE_TABLE)
 
 
 def definition_of(name: str) -> str:

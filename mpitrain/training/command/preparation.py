@@ -16,7 +16,7 @@ import numpy as np
 from mpitrain.data.catalogue import explained
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples
-from mpitrain.engines.agreement import agreed, gathered_values, text_of
+from mpitrain.engines.agreement import agreed, decode_error, encode_error, gathered_values, text_of
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.training.bar import Bar
@@ -89,8 +89,8 @@ class Ranks(Team):
             bar.close()
         share.last = min([share.last, *share.faults])
         if share.last < len(tasks):
-            owner = share.last % self.size
-            raise UsageError(text_of(self.world, str(share.faults.get(share.last, "")), owner), agreed=True)
+            fault = encode_error(share.faults[share.last]) if share.last in share.faults else ""
+            raise decode_error(text_of(self.world, fault, share.last % self.size))
         own = [result for _, result in sorted(share.results.items())]
         every = gathered_values(self.world, own) if len(tasks) > 1 else [own] * (self.world.rank == 0)
         results = [every[place % self.size][place // self.size] for place in range(len(tasks))] if every else []

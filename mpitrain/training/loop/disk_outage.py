@@ -3,11 +3,12 @@
 import math
 
 from mpitrain.engines.agreement import first_rank
-from mpitrain.errors import UsageError
+from mpitrain.errors import UsageError, causes_of
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import cause_of, report_machine_fault
 from mpitrain.launch.times import TIMES, pause_for_disk
 from mpitrain.log import logger
+from mpitrain.training.store.damage import FILE_SYSTEM
 from mpitrain.training.store.run_folder import RunFolder, try_disk
 from mpitrain.world import World
 
@@ -33,7 +34,7 @@ class DiskOutage:
     def note_failure(self, error: UsageError) -> None:
         """Take note of a save that has failed. Raise its `error` unless the run is to go on. Collective."""
         world, fault = self._world, str(error).partition(";")[0]
-        if not fault.startswith(("cannot write", "cannot read")):
+        if FILE_SYSTEM not in causes_of(error):
             raise error
         if self.error is not None and cause_of(error) == "elsewhere":
             self._look_for_broken_hosts(error)

@@ -18,6 +18,9 @@ REMEDIES = {
     errno.EPERM: "check the permissions",
 }
 
+FILE_SYSTEM = "the file system"
+"""The cause of an error in which the system has refused to read or write a file of a run. A later try may succeed."""
+
 
 class Damaged(UsageError):
     """A file of a run is missing, or not as it was written. Only this error lets a run pass over a checkpoint."""
@@ -33,7 +36,8 @@ def reading(path: Path) -> Iterator[None]:
     except (OSError, MemoryError) as error:
         fault = error if isinstance(error, OSError) else OSError(errno.ENOMEM, "Cannot allocate memory")
         remedy = REMEDIES.get(fault.errno or 0, "check the file system")
-        raise Unreadable(f"cannot read {path}: {fault.strerror or fault}; {remedy}, then try again") from None
+        text = f"cannot read {path}: {fault.strerror or fault}; {remedy}, then try again"
+        raise Unreadable(text)._because(FILE_SYSTEM) from None
 
 
 @contextmanager

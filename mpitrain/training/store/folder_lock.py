@@ -25,7 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import FOLDER_GONE
-from mpitrain.training.store.damage import MISSING, REMEDIES
+from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES
 
 LOCK, JOB_LOCK = ".lock", ".lock-job"
 
@@ -103,7 +103,7 @@ class FolderLock:
             remedy = f"{REMEDIES.get(error.errno or 0, 'check the file system')}, then try again"
             if error.errno in (errno.ELOOP, errno.EACCES, errno.EPERM, errno.EROFS, errno.EISDIR):
                 remedy = "expected a run's folder of your own"
-            raise UsageError(f"cannot write {folder / LOCK}: {reason}; {remedy}") from None
+            raise UsageError(f"cannot write {folder / LOCK}: {reason}; {remedy}")._because(FILE_SYSTEM) from None
         tell_of_folder("opened", folder)
 
     def _lock(self, held: ExitStack) -> None:
@@ -172,7 +172,8 @@ def check_attempt() -> None:
             if attempt is not None and _attempt_in(path) != attempt.number:
                 with suppress(*MISSING):  # the disk may have come back just now
                     _end_if(os.path.samestat(path.parent.stat(), folder) and _attempt_in(path) != attempt.number)
-                raise UsageError(f"cannot write {path.parent}: {FOLDER_GONE}; check the file system")
+                text = f"cannot write {path.parent}: {FOLDER_GONE}; check the file system"
+                raise UsageError(text)._because(FILE_SYSTEM, FOLDER_GONE)
 
 
 def _words_in(path: Path) -> list[str]:

@@ -53,7 +53,7 @@ from mpitrain.models.published.files import (
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.backlog import LARGEST, Backlog
-from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
+from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import JOB_LOCK, LOCK, FolderLock, check_attempt, is_restarting, unwatch_lock
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
@@ -316,7 +316,8 @@ class RunFolder:
                 for name in line.keys() - {*TEXTS, "step", "epoch"}:
                     self._scalars.add_scalar(f"{line['kind']}/{name}", float(line[name]), line["step"])
         except OSError as error:
-            raise UsageError(f"cannot write {self.metrics}: {error.strerror}; free some space, then --resume") from None
+            text = f"cannot write {self.metrics}: {error.strerror}; free some space, then --resume"
+            raise UsageError(text)._because(FILE_SYSTEM) from None
 
     def write_or_keep(self, path: Path, content: Iterable[bytes | memoryview]) -> None:
         """Write a file of this folder as `write_whole` does. If that fails, a `backlog` keeps a small one."""
@@ -481,7 +482,7 @@ def write_whole(path: Path, content: Iterable[bytes | memoryview]) -> None:
 
 def cannot_write(path: Path, error: OSError) -> UsageError:
     remedy = REMEDIES[errno.EMFILE] if error.errno == errno.EMFILE else "free some space, or use another --run-dir"
-    return UsageError(f"cannot write {path}: {error.strerror or error}; {remedy}")
+    return UsageError(f"cannot write {path}: {error.strerror or error}; {remedy}")._because(FILE_SYSTEM)
 
 
 def try_disk(folder: Path) -> None:

@@ -22,7 +22,7 @@ from mpitrain.models.published.source import Published
 from mpitrain.models.published.vocabulary import GrownTable
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import Layout, take_shapes
+from mpitrain.nn.layout import Layout, WrongShape, take_shapes
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.old_adapters import with_own_adapters
 from mpitrain.nn.old_padding import UNKNOWN_RULE, implied_marks, marks_of, take_marks, with_marks
@@ -179,9 +179,7 @@ def _own_start(model: Layer, initial: Initial, reinitialise: str | Sequence[str]
     kept = replace(kept, buffers=tuple(buffer for buffer in layout.buffers if buffer.name not in drawn))
     try:
         kept.check(start.weights, where)
-    except UsageError as error:
-        if "expected shape" not in str(error):
-            raise
+    except WrongShape as error:
         raise UsageError(f"{error}; to draw a layer anew, such as a head, name it in reinitialise") from None
     return start
 

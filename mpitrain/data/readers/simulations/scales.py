@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.forecast import Forecast
-from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, parts_of
+from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, parts_of
 from mpitrain.data.samples.protocols import Picked, Rows, Stacked
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order
@@ -32,8 +32,8 @@ def scales_of(request: Request, what: Any, arrays: Mapping[str, Rows]) -> dict[s
     def measure(name: str) -> list[tuple[float, float]]:
         try:
             mean, deviation = Statistics.of(arrays[name])
-        except UsageError as error:
-            raise UsageError(f"{request.path}: {name}: {error}" if "infinite" in str(error) else str(error)) from None
+        except Infinite as error:
+            raise UsageError(f"{request.path}: {name}: {error}") from None
         return list(zip(mean.tolist(), deviation.tolist(), strict=True))
 
     found = request.prepared(what, lambda draft: draft.team.map("measuring the variables", measure, list(arrays)))
