@@ -31,8 +31,13 @@ ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM")
 CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")
 SCOPES |= dict.fromkeys(ATTRIBUTES, "expression")
 
-FATES: dict[str, Fate] = {"POP_TOP": "dropped", "RAISE_VARARGS": "dropped", "BEFORE_WITH": "dropped"}
-FATES |= dict.fromkeys(("RETURN_VALUE", "YIELD_VALUE", "LIST_APPEND", "UNPACK_SEQUENCE", "GET_ITER"), "result")
+FATES: dict[str, Fate] = {
+    "POP_TOP": "dropped",
+    "RAISE_VARARGS": "dropped",
+    "BEFORE_WITH": "dropped",
+    "UNPACK_SEQUENCE": "unknown",
+}
+FATES |= dict.fromkeys(("RETURN_VALUE", "YIELD_VALUE", "LIST_APPEND", "GET_ITER"), "result")
 FATES |= dict.fromkeys(("STORE_FAST", "STORE_DEREF"), "stored")
 FATES |= dict.fromkeys(("STORE_ATTR", "STORE_GLOBAL", "STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR"), "written")
 
@@ -95,6 +100,8 @@ def _steps(code: CodeType) -> list[_Step]:
             name = "BINARY_SUBSCR" if (name, one.argrepr) == ("BINARY_OP", "[]") else name
             effect = dis.stack_effect(one.opcode, one.arg, jump=False)
             effect = {"PRECALL": 0, "CALL": -1 - (one.arg or 0)}.get(name, effect)  # as from Python 3.12 on
+            if name == "LOAD_SPECIAL" and steps[-1].name == "COPY":  # as Python 3.14 begins a `with`
+                steps[-1] = steps[-1]._replace(name="BEFORE_WITH")
             steps.append(_Step(name, one.arg, value, one.offset, line, effect))
     return steps
 
@@ -161,11 +168,14 @@ def _names_in(code: CodeType, _: int) -> tuple[Name, ...]:
     steps, names, at = _steps(code), [], 0
     places = {step.offset: place for place, step in reversed([*enumerate(steps)])}
     callees: dict[int, tuple[Any, ...]] = {}  # by the place of the call
+    heads: dict[int, Name] = {}  # the first name of each statement whose result is dropped, by its end
     while at < len(steps):
         first, at = steps[at], at + 1
+        if first.name == "MATCH_CLASS":  # whose keywords are attributes
+            names += [Name("expression", (key,), first.line) for key in steps[at - 2].value]
         if first.name not in SCOPES:
             continue
-        parts = [first.value]
+        parts, begun = [first.value], at - 1
         while at + 1 < len(steps):
             step, following = steps[at : at + 2]
             if step.name in ATTRIBUTES and step.name != "LOAD_SUPER_ATTR":
@@ -176,22 +186,44 @@ def _names_in(code: CodeType, _: int) -> tuple[Name, ...]:
             else:
                 break
             at += 1
+        if names and _is_attribute_by_name(names[-1], steps, begun, at):
+            parts.append(steps[at].value)
+            names.pop()
         if parts[-1] == "get" and steps[at].name in CONSTANTS and isinstance(steps[at].value, str | int):
             parts.append(Key(steps[at].value))
-        name, taker = _with_fate(Name(SCOPES[first.name], tuple(parts), first.line), steps, places, at)
+        name, taker, end = _with_fate(Name(SCOPES[first.name], tuple(parts), first.line), steps, places, at)
         if steps[taker].name in ("CALL", "CALL_KW", "CALL_FUNCTION_EX"):
             if taker in callees:
                 name = name._replace(callee=callees[taker])
             else:
                 name, callees[taker] = name._replace(arguments=steps[taker].number or 0), name.parts
+        if name.fate == "dropped" and (head := heads.setdefault(end, name)) is not name:
+            if head.parts[-1] == "add_loss":
+                name = name._replace(fate="result")
+            elif head.scope == "local" and head.parts[1:] in (("append",), ("extend",)):
+                name = name._replace(fate="stored", variable=head.parts[0], is_item=False)
         names.append(name)
     return tuple(names)
 
 
-def _with_fate(name: Name, steps: list[_Step], places: dict[int, int], at: int) -> tuple[Name, int]:
+def _is_attribute_by_name(before: Name, steps: list[_Step], begun: int, at: int) -> bool:
+    """Return whether the name from the step `begun` up to `at` is the `x` in `getattr(x, "constant")` or `hasattr`."""
+    if before.parts not in (("getattr",), ("hasattr",)) or steps[begun - 1].value != before.parts[0]:
+        return False
+    if steps[at].name not in CONSTANTS or not isinstance(steps[at].value, str):
+        return False
+    height = 0  # above the constant, until the call takes it
+    for step in steps[at + 1 :]:
+        height += step.effect
+        if "JUMP" in step.name or height < 0 or (height == 0 and step.effect < 0):
+            return step.name == "CALL" and height == -3
+    return False
+
+
+def _with_fate(name: Name, steps: list[_Step], places: dict[int, int], at: int) -> tuple[Name, int, int]:
     """Follow the value on top of the stack from the step `at` to the end of its statement.
 
-    Return the name with what has become of it, and the place of the first step that has taken it.
+    Return the name with what has become of it, the place of the first step that has taken it, and that of the end.
     """
     height, taker, has_out = 1, 0, False  # the height counts from the value, or from what was made of it
     while at < len(steps) and "BACKWARD" not in (step := steps[at]).name:
@@ -205,7 +237,7 @@ def _with_fate(name: Name, steps: list[_Step], places: dict[int, int], at: int) 
         fate: Fate | None = "tested" if "JUMP" in step.name else FATES.get(step.name)
         if fate is not None and height <= max(0, step.effect + 1):
             variable = step.value if fate == "stored" else ""
-            return name._replace(fate=fate, variable=variable, is_alias=bool(variable) and not taker), taker or at
+            return name._replace(fate=fate, variable=variable, is_alias=bool(variable) and not taker), taker or at, at
         if fate is None and height <= 1 and step.effect < 0:
             is_item = step.name in ("BINARY_SUBSCR", "BINARY_SLICE") and (name.is_item or not taker)
             height, taker = 1, taker or at
@@ -214,4 +246,4 @@ def _with_fate(name: Name, steps: list[_Step], places: dict[int, int], at: int) 
             break
         has_out &= not step.name.startswith("CALL")
         at += 1
-    return name, taker
+    return name, taker, at

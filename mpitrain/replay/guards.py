@@ -12,6 +12,7 @@ import inspect
 import operator
 import pickle
 import random
+import weakref
 import zlib
 from argparse import Namespace
 from collections import deque
@@ -19,6 +20,7 @@ from collections.abc import Iterable
 from enum import Enum
 from functools import partial
 from itertools import compress, count
+from mmap import mmap
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -26,7 +28,7 @@ import numpy as np
 
 from mpitrain.bytecode import Key, all_names_in, assigned_by, function_of
 from mpitrain.nn.captured import is_transparent
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.notes import is_built_in
 from mpitrain.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.replay.lines import GENERATORS, PROGRESS, WEIGHTS, Reader, Uses, attribute_reader, read_or_ellipsis
@@ -44,7 +46,7 @@ PASSES = ("forward", "backward", "prepare_backward", "backward_input", "backward
 BY_NAME = (getattr, hasattr, vars, operator.attrgetter, inspect.getattr_static)
 """How Python reads an attribute whose name is a value. `__dict__` is one more way."""
 
-OF_ANY_VARIABLE = ("eval", "exec", "globals", "locals", "__import__")
+OF_ANY_VARIABLE = ("eval", "exec", "globals", "locals", "__import__", "import_module")
 """Python's functions that may read what no line names."""
 
 CONTAINERS = (list, tuple, dict, deque)
@@ -184,10 +186,12 @@ class Used(Settings):
         while known < (known := len(self._lasting) + len(self._loose) + len(self._links)):
             waiting = {key: use for key, use in waiting.items() if not self._follow_use(use, key[1])}
             for name, thing in list(self._with_lines.values()):
-                own = getattr(thing, "__dict__", {}).keys() | getattr(thing, "__slots__", ())
+                own = getattr(thing, "__dict__", {}).keys() | getattr(type(thing), "__slots__", ())
                 for key in sorted(own if None in self._loose else self._loose):
                     if inspect.getattr_static(thing, key, ...) is not ... and not _is_internal(thing, key):
                         self._follow(name, thing, (key,))
+                        for kind in [one for one in type(thing).__mro__ if key in vars(one)][1:]:  # for `super()`
+                            self._follow(kind.__name__, kind, (key,))
 
         for key in waiting:  # their values were of the pass, so only their names need to stay
             uses[key[0], id(None)] = uses.pop(key)
@@ -198,16 +202,20 @@ class Used(Settings):
         first, rest = name.parts[0], name.parts[1:]
         if name.scope == "global":
             thing = self._link(first, home, partial(home.get, first, ...))
-            if thing is ... and first in OF_ANY_VARIABLE:
-                self.opaque = self.opaque or f"{first}()"
-            self._follow(first, vars(builtins).get(first) if thing is ... else thing, rest)
+            if name.parts[-1] in OF_ANY_VARIABLE and (thing is ... or owner_of(thing) is Owner.PYTHON):
+                self.opaque = self.opaque or f"{name.parts[-1]}()"
+            if thing is ...:
+                thing = self._link(first, builtins, partial(vars(builtins).get, first))
+            self._follow(first, thing, rest, bool(name.callee))
         elif home is not None:
-            self._follow(first, home, rest)
+            self._follow(first, home, rest, bool(name.callee))
         elif name.scope == "import":
             self.opaque = self.opaque or f"the import of {first or 'a module'} within a function"
         elif name.scope == "local" and key in self._lasting:
+            if not rest and "format" in name.callee:  # which reads the attributes that a text names
+                self._loose.add(None)
             if rest or not isinstance(self._lasting[key][1], Layer):
-                self._follow(*self._lasting[key], rest)
+                self._follow(*self._lasting[key], rest, bool(name.callee))
         else:
             self._loose.update(
                 None if part == "__dict__" else part
@@ -226,8 +234,11 @@ class Used(Settings):
         self._lasting.setdefault(id(thing), (name, thing))
         return thing
 
-    def _follow(self, name: str, thing: Any, parts: tuple[Any, ...]) -> None:
-        """Watch the links from a `thing` along the `parts` of a name, and take what they end with."""
+    def _follow(self, name: str, thing: Any, parts: tuple[Any, ...], is_argument: bool = False) -> None:
+        """Watch the links from a `thing` along the `parts` of a name, and take what they end with.
+
+        If that `is_argument` of a call, all of it may be read, also if it has lines of its own.
+        """
         for at, part in enumerate(parts):
             if type(thing) is dict and part == "get" and parts[at + 1 :]:
                 continue
@@ -250,7 +261,12 @@ class Used(Settings):
             is_code = not is_own and (callable(found) or hasattr(type(found), "__get__"))
             if is_ours(type(thing)) and not isinstance(thing, Layer) and isinstance(found, property):
                 self.opaque = self.opaque or f"{name}.{part}"
+            if found is ... and self._is_programs(thing) and not hasattr(type(thing), "__getattr__"):
+                self._link(f"{name}.{part}", thing, read)
+                return
             if found is ... or (is_code and not self._is_programs(function_of(found))):
+                if found is not ... and isinstance(thing, Layer):  # such as a `partialmethod`, with its arguments
+                    self._take(f"{name}.{part}", found)
                 break  # code without lines of ours may read all of the object
             if not isinstance(thing, ModuleType):
                 self._keep_lines_of(name, thing)
@@ -260,6 +276,9 @@ class Used(Settings):
             at = len(parts)
         self._loose.update(None if part == "__dict__" else part for part in parts[at:] if isinstance(part, str))
         self._take(name, thing)
+        if is_argument and id(thing) in self._with_lines and not isinstance(thing, Layer | type):
+            for label, read in _attributes(name, thing):
+                self._take(label, self._link(label, thing, read))
 
     def _keep_lines_of(self, name: str, thing: Any) -> None:
         """Watch of an object what the lines of its methods name, and the variables of the functions around these."""
@@ -270,7 +289,9 @@ class Used(Settings):
             self._with_lines[id(thing)] = name, thing
             for kind in filter(self._is_programs, (thing if isinstance(thing, type) else type(thing)).__mro__):
                 for key, value in vars(kind).items():
-                    if isinstance(function := function_of(value), FunctionType) and key != "__init__":
+                    is_used = key != "__init__" or isinstance(thing, type)
+                    if isinstance(function := function_of(value), FunctionType) and is_used:
+                        self._link(f"{kind.__name__}.{key}", kind, partial(vars(kind).get, key))
                         self._take(f"{kind.__name__}.{key}", function)
 
     def _take(self, name: str, thing: Any, depth: int = DEPTH_OF_USES) -> None:
@@ -294,33 +315,46 @@ class Used(Settings):
             self.reached[id(thing.base)] = thing.base
             if thing.nbytes <= SMALL_BYTES:
                 self._watch(name, thing.tobytes)
-            elif thing.flags.writeable or (isinstance(thing.base, np.ndarray) and thing.base.flags.writeable):
+            elif not _is_constant(thing):
                 self._watch(name, lambda: zlib.crc32(thing.tobytes("A")))
             arrays = [key for key, one in getattr(thing, "__dict__", {}).items() if isinstance(one, np.ndarray)]
             return None if thing.dtype.hasobject else [(name, partial(getattr, thing, key)) for key in arrays]
-        if isinstance(thing, set):
+        if isinstance(thing, set | frozenset):
             self._watch(name, partial(operator.eq, thing, set(thing)))
-            return ()
+            return _items(name, tuple(thing))
         if isinstance(thing, CONTAINERS):
             self._watch(name, thing.__len__)
-            return [*_items(name, thing), *_attributes(name, thing)]
+            keys = tuple(thing) if isinstance(thing, dict) else ()
+            if keys:
+                self._watch(name, lambda: tuple(thing) == keys)  # in this order
+            objects = tuple(key for key in keys if not is_plain(key))
+            return [*_items(name, thing), *_items(f"the keys of {name}", objects), *_attributes(name, thing)]
         if isinstance(thing, partial):
             return [(f"{name}.{key}", partial(getattr, thing, key)) for key in ("func", "args", "keywords")]
         if isinstance(thing, FunctionType):
             return self._around(name, thing)
+        if (function := function_of(thing)) is not thing:  # a property, or a method of a class
+            return [(name, lambda: function)]
         if isinstance(thing, MethodType) and self._is_programs(thing.__func__):
             self._keep_lines_of(name, thing.__self__)
             return [(name, partial(getattr, thing, "__func__"))]
-        if isinstance(thing, Layer) or (self._is_programs(thing) and self._is_programs(_called_by(thing))):
+        bases = [kind for kind in type(thing).__mro__[1:-1] if not self._is_programs(kind)]
+        if self._is_programs(type(thing)) and any(map(_has_own_memory, bases)) and not isinstance(thing, type):
+            return _attributes(name, thing) if _is_value(thing) else None
+        if isinstance(thing, Layer) or (self._is_programs(_called_by(thing)) and not any(map(_has_state, bases))):
             self._keep_lines_of(name, thing)
             return ()
         if self._is_programs(thing) or (isinstance(thing, ModuleType) and owner_of(thing) is Owner.USER):
             self._keep_lines_of(name, thing)
             kinds = [] if isinstance(thing, ModuleType) else filter(self._is_programs, type(thing).__mro__)
             return [*_attributes(name, thing), *(one for kind in kinds for one in _attributes(kind.__name__, kind))]
-        if callable(thing) and hasattr(thing, "__name__"):  # a function of a library, or a method
-            owner = getattr(thing, "__self__", None)
+        if callable(thing) and hasattr(thing, "__name__"):  # a function or a class of a library, or a method
+            if self._is_programs(getattr(thing, "__wrapped__", None)):  # as by a cache, which keeps its results
+                return None
+            owner = None if isinstance(thing, type) else getattr(thing, "__self__", None)
             return [] if owner is None else [(name, partial(getattr, thing, "__self__"))]
+        if any(thing is one for one in vars(np).values()):  # as `s_`
+            return ()
         if is_ours(type(thing)):
             return [(f"{name}.{key}", attribute_reader(thing, key)) for key in PROGRESS]
         return () if isinstance(thing, ModuleType | slice) or _is_value(thing) else None
@@ -337,6 +371,11 @@ class Used(Settings):
             defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
             self._lasting |= {id(one): (f"a default of {name}", one) for one in defaults}
             self._watch(f"the defaults of {name}", partial(getattr, function, "__defaults__"))
+            self._watch(name, partial(getattr, function, "__code__"))
+            for label, read in _items(f"the defaults of {name}", function.__kwdefaults__ or {}):
+                self._watch(label, read)
+        if self._is_programs(vars(function).get("__wrapped__")):
+            found.append((name, partial(vars(function).get, "__wrapped__")))
         return found
 
 
@@ -372,14 +411,34 @@ def _called_by(thing: Any) -> Any:
 
 def _is_internal(thing: Any, key: str) -> bool:
     """Return whether an attribute is Python's, or one that mpitrain keeps in a layer."""
-    return key.startswith("__") or (isinstance(thing, Layer) and key.startswith((*BOUND, "_Module__", "_conditions")))
+    return key.startswith("__") or (
+        isinstance(thing, Layer) and (key in BOUND or key.startswith(("_Module__", "_conditions")))
+    )
+
+
+def _has_own_memory(kind: type) -> bool:
+    """Return whether the objects of a compiled class have state that is no attribute."""
+    return inspect.isbuiltin(vars(kind).get("__new__")) and kind is not SimpleNamespace
+
+
+def _has_state(kind: type) -> bool:
+    return "__init__" in vars(kind)
+
+
+def _is_constant(memory: Any) -> bool:
+    """Return whether neither an array nor whatever owns its memory can be written."""
+    if isinstance(memory, np.ndarray):
+        return not memory.flags.writeable and _is_constant(memory.base)
+    return memory is None or isinstance(memory, bytes | mmap)
 
 
 def _is_value(thing: Any) -> bool:
     """Return whether a thing cannot change. By Python's rules that holds if it is hashed and compared by its value."""
     kind: Any = type(thing)
-    if thing is None or thing is ... or isinstance(thing, Enum):
+    if thing is None or thing is ... or isinstance(thing, Enum) or kind is object:
         return True
+    if isinstance(thing, weakref.ref):  # which is compared as its object is
+        return False
     try:
         hash(thing)
     except (TypeError, ValueError):

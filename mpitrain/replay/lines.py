@@ -6,7 +6,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import date, datetime
 from functools import partial
@@ -39,7 +39,7 @@ Reader = Callable[[], Any]
 
 
 class Use(NamedTuple):
-    """A `name` on a line that has run. It begins in the `home`: its globals, or the module that a variable holds."""
+    """A `name` on a line that has run. It begins in the `home`: its globals, or a variable's module or class."""
 
     name: Name
     home: Any = None
@@ -89,7 +89,7 @@ def _look_at(frame: FrameType, name: Name, uses: Uses, is_world: Callable[[Any],
         found = (home := frame.f_globals).get(first)
     elif name.scope == "local":
         found = frame.f_locals.get(first)
-        home = found if isinstance(found, ModuleType) else None
+        home = found if isinstance(found, ModuleType | type) else None
     else:
         found = home = sys.modules.get(first) if name.scope == "import" else None
     if CAPTURE.get() is not None:
@@ -130,8 +130,18 @@ def attribute_reader(owner: Any, name: str) -> Reader:
     is_ours = isinstance(declared, property) and name in PROGRESS and is_built_in(owner)
     if is_ours or inspect.ismemberdescriptor(declared):
         return partial(getattr, owner, name)
-    own = getattr(owner, "__dict__", {})
-    return partial(own.get, name, inspect.getattr_static(owner, name, ...))
+    if name in (own := getattr(owner, "__dict__", {})):
+        return partial(own.get, name, ...)
+    kinds = (*(owner.__mro__ if isinstance(owner, type) else ()), *type(owner).__mro__)
+    return partial(_first_with, name, (own, *map(vars, kinds)))
+
+
+def _first_with(name: str, namespaces: tuple[Mapping[str, Any], ...]) -> Any:
+    """Return the value of a name in the first of these namespaces that has it; `...` if none has."""
+    for namespace in namespaces:
+        if name in namespace:
+            return namespace[name]
+    return ...
 
 
 def _draws(thing: Any) -> bool:

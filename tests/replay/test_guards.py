@@ -91,8 +91,45 @@ SEEN = {
         "f()",
         DOUBLE,
     ),
+    "a class through its object": ("class H: b = 1\nheld = H()", "self.held.b", "H.b = 2"),
+    "a class method": ("class H:\n    b = 1\n    f = classmethod(lambda cls: cls.b)", "H.f()", "H.b = 2"),
+    "a base class": (
+        "class B: b = 1\nclass H(B):\n    b = 3\n    def f(self): return super().b\nheld = H()",
+        "self.held.f()",
+        "B.b = 2",
+    ),
+    "a set": ("c = Plain(b=1); held = {c}", "sum(one.b for one in self.held)", "c.b = 2"),
+    "a key": ("c = Plain(b=1); held = {c: 1}", "sum(one.b for one in self.held)", "c.b = 2"),
+    "a patched method": ("class H:\n    __call__ = lambda _: 1\nheld = H()", "self.held()", "H.__call__ = lambda _: 2"),
+    "reloaded code": ("f, g = lambda: 1, lambda: 2", "f()", "f.__code__ = g.__code__"),
+    "a keyword's default": ("def f(*, b=1): return b", "f()", "f.__kwdefaults__['b'] = 2"),
+    "a constructor's default": ("class H:\n    def __init__(self, w=table): self.w = w", "H().w[:4]", DOUBLE),
+    "a library's decorator": ("@functools.singledispatch\ndef f(_, w=table): return w[:4]", "f(1)", DOUBLE),
+    "a callable that a library reads": (
+        "@dataclasses.dataclass\nclass H:\n    b: int = 1\n    __call__ = lambda _: 1\nheld = H()",
+        "dataclasses.astuple(self.held)[0]",
+        "held.b = 2",
+    ),
+    "a callable with a library's state": (
+        "class H(collections.UserDict):\n    __call__ = lambda self: self['b']\nheld = H(b=1)",
+        "self.held()",
+        "held['b'] = 2",
+    ),
+    "a pattern": ("held = table\ndef f(m):\n    match m:\n        case Net(held=w): return w[:4]", "f(self)", DOUBLE),
+    "a format": ("held = Plain(b=1)", "float('{0.held.b}'.format(self))", "held.b = 2"),
+    "a buffer that is read-only": ("held = np.frombuffer(table.data.toreadonly(), 'f')", "self.held[:4]", DOUBLE),
 }
 OPAQUE = {
+    "f of type _lru_cache_wrapper": ("f = functools.cache(lambda: Plain(b=1))", "f().b", "f().b = 2"),
+    "Net.f of type partialmethod": (
+        "class Net(nn.Module):\n    f = functools.partialmethod(lambda _, w: w[:4], table)\n"
+        "nn = Plain(**vars(nn) | {'Module': Net})",
+        "self.f()",
+        DOUBLE,
+    ),
+    "h of type H": ("class H(array.array): pass\nh = H('f', [1])", "h[0]", "h[0] = 2"),
+    "r of type ReferenceType": ("c = Plain(b=1); r = weakref.ref(c)", "r().b", "c.b = 2"),
+    "import_module()": ("import importlib; beta = 1", "importlib.import_module('program').beta", "beta = 2"),
     "config of type ConfigParser": (
         "config = configparser.ConfigParser(); config['m'] = {'b': '1'}",
         "config.getfloat('m', 'b')",
@@ -109,6 +146,18 @@ OPAQUE = {
     "globals()": ("beta = 1", "globals()['beta']", "beta = 2"),
 }
 HARMLESS = {
+    "a growing list beside getattr": ("held = Plain()", "getattr(self.held, 'b', 1)", "model.losses.append(1.0)"),
+    "a named tuple that is built": ("T = collections.namedtuple('T', 'b')", "T(1).b", "pass"),
+    "a configuration with __getattr__": (
+        "class H(Plain):\n    def __getattr__(self, key): return self.given[key]\nheld = H(given={'b': 1})",
+        "self.held.b",
+        "pass",
+    ),
+    "super": (
+        "class B:\n    def f(self): return 1\nclass H(B):\n    def f(self): return super().f()\nheld = H()",
+        "self.held.f()",
+        "pass",
+    ),
     "a growing list": ("", "1", "model.losses.append(1.0)"),
     "a growing list beside what is used": ("held = Plain(b=1, seen=[])", "self.held.b", "held.seen.append(1)"),
     "a logger beside what is used": ("held = {'b': 1, 'log': logging.getLogger()}", "self.held['b']", "pass"),
