@@ -47,18 +47,18 @@ class CheckedAttributes:
 
     def _set_argument(self, name: str, value: Any) -> None:
         """Set an argument, and all that follows from it."""
-        object.__setattr__(self, name, value)
+        super().__setattr__(name, value)
 
     if not TYPE_CHECKING:  # mypy would allow any attribute
 
         def __setattr__(self, name: str, value: Any) -> None:
             if not self._takes_argument(name):
-                return object.__setattr__(self, name, value)
+                return super().__setattr__(name, value)
             caller, level = sys._getframe(1), 2
             while caller.f_code.co_name == "__setattr__" and caller.f_back is not None:
                 caller, level = caller.f_back, level + 1
-            if is_ours(caller):
-                return object.__setattr__(self, name, value)
+            if is_ours(caller) or (hasattr(value, "_fields") and type(value) is type(getattr(self, name, None))):
+                return super().__setattr__(name, value)
             # The methods of a subclass may keep an attribute of that name for themselves.
             if (why := self._why_in_vain(name)) and caller.f_locals.get("self") is not self:
                 if not (type(value) is int and type(old := getattr(self, name, None)) is int and value == old):

@@ -1,5 +1,6 @@
 """To set an argument of a constructor later gives the object that was built so, or one warning and no change."""
 
+import copy
 import inspect
 import warnings
 from copy import deepcopy
@@ -208,3 +209,18 @@ def test_a_layer_that_ranks_have_divided_says_so():
     Trainer(SoloWorld(), model, models.NUMBERS, SAMPLES, lr=0, global_batch=6)
     with warnings.catch_warnings(action="error"):
         model.layers["up"].activation = "relu"
+
+
+def test_an_optimiser_of_groups_says_that_it_has_no_settings_itself():
+    groups = [optim.ParameterGroup("up", lr_scale=0.5)]
+    model = nn.Sequential(up=nn.Linear(4, 4), down=nn.Linear(4, 4))
+    trainer = Trainer(SoloWorld(), model, models.NUMBERS, SAMPLES, optim.SGD, lr=0, global_batch=6, groups=groups)
+    with pytest.warns(UserWarning, match="momentum = ... has no effect: each group of parameters has its own"):
+        trainer.update.optimiser.momentum = 0.5
+
+
+def test_a_copy_of_a_layer_that_works_twice_leaves_the_model_alone():
+    drop = nn.Dropout(0.5)
+    model = nn.Sequential(drop, drop)
+    copy.copy(drop).p = 0
+    assert [one.p for one in model.layers.values()] == [0.5, 0.5]

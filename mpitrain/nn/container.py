@@ -77,8 +77,7 @@ class Container(Layer):
             copies = dict(descendants(self.layers[name], name)) if found else {}
             for path, one in found:
                 if not isinstance(one, Container) and constructor_parameters(type(one)):  # type: ignore[arg-type]
-                    vars(copies[path]).pop("_repeats", None)
-                    one._repeats = (*one._repeats, copies[path])
+                    one._repeats = (one, *one._repeated_as(), copies[path])
                 if one.buffers():
                     raise ValueError(
                         f"{path} is the same object as {first[id(one)]}, and keeps running statistics: expected a "

@@ -247,13 +247,18 @@ class Guarded(Mapping[str, Array]):
 
     def __getitem__(self, name: str) -> Array:
         if not self._open:
-            raise UsageError(
-                f"{self._why}: expected trainer.evaluate(); or gather the weights on all ranks, with "
-                f"mpitrain.nn.load_weights(model, dict(trainer.weights())). They cannot be written while it trains"
-            )
+            raise self._refusal()
         return self._values[name]
 
+    def _refusal(self) -> UsageError:
+        return UsageError(
+            f"{self._why}: expected trainer.evaluate(); or gather the weights on all ranks, with "
+            f"mpitrain.nn.load_weights(model, dict(trainer.weights())). They cannot be written while it trains"
+        )
+
     def __iter__(self) -> Iterator[str]:
+        if not (self._open or self._values):  # a loop over all weights would pass over these in silence
+            raise self._refusal()
         return iter(self._values)
 
     def __len__(self) -> int:
@@ -295,7 +300,7 @@ class Layer(CheckedAttributes):
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
     _runs_on_tape = False  # it is a module
-    _repeats: tuple["Layer", ...] = ()  # the copies that work where it was given to a container once more
+    _repeats: tuple["Layer", ...] = ()  # itself, and the copies that work where it was given once more
 
     def __repr__(self) -> str:
         return described(self)
@@ -308,9 +313,13 @@ class Layer(CheckedAttributes):
     def _set_argument(self, name: str, value: Any) -> None:
         super()._set_argument(name, value)
         working_copy = getattr(vars(self).get("values"), "working_copy", None)
-        for other in (*self._repeats, working_copy):
+        for other in (*self._repeated_as(), working_copy):
             if other is not None:
                 other._set_argument(name, value)
+
+    def _repeated_as(self) -> tuple["Layer", ...]:
+        """Return the copies that work in this layer's place. A shallow copy of it has none."""
+        return self._repeats[1:] if self._repeats and self._repeats[0] is self else ()
 
     def __getstate__(self) -> Any:
         state = super().__getstate__()

@@ -48,6 +48,12 @@ class GroupedOptimiser(Optimiser):
                         f"and vectors like its values; omit the groups"
                     )
 
+    def _takes_argument(self, name: str) -> bool:
+        return any(one.optimiser._takes_argument(name) for one in vars(self).get("segments", ()))
+
+    def _why_in_vain(self, name: str) -> str:
+        return "each group of parameters has its own; set it for those of its `segments`"
+
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         for span, lr_scale, optimiser in self.segments:
             optimiser.step(gradients[span], lr * lr_scale, scale, None if copy is None else copy[span])
