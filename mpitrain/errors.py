@@ -56,8 +56,8 @@ def causes_of(error: BaseException | None) -> frozenset[str]:
     """
     if isinstance(error, UsageError):
         return error._causes
-    if isinstance(error, OSError) and error.errno in errno.errorcode:
-        return frozenset([errno.errorcode[error.errno]])
+    if isinstance(error, OSError) and (name := errno.errorcode.get(error.errno or 0)):
+        return frozenset([name])
     return frozenset() if error is None else causes_of(error.__context__)
 
 

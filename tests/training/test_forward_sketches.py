@@ -182,3 +182,56 @@ def test_load_expects_the_constants_of_the_checkpoint_and_a_resume_also_takes_th
     mpitrain.load(tmp_path, Gated())
     train(Gated(2.0), 3)
     assert caplog.text.count("forward has changed in gates") == 2
+
+
+class Talking(nn.Module):
+    """Fills its scratch array in a way that no name shows."""
+
+    def __init__(self, rank):
+        self.head, self.verbose, self.scratch = nn.Linear(4, 2), rank == 0, [np.full(4, rank, np.float32)]
+
+    def __call__(self, x):
+        if self.verbose and len(x) > 99:
+            print("a large batch")
+        for ones in self.scratch:
+            x = x * np.exp(np.zeros(4, np.float32), ones)
+        return self.head(x)
+
+
+class Collecting(nn.Module):
+    def __init__(self, rank):
+        self.head, self.table = nn.Linear(4, 2), np.full(4, rank, np.float32)
+
+    def __call__(self, x):
+        parts = []
+        parts.append(x * self.table)
+        return self.head(np.concatenate(parts))
+
+
+def fitted(world, model, folder, *callbacks):
+    items = [(np.full(4, number, np.float32), number % 2) for number in range(4)]
+    trainer = mpitrain.Trainer(world, model, CLASSES, from_dataset(items, items), lr=0.1, global_batch=4)
+    mpitrain.fit(trainer, folder, callbacks=callbacks, progress="none")
+    return model
+
+
+@pytest.mark.parametrize(("build", "warnings"), [(Talking, 0), (Collecting, 1)])
+def test_whole_runs_warn_only_of_a_constant_that_counts(tmp_path, caplog, build, warnings):
+    mpitrain.virtual.run(lambda world: fitted(world, build(world.rank), tmp_path), 2)
+    mpitrain.load(tmp_path, build(0))
+    assert (caplog.text.count("different functions"), caplog.text.count("has changed")) == (warnings, 0)
+
+
+def test_load_expects_the_settings_that_a_callback_has_left(tmp_path, caplog):
+    def build():
+        return nn.Sequential(bend=nn.LeakyReLU(0.1), drop=nn.Dropout(0.5), head=nn.Linear(4, 2))
+
+    class Bend(Callback):
+        def after_step(self, run, step):
+            run.trainer.model.layers["bend"].negative_slope = 0.9
+            run.trainer.model.layers["drop"].p = 0
+
+    mpitrain.load(tmp_path, fitted(SoloWorld(), build(), tmp_path, Bend()))
+    assert "differ" not in caplog.text
+    mpitrain.load(tmp_path, build())
+    assert "it was saved with negative_slope=0.9 in layer bend, found negative_slope=0.1" in caplog.text

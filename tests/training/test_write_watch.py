@@ -133,6 +133,94 @@ def test_a_write_outlasts_an_evaluation_in_the_same_callback(tmp_path):
     assert not dict(trainer.parameters())["up.weight"][1::2].any()
 
 
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_an_array_in_the_place_of_a_weight_is_a_write(tmp_path, precision):
+    def clip(trainer):
+        values = trainer.model.layers["up"].values
+        values["weight"] = np.clip(values["weight"], -0.125, 0.125).astype(values["weight"].dtype)
+
+    trainer = trainer_of(SoloWorld(), precision=precision)
+    fit(trainer, tmp_path, callbacks=[calling("after_step", clip)], progress="none")
+    assert np.abs(mpitrain.load(tmp_path, build()).layers["up"].values["weight"]).max() < 0.126
+
+
+@pytest.mark.parametrize("swaps", [False, True])
+def test_weights_that_are_changed_for_an_evaluation_and_put_back_keep_their_bits(tmp_path, swaps):
+    def probe(trainer):
+        values = trainer.model.layers["up"].values
+        kept = values["weight"] if swaps else values["weight"].copy()
+        if swaps:
+            values["weight"] = np.zeros_like(kept)
+        values["weight"][...] = 0
+        trainer.evaluate()
+        if not swaps:
+            values["weight"][...] = kept
+        else:
+            values["weight"] = kept
+
+    probed = on_ranks("plain bf16", fitted(tmp_path / "probed", calling("after_step", probe)))
+    np.testing.assert_equal(probed, on_ranks("plain bf16", fitted(tmp_path / "plain")))
+
+
+def test_a_write_after_an_interrupted_step_is_adopted(tmp_path, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    trainer = trainer_of(SoloWorld(), precision="bf16")
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(trainer.passes, "forward_and_backward", interrupt)
+        fit(trainer, tmp_path, progress="none")
+    prune(trainer)
+    assert not dict(trainer.weights())["up.weight"][1::2].any()
+
+
+@pytest.mark.parametrize(("hook", "steps"), [("on_end", 4), ("after_evaluation", 1)])
+def test_a_write_after_the_last_checkpoint_gets_a_warning(tmp_path, caplog, hook, steps):
+    fit(trainer_of(SoloWorld(), steps=steps), tmp_path, callbacks=[calling(hook, prune)], progress="none")
+    assert caplog.text.count(f"{hook}: a callback has written into the weights after the last checkpoint") == 1
+
+
+@pytest.mark.parametrize(("writers", "warns"), [((0, 1), False), ((1,), True)])
+def test_tensor_ranks_must_all_write_a_frozen_weight_that_each_has(tmp_path, caplog, writers, warns):
+    def act(trainer):
+        if trainer.world.rank in writers:
+            trainer.model.layers["norm"].values["gain"][...] = 0.25
+
+    def program(world):
+        model = nn.Sequential(up=nn.Linear(5, 8), norm=nn.LayerNorm(8), mid=nn.Linear(8, 8), head=nn.Linear(8, 2))
+        trainer = Trainer(world, model, NUMBERS, SAMPLES, lr=0.1, global_batch=12, mesh="tensor=2", freeze="norm")
+        fit(trainer, tmp_path, callbacks=[calling("after_step", act)], progress="none")
+
+    virtual.run(program, 2)
+    assert ("expected the same write on all ranks" in caplog.text) == warns
+
+
+def test_a_hook_that_is_set_on_an_object_may_write(tmp_path):
+    callback = Callback()
+    callback.after_step = lambda run, _: prune(run.trainer)
+    assert not on_ranks("plain bf16", fitted(tmp_path, callback))["up.weight"][1::2].any()
+
+
+@pytest.mark.parametrize("best_is_first", [False, True])
+def test_the_results_are_those_of_the_stored_weights_after_a_write_behind_an_evaluation(
+    tmp_path, caplog, best_is_first
+):
+    callbacks = [calling("after_evaluation", prune), KeepBest()][:: -1 if best_is_first else 1]
+    summary = fit(trainer_of(SoloWorld()), tmp_path, callbacks=callbacks, progress="none")
+    stored = Trainer(SoloWorld(), mpitrain.load(tmp_path, build()), NUMBERS, SAMPLES, lr=0, global_batch=12)
+    assert summary["test_loss"] == pytest.approx(stored.evaluate().loss)
+    assert caplog.text.count("expected KeepBest first in the list") == (not best_is_first)
+
+
+def test_a_loop_over_the_weights_of_a_pipeline_is_refused():
+    def program(world):
+        layers = trainer_of(world, mesh="pipeline=2").model.layers
+        return [name for layer in layers.values() for name in layer.values]
+
+    with pytest.raises(UsageError, match="cannot be written while it trains"):
+        virtual.run(program, 2)
+
+
 def test_a_write_into_the_masters_is_not_undone(tmp_path):
     callback = calling("after_step", lambda trainer: trainer.strategy.masters.fill(1 / 3))
     assert np.all(on_ranks("plain bf16", fitted(tmp_path, callback))["up.weight"] == np.float32(1 / 3))

@@ -203,7 +203,12 @@ def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: 
     if "text" in stored and not is_network_of(stored["text"], model):
         how = ""
     if (learner := learners_of(stored).get(name)) is not None:
-        found = network_changes(learner["network"], stored_network(describe_network(model)))
+        last = run_notes(checkpoint.state.find("run")).get("last_settings", {}).get(name, {})
+        trained = {
+            path: one | {"settings": _as_trained(one.get("settings", {}), last.get(path, {}), one["kind"], best)}
+            for path, one in learner["network"].items()
+        }
+        found = network_changes(trained, stored_network(describe_network(model)))
         how = next((f": it was saved with {was}, found {now}" for was, now, _ in found), None)
     if how is not None:
         logger.warning(
@@ -215,6 +220,16 @@ def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: 
         forward = {key: sketch for key, sketch in sketch_forward(model).items() if sketch[0] not in omitted}
         if edits := describe_edits(run_notes(checkpoint.state.find("run")), name, forward, continues=False):
             logger.warning("%s: %s", run, edits)
+
+
+def _as_trained(first: Mapping[str, Any], last: Mapping[str, Any], kind: str, best: bool) -> dict[str, Any]:
+    """Return the settings that a layer must have, if a callback has changed them from `first` to `last`.
+
+    Nobody knows which the `best` weights had. And a probability of dropout does not matter once the training is over.
+    """
+    changed = {name for name in first if last.get(name, first[name]) != first[name]}
+    unknown = {name for name in changed if best or name == "dropout" or kind == "Dropout"}
+    return {name: last.get(name, value) for name, value in first.items() if name not in unknown}
 
 
 def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:

@@ -87,7 +87,8 @@ def sketch_of(thing: Any) -> Sketch | None:
     if isinstance(thing, str) and "/" in thing:  # a path may change from job to job
         return None
     if type(thing) in (list, tuple):
-        return ["value", f"{len(thing)} items"]
+        has_hooks = any(callable(one) and not isinstance(one, Layer) for one in thing)  # which may only observe
+        return None if has_hooks else ["value", f"{len(thing)} items"]
     if type(thing) is getattr(sys.modules.get("torch"), "Tensor", None):
         return (
             sketch_of(thing.detach().cpu().double().numpy())

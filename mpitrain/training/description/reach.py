@@ -146,6 +146,7 @@ class Reach:
         self._assigned |= assigned_by(code)
         names = _without_aliases(all_names_in(code))
         used = _mattering_variables(names)
+        variables = {name.parts[0] for name in names if name.scope == "local" and len(name.parts) == 1}
         changed = {name.parts[0] for name in names if name.scope == "local" and _may_change(name)}
 
         def start(name: Name) -> Reached | None:
@@ -159,11 +160,13 @@ class Reach:
             self._read.update(part for part in name.parts if isinstance(part, str))
             if name.is_alias or (first := start(name)) is None:
                 continue
-            is_used = name.fate == "result" or name.variable in used
+            is_default = name.callee[-2:-1] == ("get",)  # which counts only if the key is absent
+            is_used = (name.fate == "result" or name.variable in used) and not is_default
             callee = starts.get(name.callee)
             ends = [end.thing for end, _ in self._ends(callee, name.callee[1:])] if callee else []
             is_handed_on = any(self.is_followed(end) for end in ends if callable(end))
-            may_change = _may_change(name) or (name.is_item and name.variable in changed)
+            may_change = (_may_change(name) and not is_handed_on) or (name.is_item and name.variable in changed)
+            is_handed_on |= bool(name.callee) and name.callee[0] in variables and callee is None  # as to a layer
             self._follow(first, name.parts[1:], matters and is_used, is_handed_on, may_change, given[:1])
 
     def _follow(
@@ -187,6 +190,8 @@ class Reach:
         """Yield what the `parts` of a name lead to; a method with its object. No property is computed."""
         thing, kind = one.thing, type(one.thing)
         is_whole = issubclass(kind, (*SINGLE, np.ndarray, np.ufunc, World, FunctionType))
+        if issubclass(kind, np.ndarray) and parts[:1] and parts[0] in ("shape", "dtype", "ndim", "size"):
+            return
         if not parts or is_whole:
             yield one, ()
             return

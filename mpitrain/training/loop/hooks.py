@@ -45,8 +45,10 @@ class Hooks:
             hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)]
             for hook in ("on_start", "after_step", "after_evaluation", "on_end")
         }
-        custom = {number for number, callback in enumerate(callbacks) if not is_ours(type(callback))}
-        self._custom = {hook for hook, numbers in self._having.items() if custom.intersection(numbers)}
+        self._custom = {
+            hook: [at for at in numbers if not is_ours(type(callbacks[at])) or hook in vars(callbacks[at])]
+            for hook, numbers in self._having.items()
+        }
         for callback in callbacks if world.rank == 0 else ():
             for name in (name for name in dir(type(callback)) if re.match("on_|after_|before_", name)):
                 if name not in self._having:
@@ -67,7 +69,17 @@ class Hooks:
 
     def has_custom(self, hook: str) -> bool:
         """Return whether a callback of the program acts at this hook."""
-        return hook in self._custom
+        return bool(self._custom[hook])
+
+    @property
+    def has_custom_code(self) -> bool:
+        """Whether a callback of the program acts at any hook."""
+        return any(self._custom.values())
+
+    def follows_custom(self, hook: str, kind: type) -> bool:
+        """Return whether a callback of this `kind` acts at a hook after one of the program."""
+        later = self.callbacks[min(self._custom[hook], default=len(self.callbacks)) + 1 :]
+        return any(isinstance(callback, kind) for callback in later)
 
     def call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
         """Call a hook of each callback. If `agreeing`, each sees what rank 0 has logged before it: collective."""

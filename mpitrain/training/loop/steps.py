@@ -15,17 +15,18 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
-from mpitrain.training.description.changes import stored
-from mpitrain.training.description.forward import sketch_forward
+from mpitrain.training.description.changes import learners_of, stored, stored_network
+from mpitrain.training.description.forward import differing, sketch_forward
+from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
-from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.callbacks import Callback, KeepBest
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
@@ -60,6 +61,10 @@ LONG_EVALUATION = 1.0
 
 SAVING_FIRST = 0.1
 """The largest share of an evaluation's time that the checkpoint before it may take."""
+
+TOO_LATE = "after the last checkpoint, so the run lacks that: expected after_step; or store trainer.weights() yourself"
+
+BEFORE_BEST = "that KeepBest stores with the results of the old ones: expected KeepBest first in the list"
 
 
 @dataclass
@@ -135,6 +140,9 @@ class TrainingLoop(Run):
     def __init__(self, trainer: BaseTrainer, folder: OpenFolder, callbacks: Sequence[Callback]):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
+        self._scratch: set[tuple[str, str]] = set()  # the arrays that a forward writes, with their learners
+        self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
+        self._warned: set[str] = set()
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
@@ -180,8 +188,13 @@ class TrainingLoop(Run):
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
             if any(forwards.values()):
-                last = {name: sketch_forward(one.model) for name, one in self.trainer._learners.items()}
+                last = {
+                    name: {key: one for key, one in sketches.items() if (name, key) not in self._scratch}
+                    for name, sketches in self._sketches().items()
+                }
                 due |= {"forward": forwards, "last_forward": last}
+            if self._hooks.has_custom_code and (changed := self._changed_settings()):
+                due |= {"last_settings": changed}
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
             due |= {"inputs": notes_on(self.trainer.model).input_shapes}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
@@ -189,6 +202,28 @@ class TrainingLoop(Run):
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
+
+    def _changed_settings(self) -> dict[str, Any]:
+        """Return the settings of those layers that the program has changed during the run, by learner and path."""
+        found = {}
+        for name, first in learners_of(self._description).items():
+            now = stored_network(describe_network(self.trainer._learners[name].given.model))
+            if paths := [path for path, one in first["network"].items() if path in now and now[path] != one]:
+                found[name] = {path: now[path].get("settings", {}) for path in paths}
+        return found
+
+    def _sketches(self) -> dict[str, dict[str, Any]]:
+        """Return the sketches of each learner's forward as it is now; on rank 0."""
+        learners = self.trainer._learners.items()
+        return {
+            name: sketch_forward(one.model) if one.forward and self.world.rank == 0 else {} for name, one in learners
+        }
+
+    def _note_scratch(self, before: Mapping[str, Any]) -> None:
+        """Take what has changed since the sketches `before` for scratch: no callback has run meanwhile."""
+        if any(before.values()):
+            after = self._sketches()
+            self._scratch |= {(name, key) for name in after for key in differing(before[name], after[name])}
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
@@ -214,6 +249,7 @@ class TrainingLoop(Run):
         trainer, world, files = self.trainer, self.world, self.files
         self._signals, self._every = signals, every
         record_calls(world, self._opened)
+        self._note_scratch({name: one.forward for name, one in trainer._learners.items()})  # as by the trainer's trial
         frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
@@ -327,6 +363,8 @@ class TrainingLoop(Run):
         run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
         self._life.save_last()  # first: to evaluate may average what ranks keep apart
         if self._held_out[0] == self.step:
+            if self._written_after == self.step and self._held_out[1] is not None:  # the summary is of what is stored
+                self._held_out = self.step, self.trainer.evaluate()
             return
         self._shares.resolve()
         stopped = self._hooks.stopped
@@ -335,6 +373,8 @@ class TrainingLoop(Run):
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._hooks.stopped = stopped
+        if self._written_after == self.step:
+            self._warn_of_write("after_evaluation", TOO_LATE)
 
     def _advance(self, end: int) -> Asked:
         """Take one step; where each rank goes at its own pace, all steps until they meet."""
@@ -360,10 +400,12 @@ class TrainingLoop(Run):
         asked = self._life.ask()
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
+        before = self._sketches() if self.step == self._life.first else {}
         try:
             done = trainer.step(asked) if self._profile is None else self._profiled_step(self._profile, asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
+        self._note_scratch(before)
         self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
@@ -395,6 +437,21 @@ class TrainingLoop(Run):
         self._hooks.call(hook, arguments, agreeing)
         if is_watched and not trainer._is_left_to_program:
             trainer._end_watch()
+
+    def _writes_in(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> bool:
+        """Do as `_call`. Return whether a callback has written into the weights on any rank. Collective."""
+        watches = [one.writes for one in self.trainer._learners.values()] if self._hooks.has_custom(hook) else []
+        before = [one.checksum_of_all() for one in watches]
+        self._call(hook, arguments, agreeing)
+        return (
+            bool(watches) and first_rank(self.world, before != [one.checksum_of_all() for one in watches]) is not None
+        )
+
+    def _warn_of_write(self, hook: str, fault: str) -> None:
+        """Say once what is wrong with a write into the weights at a `hook`."""
+        if self.world.rank == 0 and fault not in self._warned:
+            self._warned.add(fault)
+            logger.warning("%s: a callback has written into the weights %s", hook, fault)
 
     def _profiled_step(self, profile: StepProfile, asked: Asked) -> StepDone:
         """Take a step. After the last one of the profile, store that and show it."""
@@ -459,7 +516,10 @@ class TrainingLoop(Run):
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
             with self._cut_short_by_signals(self._life.saved == self.step):  # else half of the callbacks would be saved
-                self._call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
+                if self._writes_in("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True):
+                    self._written_after = self.step
+                    if self._hooks.follows_custom("after_evaluation", KeepBest):
+                        self._warn_of_write("after_evaluation", BEFORE_BEST)
             self._evaluated = self.step
             if self._hooks.has_custom("after_evaluation"):  # its writes may be saved before the next step
                 self.trainer._settle_writes()
@@ -509,7 +569,8 @@ class TrainingLoop(Run):
                     "evaluated, use trainer.weights() or KeepBest",
                     files.weights,
                 )
-        self._call("on_end", lambda: (self,))
+        if self._writes_in("on_end", lambda: (self,)):
+            self._warn_of_write("on_end", TOO_LATE)
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
         summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}

@@ -1,6 +1,7 @@
 """What `fit` needs of a trainer, and what `Trainer` and `StepTrainer` do in the same way with their learners."""
 
 import math
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -12,6 +13,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.data.wording import listed
+from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.ops.product_precision import Products
@@ -101,11 +103,12 @@ class BaseTrainer(ABC):
         if self._is_left_to_program:
             self._watch_writes()
 
-    def _watch_writes(self) -> None:
-        """Look out for writes into the weights, until the next step or `_end_watch`. Collective."""
+    def _watch_writes(self, meets: bool = True) -> None:
+        """Look out for writes into the weights, until the next step or `_end_watch`. Collective if it `meets`."""
         for learner in self._learners.values():
-            learner.writes.end()
-            learner.writes.begin()
+            if meets:
+                learner.writes.end()
+            learner.writes.begin(meets)
 
     def _end_watch(self) -> None:
         """Adopt the writes since `_watch_writes`. Collective."""
@@ -115,7 +118,7 @@ class BaseTrainer(ABC):
     def _settle_writes(self, all_come: bool = True) -> None:
         """Adopt the writes so far; a watch goes on. Compare them between the ranks, if these shard or `all_come`."""
         for learner in self._learners.values():
-            if learner.writes.end():
+            if learner.writes.pause():
                 learner.writes.begin()
             if all_come or learner.strategy.part is not None:
                 learner.writes.compare(self.done)
@@ -131,8 +134,8 @@ class BaseTrainer(ABC):
             yield
         finally:
             self._is_left_to_program = was_left
-        if was_left:
-            self._watch_writes()
+            if was_left:  # after an error, other ranks may not come here
+                self._watch_writes(meets=sys.exception() is None)
 
     def _connect(self) -> None:
         """Take over what the learners have, after these have got their parts or other samples."""
@@ -179,7 +182,10 @@ class BaseTrainer(ABC):
         self.done = done
         for learner in self._learners.values():
             learner.replica.mark_trained()
-            if learner.has_skipped_all(done) and self.world.rank == 0:
+            has_skipped = learner.has_skipped_all(done)
+            if together and done == self.batches.last and learner.options.precision == "fp16":
+                has_skipped = first_rank(self.world, has_skipped) is not None
+            if has_skipped and self.world.rank == 0:
                 logger.warning(
                     "fp16: each step was skipped, since its gradient was not finite, so the weights are the initial "
                     "ones: expected more steps, in which the scale of the loss can fall; or use bf16"
@@ -319,8 +325,8 @@ class BaseTrainer(ABC):
 
         `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
         """
-        self._end_watch()
         for learner in self._learners.values():
+            learner.writes.end(meets=False)
             learner.batches.close()
         if self.passes.replay is not None:
             self.passes.replay.forget()

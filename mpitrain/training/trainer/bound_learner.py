@@ -88,7 +88,7 @@ class BoundLearner:
         self.squares_at_start = squared_norm(self.strategy.masters)
         self.first_loss = math.nan
         self._has_updated = False  # in this process
-        self.writes = WriteWatch(self.mesh, self.strategy, self.replica.frozen, run.options.weights == "shared")
+        self.writes = WriteWatch(self.mesh, self.strategy, self.replica, run.options.weights == "shared")
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
@@ -262,7 +262,7 @@ class BoundLearner:
     @contextmanager
     def consensus(self, statistics_differ: bool) -> Iterator[None]:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
-        is_watched = self.writes.end()
+        is_watched = self.writes.pause()
         with nullcontext() if self.strategy.alike else self.statistics_kept():
             if statistics_differ:
                 self.average_statistics()
@@ -271,7 +271,7 @@ class BoundLearner:
                 if is_watched:
                     self.writes.begin()
                 yield
-                self.writes.end()
+                self.writes.pause()
         if is_watched:
             self.writes.begin()
 

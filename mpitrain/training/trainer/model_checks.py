@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.attributes import constructor_parameters
 from mpitrain.bytecode import all_names_in
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import first_rank, first_text, text_of
@@ -20,6 +21,7 @@ from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.outline import Group, Inlined
+from mpitrain.nn.notes import is_built_in
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
 from mpitrain.training.description.network import Network
@@ -74,8 +76,22 @@ def doubts_of_groups(mesh: Mesh, network: Network) -> list[str]:
 
 def compare_ranks(mesh: Mesh, model: Layer, network: Network, forward: Sketches, given: Collection[str]) -> None:
     """Warn if some rank has other layers, code or constants than the first. `given` weights were loaded. Collective."""
-    layers = {f"layer {path}" if path else "the model": ["value", repr(one)] for path, one in network.layers.items()}
-    found = _differing_from_first(mesh.world, {**forward, **sketch_starts(model, given), **layers})
+    layers, objects = {}, dict(descendants(model))
+    for path, one in network.layers.items():
+        if path in objects and not is_built_in(objects[path]):  # its other attributes count if its forward uses them
+            ours = {name for name, is_ours in constructor_parameters(type(objects[path])) if is_ours}  # type: ignore[arg-type]
+            known = {
+                name: value
+                for name, value in one.settings.items()
+                if name.partition(".")[0] in {*ours, "layers", "ties"}
+            }
+            one = one._replace(settings=known)
+        layers[f"layer {path}" if path else "the model"] = ["value", repr(one)]
+    others = {**sketch_starts(model, given), **layers}
+    found = _differing_from_first(mesh.world, {**forward, **others})
+    if first_rank(mesh.world, bool(found)) is not None:  # scratch arrays have been filled by now, in a trial
+        still = _differing_from_first(mesh.world, {**sketch_forward(model), **others})
+        found = [name for name in found if name in still]
     late = _differing_from_first(mesh["data", "shard"], sketch_forward(model, drawn_late=True) if forward else {})
     names = found or late
     line = first_text(mesh.world, f"{listed(names, 5)} (first on rank {mesh.world.rank})" if names else "")

@@ -270,6 +270,24 @@ class Replica:
         self._whole, self._addresses = whole, frozenset(layers)
         self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
         self._learning = [bound for bound in self._bindings if bound.gradients]
+        self._arrays: list[tuple[Any, str, Array]] = [
+            (bound.layer, name, array)
+            for bound in self._learning
+            if isinstance(bound.values, dict)
+            for name, array in bound.values.items()
+        ]
+
+    def adopt_replaced(self) -> None:
+        """Copy each array that the program has put into a layer's `values` into the weight whose place it has taken."""
+        plain = (one for one in self._arrays if isinstance(one[0].values, dict))
+        replaced = [(layer, name, own) for layer, name, own in plain if layer.values.get(name, own) is not own]
+        if replaced and self.is_rebound:  # by `load_weights`, or by another trainer
+            return
+        for layer, name, own in replaced:
+            if (shape := np.shape(layer.values[name])) != own.shape:
+                raise UsageError(f"{layer.path}: values[{name!r}] was set to shape {shape}, expected {own.shape}")
+            own[...] = self.device.xp.asarray(layer.values[name])
+            layer.values[name] = own
 
     def mark_trained(self) -> None:
         """Note with the layers that their weights are trained, so that the next trainer does not drop them unawares."""
