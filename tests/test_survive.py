@@ -371,6 +371,9 @@ class Fault(Callback):
         if done.step == 5 and run.world.rank == 1:
             if how == "raises":
                 raise ValueError("no such batch")
+            if how == "has a bug" or (how == "meets a fault" and not os.path.exists("met")):
+                os.makedirs("met", exist_ok=True)
+                raise OSError("Caught OSError in DataLoader worker process 0")
             if how == "is killed":
                 os.kill(os.getpid(), signal.SIGKILL)
             if how == "is killed once" and not os.path.exists("killed"):
@@ -416,6 +419,8 @@ with mpitrain.init() as world:
     ("how", "codes", "starts", "text"),
     [
         ("raises", [1], 1, "ValueError: no such batch"),
+        ("meets a fault", [0], 2, "perhaps by a fault of the machine: OSError at "),
+        ("has a bug", [1], 2, "OSError: Caught OSError in DataLoader worker process 0"),
         ("diverges", [1], 1, "try a smaller learning rate"),
         ("is refused", [2], 1, "keep"),
         ("has no fit", KILLED, 1, ""),
@@ -442,7 +447,9 @@ def test_a_model_that_uses_the_rank_is_told_from_a_core_that_is_wrong_from_the_s
         assert ("127.0.0.2 is left out" if ranks == 2 else "cores are no longer compared") in job.output
 
 
-@pytest.mark.parametrize(("how", "code", "starts"), [("is killed once", 0, 2), ("raises", 1, 1)])
+@pytest.mark.parametrize(
+    ("how", "code", "starts"), [("is killed once", 0, 2), ("meets a fault", 0, 2), ("raises", 1, 1)]
+)
 def test_a_program_behind_a_firewall(tmp_path, how, code, starts):
     (tmp_path / "program.py").write_text(PROGRAM)
     (tmp_path / "sitecustomize.py").write_text("import socket\nsocket.socket.connect_ex = lambda *_: 0\n")
@@ -469,7 +476,7 @@ def test_a_program_that_names_no_folder_keeps_its_own_through_a_restart(tmp_path
         (job.run,) = tmp_path.glob("runs/*")
         os.kill(job.ranks()[1][0], signal.SIGKILL)
         assert job.outcome() == 0 and job.summary["resumed_at"] > 0 and job.has_each_step_once(), job.output
-        assert [*tmp_path.glob("runs/*/")] == [job.run]  # a hidden file beside it marks the restart
+        assert [*tmp_path.glob("runs/*/")] == [job.run]
 
 
 def test_a_folder_that_was_cleared_gets_no_snapshot_of_the_run_before(tmp_path):

@@ -23,6 +23,7 @@ Under --survive there are more:
               wrong CAUSE RANKS LINE         these ranks, with commas between them, have computed wrong numbers
               acquitted                      the program is the cause of such numbers
               broken CAUSE LINE              it has an error that only a machine causes (machine_faults.py)
+              doubtful PLACE LINE            it has one that a machine may have caused. PLACE is a hash
               waits, works                   it has begun or ceased to wait for long in one call
     run       !                              kill the rank now
     sentry    still, moves                   the rank has begun or ceased to get no time on any CPU
@@ -54,7 +55,7 @@ LIFELINE = "MPITRAIN_LIFELINE"
 a host may be silent, and the port, the identity and the addresses of `run`. Then, each after a slash, hostnames that
 cannot reach it."""
 
-IN_JOURNAL = ("fit", "opened", "trains", "closed", "progress", "snapshot", "broken", "failed")
+IN_JOURNAL = ("fit", "opened", "trains", "closed", "progress", "snapshot", "broken", "doubtful", "failed")
 """The words that go into the journal."""
 
 
@@ -78,9 +79,9 @@ def connected() -> Iterator[None]:
         code = end.code % 256 if isinstance(end.code, int) else int(end.code is not None)
         raise
     except Exception as error:
-        from mpitrain.launch.machine_faults import report_machine_fault
+        from mpitrain.launch.machine_faults import report_error
 
-        report_machine_fault(error)
+        report_error(error)
         raise
 
 

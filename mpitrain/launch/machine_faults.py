@@ -1,6 +1,10 @@
-"""Errors that only a machine causes. Under --survive they count as a rank's death, though they come as exceptions."""
+"""Errors that only a machine causes. Under --survive they count as a rank's death, though they come as exceptions.
+
+Libraries reword such errors, or lose their numbers. So any error that a machine may have caused gets one restart.
+"""
 
 import re
+import zlib
 from collections.abc import Iterator
 from errno import errorcode
 
@@ -8,6 +12,7 @@ from mpitrain.errors import UsageError, causes_of
 from mpitrain.escaping import visible
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
+from mpitrain.ownership import Owner, owner_of, package_of
 
 FOLDER_GONE = "the folder is gone"
 """The cause, and the reason in the line, of a write that has found its disk absent."""
@@ -27,14 +32,15 @@ OF_LIBRARIES = {
 }
 """What CuPy, PyTorch and NVML say, by cause. A bad address or a failed launch is missing: programs cause those, too."""
 
+STEP = [0]
+"""The steps that the latest training of this process has done: a part of the place of an error."""
+
 
 def cause_of(error: BaseException | None) -> str:
     """Return the cause (roll.py) if a machine has caused an `error`, or one that it was raised from; else ""."""
     for one in _chain(error):
         if isinstance(one, OSError) and (cause := OF_THE_SYSTEM.get(errorcode.get(one.errno or 0, ""))):
             return cause
-        if isinstance(one, OSError) and re.search(r"\d+ requested and \d+ written", str(one)):  # by NumPy
-            return "disk"
         if isinstance(one, UsageError):
             for cause in (cause for name, cause in OF_OUR_FILES.items() if name in causes_of(one)):
                 return "elsewhere" if one.agreed and cause == "here" else cause
@@ -58,15 +64,40 @@ def report_machine_fault(error: BaseException | None) -> bool:
     """Tell `run --survive` if a machine has caused an `error` that ends this rank. Return whether that is so."""
     if current_attempt() is None or not isinstance(error, Exception) or not (cause := cause_of(error)):
         return False
-    text, trace = str(error).partition("\n")[0][:500], error.__traceback__
+    tell(f"broken {cause} {_in_one_line(error)}")
+    return True
+
+
+def report_error(error: BaseException | None) -> None:
+    """Tell `run --survive` of an uncaught error that a machine has caused, or may have caused."""
+    if current_attempt() is not None and not report_machine_fault(error) and error and _is_doubtful(error):
+        place = zlib.crc32(repr((type(error).__name__, _place(error), STEP)).encode(errors="replace"))
+        tell(f"doubtful {place} {_in_one_line(error)}")
+
+
+def _is_doubtful(error: BaseException) -> bool:
+    """Return whether an error is of a class in which libraries report the faults of a machine. MPI's have a cause."""
+    is_such = isinstance(error, OSError | RuntimeError) or owner_of(type(error)) is Owner.LIBRARY
+    return is_such and isinstance(error, Exception) and package_of(type(error)) != "mpi4py"
+
+
+def _place(error: BaseException) -> str:
+    """Return the line that has raised an error, as " at FILE:LINE"."""
+    trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-    place = "" if trace is None else f" at {trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
-    text = text.partition(";")[0] if isinstance(error, UsageError) else f"{type(error).__name__}{place}: {text}"
-    tell(f"broken {cause} {visible(text)}")
-    return True
+    return "" if trace is None else f" at {trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
+
+
+def _in_one_line(error: BaseException) -> str:
+    text = str(error).partition("\n")[0][:500]
+    return visible(
+        text.partition(";")[0] if isinstance(error, UsageError) else f"{type(error).__name__}{_place(error)}: {text}"
+    )
 
 
 def is_failure(error: BaseException | None) -> bool:
     """Return whether a restart may follow an `error`: one of a machine, or of MPI, whose peer may have died."""
-    return current_attempt() is not None and (bool(cause_of(error)) or type(error).__module__.startswith("mpi4py"))
+    if current_attempt() is None or error is None:
+        return False
+    return bool(cause_of(error)) or _is_doubtful(error) or package_of(type(error)) == "mpi4py"

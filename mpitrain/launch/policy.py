@@ -118,6 +118,7 @@ class Policy:
         self._has_trained = False
         self._disk_since: int | None = None  # the tick since which the disk has failed
         self._broken: set[str] = set()  # the hosts with a broken part that have not trained since
+        self._doubted: set[str] = set()  # the places of the errors that have had their one restart
         self._number = 0  # of the attempt
         self._working = terms.hosts
         self._names: set[str] = set()  # of these
@@ -153,6 +154,8 @@ class Policy:
                 self._roll.fail(Failure(Cause.DISK, fault))
             case events.DiskTried(fault):
                 self._restart.has_disk = not fault
+                if fault:  # which explains any error
+                    self._doubted.clear()
                 self._restart.not_before = self._wait_for_disk(fault) if fault else 0
         self._advance()
         actions, self._actions = self._actions, []
@@ -322,6 +325,9 @@ class Policy:
             return Failure(Cause.BROKEN, f"the ranks cannot begin since the error on host {broken[0]}", broken[:1])
         if self.terms.max_restarts:
             return Failure(Cause.DIED, self._restart.verdict.line or f"the program has ended with code {code}")
+        if roll.doubt is not None and self._has_trained and roll.doubt[0] not in self._doubted:
+            self._doubted.add(roll.doubt[0])
+            return Failure(Cause.DOUBTFUL, f"a rank has failed, perhaps by a fault of the machine: {roll.doubt[1]}")
         return None
 
     def _judge(self) -> None:
@@ -332,7 +338,7 @@ class Policy:
             if not has_lost_ranks:
                 return self._end(*self._restart.verdict)
             failure = None
-        elif has_lost_ranks and failure.cause in (Cause.DIED, Cause.UNSTARTED, Cause.CUT):
+        elif has_lost_ranks and failure.cause in (Cause.DIED, Cause.UNSTARTED, Cause.CUT, Cause.DOUBTFUL):
             failure = None  # it has followed from the loss
         cause, before = failure and failure.cause, pool.ready.total()
         is_alone = len(gone) + (cause is Cause.LOST) == 1
@@ -373,6 +379,8 @@ class Policy:
         hosts = [name for name in failure.hosts if name in pool.ready]
         if failure.cause is Cause.LOST or (failure.cause is Cause.UNSTARTED and len(hosts) == 1):
             return "".join(pool.lose(name, is_alone) for name in hosts)
+        if failure.cause is Cause.DOUBTFUL:
+            return ""
         if failure.cause is Cause.CUT and hosts:
             return f"; the job does without {_named(self._part(failure.hosts))} until it is back"
         return pool.blame(failure._replace(hosts=hosts), ranks_of(self._working), self._fruitless_here >= FRUITLESS)

@@ -125,6 +125,7 @@ class Cause(Enum):
     DIED = "died"  # a rank, which was killed or frozen
     BROKEN = "here"  # a part of a rank's host, such as a GPU
     BROKEN_ELSEWHERE = "elsewhere"  # a part of some host
+    DOUBTFUL = "doubtful"  # perhaps nothing: the error may be the program's
     DISK = "disk"  # which is full, or absent
     WRONG_BITS = "bits"  # a replica differs from the others
     WRONG_CORE = "core"  # a rank computes other numbers than the others
@@ -146,6 +147,7 @@ class Roll:
     Attributes:
         verdict: Set once the ranks have to be ended, whatever their launcher does.
         failure: The first failure of the machine, unless the program had an error of its own before.
+        doubt: The place and the line of the program's first error, if a machine may have caused that.
         restarts: Whether the ranks would be started again after that.
         news: The first word and the rest of each line that is among the `NEWS`. policy.py takes them.
     """
@@ -162,6 +164,7 @@ class Roll:
         self.members: dict[int, Member] = {}
         self.verdict: Verdict | None = None
         self.failure: Failure | None = None
+        self.doubt: tuple[str, str] | None = None
         self.restarts = self._has_error = self._was_ended = False
         self.news = deque[tuple[str, str]]()
         self._waiting = Counter[str]()  # the ranks that wait for long, by the name of their host
@@ -259,6 +262,9 @@ class Roll:
     def _hear_of_training(self, word: str, rest: str) -> None:
         if word == "fit":
             self.restarts = True
+        if word == "doubtful" and self.doubt is None and not self._has_error:
+            place, _, line = rest.partition(" ")
+            self.doubt = place, line
         if word in NEWS:
             self.news.append((word, rest))
 

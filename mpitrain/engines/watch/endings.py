@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
-from mpitrain.launch.machine_faults import is_failure, report_machine_fault
+from mpitrain.launch.machine_faults import is_failure, report_error
 from mpitrain.launch.times import TIMES
 from mpitrain.tracebacks import format_error, format_refusal
 
@@ -108,7 +108,7 @@ def end_job_on_failure(world: "World") -> None:
     def end(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None, where: str) -> None:
         if issubclass(kind, KeyboardInterrupt):
             world.abort(130)
-        report_machine_fault(error)
+        report_error(error)
         is_of_library = kind.__module__.startswith("mpi4py")  # its errors may come from a peer that has died
         if not is_of_library:
             tell("failed")

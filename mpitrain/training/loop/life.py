@@ -22,6 +22,7 @@ from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
 from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.recovery import Recovery, Saveable
@@ -87,7 +88,7 @@ class RunLife:
         self._every = every
         self._own_pace = own_pace
         self.writer = Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
-        self.first = run.step
+        self.first = STEP[0] = run.step
         is_there = folder.saved is not None and not (folder.saved.is_snapshot or folder.is_branching)
         self.saved = run.step if is_there else -1
         self.saves_epochs = steps_an_epoch > 1 or keep != Options.keep
@@ -143,6 +144,7 @@ class RunLife:
 
     def hear(self, asked: Asked) -> bool:
         """Take in what all ranks have `asked`. Return whether a checkpoint is due after this step. Collective."""
+        STEP[0] = self._run.step
         self._written += asked.done
         if self._written >= self.world.size:
             self.writer.finish()
