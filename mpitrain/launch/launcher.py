@@ -257,8 +257,13 @@ def _remote(launcher: Launcher, hosts: Sequence[Host], ssh: str, environment: Ma
 
 
 def _forwarded(environment: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the options that send mpitrain's variables to other hosts; Open MPI sends only its own."""
-    ours = sorted({name for name in environment if name.startswith("MPITRAIN_")} | {"MPITRAIN_TERMINAL"})
+    """Return the options that send mpitrain's variables, and those that `run` sets, to other hosts.
+
+    Open MPI sends only its own.
+    """
+    ours = sorted(
+        {name for name in environment if name.startswith(("MPITRAIN_", "TORCHELASTIC_"))} | {"MPITRAIN_TERMINAL"}
+    )
     return tuple(word for name in ours for word in ("-x", name))
 
 

@@ -25,6 +25,10 @@ host=h${1##*[.h]}
 shift
 [ ! -e "$OF_JOB/down-$host" ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
 mkdir -p "$TEMPORARY/$host"
+# A login inherits no variables. Only those of these tests stay, as if they were in the user's profile.
+for name in $(env | grep -o '^[A-Za-z_][A-Za-z0-9_]*=' | tr -d =); do
+    case " PATH HOME PROFILE $PROFILE " in *" $name "*) ;; *) unset "$name";; esac
+done
 export ON_HOST=$host TMPDIR=$TEMPORARY/$host
 [ -z "$AGENT" ] || exec "$AGENT" "$host" "$*"
 exec unshare --map-root-user --uts sh -c "hostname $host; $*"
@@ -105,6 +109,9 @@ SETTINGS = {
     "OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "UCX_TLS": "tcp", "OMPI_MCA_mpi_yield_when_idle": "1",
 }  # fmt: skip
 
+OF_TESTS = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI", "OPENBLAS_NUM_THREADS", "LANG")
+"""The variables that other hosts get from this one, beside those that a test sets."""
+
 RANK = re.compile(rb"\0(?:OMPI_COMM_WORLD|PMI)_RANK=(\d+)\0")
 
 
@@ -142,6 +149,7 @@ class SurvivingJob:
             (self.folder / "slow").touch()
             paths = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
             variables |= {"PLANTS_FAULTS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        variables["PROFILE"] = " ".join(name for name in (*OF_TESTS, *variables) if not name.startswith("MPITRAIN_"))
         named = [f"{self.name(f'h{number}')}:{ranks}" for number, ranks in enumerate((*hosts, *spares), 1)]
         where = [
             "--hosts",
