@@ -3,8 +3,9 @@
 import re
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from contextlib import suppress
+from functools import cache
 
 from mpitrain.allowance import (
     hardware_threads,
@@ -86,8 +87,18 @@ def beside_ranks(environment: Mapping[str, str], nodes: Sequence[str]) -> tuple[
         *without_task(environment), *_without([name for name in environment if re.fullmatch(_OF_GPUS, name)]),
         "srun", "--overlap", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none",
         "--export=ALL", "--cpu-bind=none", "--mem=0", "--gres=none", "--job-name=keeper", "--ntasks-per-node=1",
-        f"--nodes={count}", f"--ntasks={count}", f"--nodelist={','.join(nodes)}",
+        f"--nodes={count}", f"--ntasks={count}", f"--nodelist={','.join(nodes)}", *_without_fabric(),
     )  # fmt: skip
+
+
+@cache
+def _without_fabric() -> tuple[str, ...]:
+    """Return the options of a step that needs only TCP. Slingshot has room for few steps on a node that use it."""
+    with suppress(UsageError):
+        settings = answer("scontrol", "show", "config")[1]
+        if re.search(r"^SwitchType *= *switch/hpe_slingshot", settings, re.MULTILINE):
+            return () if re.search(r"^SLURM_VERSION *= *22\.", settings, re.MULTILINE) else ("--network=no_vni",)
+    return ()
 
 
 def nodes_of_job(environment: Mapping[str, str]) -> list[str]:
@@ -165,6 +176,27 @@ def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:
             f"{told} components: expected a job of one; or start all with srun{mpi} --het-group=0-{int(told) - 1} "
             f"python -m mpitrain"
         )
+
+
+def correct_restart_count(environment: MutableMapping[str, str]) -> None:
+    """Ask SLURM how often this job was requeued, if its variable says that it was.
+
+    SLURM 22.05 does not set that in a job's first start, which then has the count of the job that has submitted it.
+    """
+    if environment.get("SLURM_RESTART_COUNT", "0") != "0":
+        job = environment["SLURM_JOB_ID"]
+        with suppress(UsageError):
+            records = answer("scontrol", "--oneliner", "show", "job", job)[1]  # an array lists other tasks, too
+            if found := re.search(rf"^JobId={job} .* Restarts=(\d+) ", records, re.MULTILINE):
+                environment["SLURM_RESTART_COUNT"] = found[1]
+
+
+def is_running(job: str) -> bool:
+    """Return whether SLURM says that a job is on its nodes."""
+    with suppress(UsageError):
+        states = answer("squeue", "--noheader", f"--jobs={job}", "--format=%A %T")[1].splitlines()
+        return not {f"{job} RUNNING", f"{job} SUSPENDED"}.isdisjoint(states)
+    return False
 
 
 def is_suspended(environment: Mapping[str, str]) -> bool:

@@ -5,6 +5,9 @@ one node. GPFS passes on only the locks of fcntl(2), and older versions of mpitr
 lock a file in both ways, and the directory too, which is all that 0.2.0 looks at. Where a file system has no locks,
 runs go on without.
 
+BeeGFS by default, and other file systems by an option, keep all locks within a node. There a job of SLURM leaves its
+number in a further file, and others ask SLURM whether it still runs.
+
 Under `run --survive` the file names the job and its attempt. It is removed after each attempt: a frozen or cut-off
 rank may still hold its lock. Whatever writes into the folder first calls `check_attempt`, which ends that rank. `run`
 itself locks a second file, which keeps other jobs out between the attempts.
@@ -15,6 +18,7 @@ import fcntl
 import json
 import os
 import signal
+import socket
 import struct
 import time
 from collections.abc import Callable
@@ -22,12 +26,18 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from mpitrain.errors import UsageError
+from mpitrain.launch import slurm
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import FOLDER_GONE
 from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES
 
-LOCK, JOB_LOCK = ".lock", ".lock-job"
+LOCK, JOB_LOCK, SLURM_LOCK = ".lock", ".lock-job", ".lock-slurm"
+
+LOCAL_LOCKS = frozenset(("beegfs", "localflock", "noflock", "nolock", "local_lock=all"))
+"""The types and the options of mounts whose locks may not reach other nodes."""
+
+MOUNTS = Path("/proc/self/mounts")
 
 F_OFD_SETLK = 37
 """Linux's lock of fcntl(2) that belongs to an open file. Unlike the older kind, it outlives the `close` of another."""
@@ -110,6 +120,8 @@ class FolderLock:
         folder, attempt = self._folder, current_attempt()
         if _is_held(folder / JOB_LOCK) and (attempt is None or _words_in(folder / JOB_LOCK) not in ([], [attempt.job])):
             raise BlockingIOError
+        if _is_held_on_other_node(folder):
+            raise BlockingIOError
         with suppress(*[BlockingIOError] * (attempt is not None and attempt.number > 1)):
             descriptor = _take(folder, os.O_RDONLY | os.O_DIRECTORY)
             _HELD.add(descriptor)
@@ -119,6 +131,9 @@ class FolderLock:
             _end_if(holder > attempt.number)
             (folder / LOCK).unlink(missing_ok=True)
         held.callback(LockFile(folder / LOCK, "" if attempt is None else f"{attempt.job} {attempt.number}\n").release)
+        if (job := os.environ.get("SLURM_JOB_ID")) and _has_local_locks(folder):
+            (folder / SLURM_LOCK).write_text(f"{job} {socket.gethostname()}\n")
+            held.callback(_remove, folder / SLURM_LOCK)
 
     def release(self, is_interrupted: bool) -> None:
         """Let others in. If the run `is_interrupted`, `run --survive` keeps the folder for its next attempt."""
@@ -196,12 +211,36 @@ def _end_if(is_replaced: bool) -> None:
 
 def is_locked(folder: Path) -> bool:
     """Return whether a run is in this folder. Writes nothing."""
-    return any(map(_is_held, (folder, folder / LOCK, folder / JOB_LOCK)))
+    return any(map(_is_held, (folder, folder / LOCK, folder / JOB_LOCK))) or _is_held_on_other_node(folder)
 
 
 def is_restarting(folder: Path) -> bool:
     """Return whether `run --survive` keeps this folder, and no rank is in it. Writes nothing."""
     return _is_held(folder / JOB_LOCK) and not _is_held(folder / LOCK)
+
+
+def _has_local_locks(folder: Path) -> bool:
+    """Return whether the mount of a folder says that its locks may stay within this node."""
+    with suppress(OSError, ValueError):
+        mounts = [line.split() for line in MOUNTS.read_text(errors="replace").splitlines()]
+        around = [one for one in reversed(mounts) if folder.resolve().is_relative_to(one[1].replace("\\040", " "))]
+        _, _, kind, options, *_ = max(around, key=lambda one: len(one[1]))
+        return not LOCAL_LOCKS.isdisjoint((kind, *options.split(",")))
+    return False
+
+
+def _is_held_on_other_node(folder: Path) -> bool:
+    """Return whether another job that still runs has left its number in a folder."""
+    with suppress(OSError, ValueError):
+        job, host = _words_in(folder / SLURM_LOCK)
+        is_other = job != os.environ.get("SLURM_JOB_ID") and host != socket.gethostname()
+        return is_other and job.isdecimal() and slurm.is_running(job)
+    return False
+
+
+def _remove(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()
 
 
 def _is_held(path: Path) -> bool:

@@ -54,7 +54,15 @@ from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.backlog import LARGEST, Backlog
 from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES, Damaged, checking, reading
-from mpitrain.training.store.folder_lock import JOB_LOCK, LOCK, FolderLock, check_attempt, is_restarting, unwatch_lock
+from mpitrain.training.store.folder_lock import (
+    JOB_LOCK,
+    LOCK,
+    SLURM_LOCK,
+    FolderLock,
+    check_attempt,
+    is_restarting,
+    unwatch_lock,
+)
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
 from mpitrain.training.store.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
@@ -430,9 +438,10 @@ class RunFolder:
         try:
             self._lock = FolderLock(self.path)
         except BlockingIOError:
+            lock = JOB_LOCK if is_restarting(self.path) else LOCK
             raise UsageError(
                 f"{self.path} is still running: wait until it ends, or stop it first; if its node has failed, remove "
-                f"{self.path / (JOB_LOCK if is_restarting(self.path) else LOCK)}"
+                f"{self.path / (SLURM_LOCK if os.path.exists(self.path / SLURM_LOCK) else lock)}"
             ) from None
 
     def write_config(self, config: Options) -> None:
