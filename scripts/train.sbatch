@@ -60,6 +60,6 @@ if [ $code = 75 ]; then  # saved, but not finished
     echo "job $job goes back into the queue, and will continue by itself"
     scontrol requeue "$job"
 elif [ $code = 138 ]; then
-    echo "SIGUSR1 came before the run had begun: expected a --time that is longer than the two minutes of --signal"
+    echo "the job has made no progress before its time limit: expected a longer --time; --signal takes two minutes"
 fi
 exit $code

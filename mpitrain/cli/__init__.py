@@ -8,6 +8,7 @@ import time
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cache
 from importlib import import_module
+from itertools import takewhile
 from typing import TYPE_CHECKING, NoReturn
 
 from mpitrain import __version__
@@ -124,6 +125,8 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         forget_launcher(os.environ)
         launched = None
     with ExitStack() as stack:
+        if "SLURM_JOB_ID" in os.environ and _command_of(arguments) in ("train", "sweep", "run"):
+            stack.enter_context(_as_in_first_start(arguments))
         if of_process:
             stack.enter_context(_shortcut(arguments))
         if arguments[:1] in (["exec"], ["run"], ["submit"]):
@@ -136,6 +139,20 @@ def main(arguments: list[str] | None = None) -> NoReturn:
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
         _run_command(arguments, of_process)
+
+
+def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
+    """Return the block in which a command in a job of SLURM reads its options as the job has first seen them."""
+    from mpitrain.cli.early_start import option_files, run_named
+    from mpitrain.launch.record import recalled
+
+    if arguments[:1] == ["run"]:
+        from mpitrain.cli.run import with_delimiter
+        from mpitrain.launch.slurm import correct_restart_count
+
+        correct_restart_count(os.environ)
+        arguments = list(takewhile("--".__ne__, with_delimiter(arguments)))  # a program reads its own files
+    return recalled(run_named(arguments), option_files(arguments))
 
 
 def _is_alone(command: str, rank: int) -> bool:

@@ -14,8 +14,8 @@ from threading import Event
 from mpitrain.engines.code_broadcast import loaded_once
 from mpitrain.engines.watch import starting
 from mpitrain.errors import UsageError
-from mpitrain.launch.attempt import kept_options
 from mpitrain.launch.environment import LaunchedRank
+from mpitrain.launch.record import kept_options, options_in
 
 ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
 
@@ -76,14 +76,17 @@ def option_files(arguments: Sequence[str]) -> list[Path]:
     return files
 
 
+def run_named(arguments: Sequence[str]) -> str:
+    """Return the folder that a training with these `arguments` writes, if they name one; else the working directory."""
+    typed = _typed(arguments)
+    return os.path.abspath(typed.get("--folder") or typed.get("--resume") or "")
+
+
 def _seconds(option: str, arguments: Sequence[str]) -> float | None:
     """Return a limit that the command line or its files give. None if there is none that the parser would take."""
     found = _typed(arguments).get(f"--{option}")
-    for file in filter(os.path.isfile, option_files(arguments)):  # a pipe can be read only once
-        import tomllib
-
-        with suppress(OSError, ValueError, RecursionError):
-            found = found or (kept_options(file) or tomllib.loads(file.read_text("utf-8-sig"))).get(option)
+    for file in option_files(arguments):
+        found = found or (kept_options(file) or options_in(str(file)) or {}).get(option)
     with suppress(TypeError, ValueError, OverflowError):
         if found is not None and float(found) > 0:
             return float(found)

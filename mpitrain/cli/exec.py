@@ -9,7 +9,7 @@ from dataclasses import asdict
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -22,13 +22,13 @@ from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.launch.machine_faults import report_machine_fault
+from mpitrain.launch.machine_faults import report_error
 from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.ownership import is_ours
 from mpitrain.tracebacks import format_error
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
-from mpitrain.training.loop.signals import TRY_AGAIN
+from mpitrain.training.loop.signals import TRY_AGAIN, TimeLimit, take_warnings
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""
@@ -172,9 +172,8 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
 
     before_finalize(end)  # first: it comes after all ranks' ends
     world = init("mpi")
-    signal.signal(signal.SIGUSR1, end_program)  # with which `mpitrain run` asks for it
+    take_warnings()  # with which `mpitrain run` asks it to end
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
-    os.register_at_fork(after_in_child=ignore_warning)
     program, sys.argv = agreed(world, lambda: program_of(command))
     if json is not None:  # whose folder the program may yet make
         inputs = [*_named_files(command), *algorithm_files(algorithm), tuning_file()]
@@ -190,34 +189,18 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         program = instead_of_gloo(program, command)
     try:
         program()
+    except TimeLimit as limit:
+        return for_launcher(int(limit.code or 0))
     except SystemExit as exiting:
         if exiting.code != TRY_AGAIN:
             raise
         return for_launcher(TRY_AGAIN)
     except Exception as error:
         check_environment(error, command)
-        report_machine_fault(error)
+        report_error(error)
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own
         return 1
     return 0
-
-
-def ignore_warning() -> None:
-    """Let a forked child, such as a data loader, live on: SLURM sends SIGUSR1 to it, too, and its rank needs it."""
-    if signal.getsignal(signal.SIGUSR1) is end_program:
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-
-
-def end_program(number: int, frame: FrameType | None) -> None:
-    """As its own handler of SIGTERM does it, or of Ctrl-C; without one by KeyboardInterrupt."""
-    from mpitrain.engines.watch.endings import interrupt
-
-    for asked in (signal.SIGTERM, signal.SIGINT):
-        own = signal.getsignal(asked)
-        if callable(own) and own not in (signal.default_int_handler, interrupt):
-            signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
-            return
-    interrupt(number, frame)
 
 
 def instead_of_gloo(program: Callable[[], Any], command: Sequence[str]) -> Callable[[], Any]:

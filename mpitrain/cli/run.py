@@ -15,7 +15,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
-from mpitrain.cli.early_start import option_files
+from mpitrain.cli.early_start import option_files, run_named
 from mpitrain.cli.inputs import algorithm_files, module_files
 from mpitrain.cli.options import Asked, check_data, fits_fewer_ranks, train_options
 from mpitrain.engines.watch.starting import limits_of
@@ -24,6 +24,7 @@ from mpitrain.launch.hosts import Host, hosts_of
 from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
 from mpitrain.launch.logins import Logins
+from mpitrain.launch.record import JobRecord
 from mpitrain.launch.restarts import Restarts
 from mpitrain.launch.roll import HOST_LOST
 from mpitrain.launch.sites import site_of
@@ -118,7 +119,14 @@ def run(
         from mpitrain.cli.sweep import sweep_options
 
         sweep, asked = sweep_options(arguments[1:])
-    files = _job_files(arguments, asked) if survive else None
+    record, programs = JobRecord.current(), programs_of(arguments, asked)
+    if record.run is None:
+        record.recall(run_named(arguments), () if asked is None else option_files(arguments), is_first=True)
+    if not dry_run:
+        record.compare_programs(programs)
+    command = "exec" if asked is None else "sweep" if sweep else "train"
+    has_folder = asked is None or bool(asked.resume or asked.folder)
+    files = JobFiles(command, record, programs, has_folder) if survive else None
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
@@ -135,6 +143,7 @@ def run(
         stall_abort=math.ceil(limit) if math.isfinite(limit) else None,
         survives=survive,
         spares=_spares(survive, others, spare_hosts, spare_nodes),
+        record=record if survive or record.history else None,
     )
     site = site_of(job, spare_nodes) if survive else None
     if dry_run:
@@ -159,13 +168,13 @@ def run(
     return code
 
 
-def _job_files(arguments: Sequence[str], asked: Asked | None) -> JobFiles:
-    """Return the files of a job with --survive. `asked` is the training of its `arguments`; None for a program."""
-    if asked is None:
-        program = list(dropwhile(lambda word: not (is_program(word) or os.path.isfile(word)), arguments[1:]))
-        return JobFiles("exec", (), module_files(program) or program[:1], has_folder=True)
-    command = "sweep" if "sweep" in arguments[:1] else "train"
-    return JobFiles(command, option_files(arguments), _own_files(asked), has_folder=bool(asked.resume or asked.folder))
+def programs_of(arguments: Sequence[str], asked: Asked | None) -> list[str]:
+    """Return the files of the user's code that a command names. `asked` is the training of its `arguments`, if any."""
+    if asked is not None:
+        return _own_files(asked)
+    words = arguments[1:] if arguments[:1] == ("exec",) else ()
+    program = list(dropwhile(lambda word: not (is_program(word) or os.path.isfile(word)), words))
+    return module_files(program) or program[:1]
 
 
 def _own_files(asked: Asked) -> list[str]:

@@ -156,7 +156,7 @@ def _look(run: RunFolder) -> Found:
             return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state, told)
         lines = last_metrics(run)
         line = lines[-1] if lines else {}
-        left = _left(stored.steps, lines)
+        left = _left(run, stored, lines)
         steps, result = int(line["step"]) if line else None, f"loss {line['loss']:.4g}" if "loss" in line else ""
     except DAMAGED as error:
         refused = isinstance(error, Unreadable | OSError) and not isinstance(error, MISSING)
@@ -164,14 +164,22 @@ def _look(run: RunFolder) -> Found:
     return Found(model, steps, result, None, unfinished(run), left=left)
 
 
-def _left(last: int, lines: Sequence[dict[str, Any]]) -> str:
-    """Return the steps up to the `last`, and their time at the pace of the latest `lines` of the metrics."""
-    if (steps := last - (int(lines[-1]["step"]) if lines else 0)) <= 0:
+def _left(run: RunFolder, stored: Experiment, lines: Sequence[dict[str, Any]]) -> str:
+    """Return the steps that are left after the latest `lines` of the metrics, and their time.
+
+    That is by the pace since the run's latest start, with evaluations and callbacks: from the times of two files. In a
+    copy these say nothing, so it is at least the pace of the steps alone.
+    """
+    done = int(lines[-1]["step"]) if lines else 0
+    if (steps := stored.steps - done) <= 0:
         return ""
     times = [line["seconds"] for line in lines if line.get("kind") == "step"]
     if not times:
         return counted(steps, "step")
-    seconds = steps * statistics.median(times)
+    pace = statistics.median(times)
+    if 0 <= stored.first_step < done:
+        pace = max(pace, (run.metrics.stat().st_mtime - run.experiment.stat().st_mtime) / (done - stored.first_step))
+    seconds = steps * pace
     unit, length = ("h", 3600) if seconds >= 5400 else ("min", 60) if seconds >= 90 else ("s", 1)
     return f"{counted(steps, 'step')}, {seconds / length:,.{int(seconds < 10 * length)}f} {unit}"
 

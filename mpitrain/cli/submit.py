@@ -7,18 +7,21 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from cyclopts import Parameter
 
+from mpitrain.cli.early_start import option_files
 from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
-from mpitrain.cli.run import as_command, seconds_to_wait, with_delimiter
+from mpitrain.cli.run import as_command, programs_of, seconds_to_wait, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
+from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
 
 __all__ = ["submit", "with_delimiter"]
@@ -164,6 +167,8 @@ def submit(
     if training is not None:
         check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
     job = job.surviving(spare_nodes, wait_for_hosts) if survive else job
+    programs = programs_of(as_command(arguments)[1], None if training is None else training.runs[0])
+    job = replace(job, known=_known(arguments if training else (), programs))
     text = job.script()
     if dry_run:
         print(text, end="")
@@ -176,6 +181,14 @@ def submit(
         told = f"job {number} is queued, and its program gets --dry-run; options of submit go before the program"
         print(f"mpitrain: {told}", file=sys.stderr)
     return 0
+
+
+def _known(arguments: Sequence[str], programs: Sequence[str]) -> dict[str, Any]:
+    """Return what the record of a job has from now on: the options of its --config, and the hashes of its programs."""
+    paths = [os.path.abspath(path) for path in option_files(_without(_without(arguments, "--folder"), "--resume"))]
+    hashes = {os.path.abspath(name): hash_of(name) for name in programs}
+    known = {"options": {path: options_in(path) for path in paths}, "programs": hashes}
+    return {name: value for name, value in known.items() if value}
 
 
 def _name_of_program(command: Sequence[str]) -> str:

@@ -108,6 +108,7 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
         ) as world,
     ):
         try:
+            signals.note(world, "began")
             ended = program(world)
         except EndedOutsideSteps as ending:
             _end_unprepared(world, signals, ending)

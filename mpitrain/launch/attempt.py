@@ -5,9 +5,8 @@ Each such start is an *attempt*. Needs nothing but Python.
 
 import json
 import os
-from collections.abc import Mapping
 from functools import cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from mpitrain.launch.handshake import Address
 
@@ -28,7 +27,6 @@ class Attempt(NamedTuple):
         ranks_start_keepers: False under SLURM, which would kill a keeper with the ranks that have started it.
         wait_for_hosts: The seconds of --wait-for-hosts.
         directory: The working directory of `run`.
-        options: What the job's files of options had when it began, by their absolute paths.
         compares_cores: False once it is known that the program's results depend on the rank.
         names_hosts: Whether `run` chooses the hosts, and not the launcher.
     """
@@ -42,7 +40,6 @@ class Attempt(NamedTuple):
     ranks_start_keepers: bool
     wait_for_hosts: int = 0
     directory: str = ""
-    options: Mapping[str, dict[str, Any]] = {}
     compares_cores: bool = True
     names_hosts: bool = False
 
@@ -64,9 +61,3 @@ def current_attempt() -> Attempt | None:
         return None
     attempt = Attempt(*json.loads(text))
     return attempt._replace(hub=Address(*attempt.hub))
-
-
-def kept_options(path: os.PathLike[str]) -> dict[str, Any] | None:
-    """Return the options that a file had when this job began; None without --survive, or for another file."""
-    attempt = current_attempt()
-    return None if attempt is None else attempt.options.get(os.path.abspath(path))

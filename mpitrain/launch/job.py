@@ -13,6 +13,7 @@ from mpitrain.launch.hosts import Host
 from mpitrain.launch.launcher import Launch, Machine, plan
 from mpitrain.launch.lifeline import LIFELINE
 from mpitrain.launch.logins import Logins
+from mpitrain.launch.record import JobRecord
 from mpitrain.launch.roll import Expected, Roll, Verdict
 from mpitrain.launch.supervisor import Relay, Switchboard, say, supervise
 from mpitrain.launch.times import TIMES
@@ -36,6 +37,7 @@ class AskedJob:
         spares: Further hosts.
         logins: What logs in to hosts. Copies of a job share it, and the `relay`.
         relay: Passes signals on to the launcher.
+        record: What the ranks are to know of their job, if it may start them again.
     """
 
     machine: Machine
@@ -52,6 +54,7 @@ class AskedJob:
     spares: Sequence[Host] = ()
     logins: Logins = field(default_factory=Logins)
     relay: Relay = field(default_factory=Relay)
+    record: JobRecord | None = None
 
     def launch(self, environment: Mapping[str, str]) -> Launch:
         """Return how to start the ranks from this `environment`."""
@@ -111,6 +114,7 @@ class AskedJob:
     def run(self, board: Switchboard, variables: Mapping[str, str]) -> Verdict:
         """Start ranks that call a `board`, with these further `variables`, and return their outcome."""
         environment = {**os.environ, **self.allocation, **variables, LIFELINE: board.variable}
+        environment |= {} if self.record is None else self.record.variables
         environment |= {NO_INPUT: "1"} if self.reads and input_has_ended(Path("/proc/self")) else {}
         launch = self.launch(environment)  # which hands the variables to other hosts
         sys.stdout.flush()

@@ -1,14 +1,16 @@
 """The script of a SLURM job that saves its work before the time limit, and comes back until it is finished."""
 
+import json
 import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import for_sbatch
+from mpitrain.launch.record import JOB
 
 EARLY = 120
 """Seconds before the time limit at which a job saves itself."""
@@ -52,6 +54,7 @@ class Job:
     ranks_per_node: int | None
     swept: Swept | None
     of_run: Sequence[str] = ()  # options of `mpitrain run` itself
+    known: Mapping[str, Any] = field(default_factory=dict)  # the fields that its `JobRecord` begins with
 
     def surviving(self, spare_nodes: int, wait_for_hosts: str | None) -> "Job":
         """Return this job with --survive, and with so many more nodes. SLURM would end it with a failed one."""
@@ -79,6 +82,8 @@ class Job:
             before.append(f"run=${{1:-{self.folder.path}}}\n")
             at = int(words[:1] == ["sweep"])  # the command comes before its options
             words[at:at] = [self.folder.option, '"$run"']
+        if self.known or not self.requeue:
+            before.append(self._record())
         if self.ranks_per_node is not None:
             words = ["--ranks-per-node", str(self.ranks_per_node), *words]
         first, last = ENDINGS[self.folder is not None, self.requeue]
@@ -90,6 +95,19 @@ class Job:
             python=shlex.quote(sys.executable), words=" ".join([*self.of_run, *words]),
             told=OF_A_RUN if self.folder else OF_A_PROGRAM, last=last.replace("OPTIONS", again),
         )  # fmt: skip
+
+    def _record(self) -> str:
+        """Return the lines that hand the job's record to `mpitrain run`."""
+        lines, fields = [], []
+        if self.known:
+            lines.append("# What the job's files had when it was submitted. Remove `known` to read them as they are.")
+            lines.append(f"known={shlex.quote(json.dumps(self.known)[1:-1])}")
+            fields.append("${known:-}" if self.requeue else "${known:+$known, }")
+        if not self.requeue:
+            lines.append("first=${2:-$SLURM_JOB_ID} start=${3:-0}  # of the jobs that continue each other")
+            fields.append(r"\"name\": \"$first\", \"start\": $start")
+        lines.append(f'export {JOB}="$SLURM_JOB_ID {{{"".join(fields)}}}"')
+        return "".join(f"{line}\n" for line in lines)
 
 
 def _directive(name: str, value: str | int | bool) -> str:
@@ -147,7 +165,7 @@ training=$!
 warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
-[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
+[ $code != 138 ] || echo "the job has made no progress before its time limit: expected a longer --time"
 {told}
 {last}
 exit $code
@@ -179,13 +197,13 @@ FORBID_REQUEUE = """
 
 ALLOW_REQUEUE = '[ $code != 75 ] || scontrol update JobId="$job" Requeue=1'
 
-NEXT = '${SLURM_ARRAY_TASK_ID:+--array=$SLURM_ARRAY_TASK_ID} "$0"'
+NEXT = '${SLURM_ARRAY_TASK_ID:+--array=$SLURM_ARRAY_TASK_ID} "$0" "${run:-}" "$first" $((start + 1))'
 
 CHAIN = f"""
 # Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
 next=$(sbatch --parsable --dependency="afternotok:$job" --kill-on-invalid-dep=yes \\
     OPTIONS \\
-    {NEXT} "$run")
+    {NEXT})
 next=${{next%%;*}}
 trap 'scontrol show job "$job" | grep -q JobState=CANCELLED && scancel "$next"' TERM  # by scancel: all end
 """

@@ -1,4 +1,4 @@
-"""Which runs a job has, and whether an attempt has come further than those before it. A part of policy.py.
+"""Which runs a job has, and whether an attempt has come further than those before it. For policy.py and record.py.
 
 A program starts again from its top. It may then clear its folder, or name a new one by the date, and train for ever
 without coming further. So a step counts only if it is the highest of its folder so far, and a new folder only if the
@@ -30,11 +30,14 @@ class JobProgress:
         """Whether this attempt has opened a folder, and has not closed it."""
         return not self.open.isdisjoint(self._opened)
 
-    def begin_attempt(self) -> list[str]:
-        """Begin the account of the next attempt. Return the open folders that the program has abandoned."""
+    def begin_attempt(self, may_skip: bool = False) -> list[str]:
+        """Begin the account of the next attempt. Return the open folders that the program has abandoned.
+
+        A program that `may_skip` the runs that have ended need not come back to the last of these.
+        """
         abandoned = sorted(self._awaited & self.open) if self._strays else []
         self.open.difference_update(abandoned)
-        self._awaited = set(self.open or self._last)
+        self._awaited = set(self.open or (() if may_skip else self._last))
         self._strays = set()
         self._opened = set()
         self.has_progressed = False
@@ -55,7 +58,12 @@ class JobProgress:
 
     def note_kept(self, folder: str, step: int) -> bool:
         """Take note of a snapshot or a checkpoint. Return whether it counts."""
+        counts = self.note_found(folder, step)
+        self.has_progressed |= counts
+        return counts
+
+    def note_found(self, folder: str, step: int) -> bool:
+        """Take note of a step that some attempt has kept. Return whether it counts, and was not known."""
         counts = step > self._highest[folder] and folder not in self._strays
         self._highest[folder] = max(step, self._highest[folder])
-        self.has_progressed |= counts
         return counts

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from queue import Empty, SimpleQueue
-from typing import Any, Protocol
+from typing import Protocol
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import visible
@@ -38,7 +38,6 @@ class JobFiles(Protocol):
     """What `run` does with the files of a job; see training/command/job_files.py."""
 
     job: str
-    options: dict[str, dict[str, Any]]
 
     def lock(self, folder: str) -> str: ...
     def unlock(self, folder: str) -> None: ...
@@ -163,9 +162,7 @@ class Restarts:
     def _run_attempt(self, start: events.Start) -> Verdict:
         """Run the ranks to their end, and return their outcome. Meanwhile, the policy hears of all else."""
         site, job = self._site, self._site.job_on(start.hosts)
-        attempt = self._attempt._replace(
-            number=start.number, options=self._files.options, compares_cores=start.compares_cores
-        )
+        attempt = self._attempt._replace(number=start.number, compares_cores=start.compares_cores)
         self._hub.attempt = start.number
         self._journal = Journal(attempt.journal)
         self._names.update((hostname, name) for name, hostname in site.hostnames.items())

@@ -13,6 +13,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -169,6 +170,16 @@ class FrozenWeights:
         for name, copy in self._copies.items():
             cast(self._device.array(converted(self._arrays[name], wide_type(self._dtype))), copy)
         self._loaded = checksum(self._on_device) if self.is_constant else 0
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Load the present values again at the end, unless they are constant. Collective."""
+        types, arrays = self.types, None if self.is_constant else deepcopy(self._arrays)
+        try:
+            yield
+        finally:
+            if arrays is not None:
+                self.load(types, lambda name, part, start: np.copyto(part, arrays[name]))
 
     def changeable_copies(self) -> Iterable[Array]:
         """Return the memory that the layers read in the place of the stored arrays, unless those are constant."""

@@ -39,7 +39,7 @@ training=$!
 warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
-[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
+[ $code != 138 ] || echo "the job has made no progress before its time limit: expected a longer --time"
 if [ $code != 69 ]; then
     rm -f "$run.lost"
 elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
@@ -196,7 +196,7 @@ def test_a_job_that_is_too_short_to_begin_ends_with_a_line(told, tmp_path):
     text = told("--time", "1").replace(sys.executable, str(tmp_path / "python"))
     environment = os.environ | {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n1", "SLURM_CPUS_ON_NODE": "2"}
     done = subprocess.run(["bash"], input=text, env=environment, stdout=subprocess.PIPE, text=True)
-    line = "SIGUSR1 came before the run had begun: expected a longer --time"
+    line = "the job has made no progress before its time limit: expected a longer --time"
     assert (done.returncode, done.stdout.splitlines()[1:]) == (138, [line])
 
 

@@ -193,7 +193,7 @@ def test_a_branch_knows_its_origin_by_its_content_and_takes_its_best_weights(com
     assert fitted("late", start="0/run/checkpoints/6", **worse)["best"] == origins[0]["best"]
     with pytest.raises(mpitrain.UsageError, match="late holds a run that has branched from another checkpoint, 0/run"):
         fitted("late", start="1/run/checkpoints/6", **worse)
-    assert fitted("early", start="0/run/checkpoints/3", **worse)["best"]["step"] > 3
+    assert fitted("early", start="0/run/checkpoints/3", **worse)["best"]["step"] == 3
     assert "is of step 6, after the branch: its best weights are the best from step 3 on" in caplog.text
     with pytest.raises(mpitrain.UsageError, match="the run ends at step 3, expected steps that are left for a branch"):
         fitted("short", options={"epochs": 1}, start="0/run/checkpoints/6")

@@ -17,7 +17,7 @@ from mpitrain.torch.loop.sections import SavedSections
 from mpitrain.torch.loop.values import Place, Section, array_of, is_distributed, local_part, tensor_of
 from mpitrain.training.description.changes import Change, component_changes
 from mpitrain.training.description.network import settings_of
-from mpitrain.training.loop.start import allowed_changes
+from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
@@ -181,10 +181,10 @@ class Objects:
             if own != groups.get(name, own)[: len(own)]:
                 yield Change(f"one list of parameters in {name}", "other parameters, or another order, as from a set")
 
-    def resume(self, saved: SavedSections) -> list[str]:
+    def resume(self, saved: SavedSections, folder: OpenFolder) -> list[str]:
         """Load a stored run. Return a sentence for each change; raise if it is another run. Collective."""
         world, old, ranks = saved.world, saved.origin.description["objects"], saved.origin.ranks
-        found = agreed(world, lambda: allowed_changes(self._changes(old, saved.notes["groups"]), saved.folder))
+        found = agreed(world, lambda: folder.allowed(self._changes(old, saved.notes["groups"])))
         names = [name for name in self.by_name if name in old]
         for name in names if ranks != world.size else ():
             if name in saved.notes["per_rank"]:

@@ -33,8 +33,8 @@ from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.loop.life import RunLife, record_calls
-from mpitrain.training.loop.signals import Asked, Interrupted, Questions, Signals, listening_to
-from mpitrain.training.loop.start import UNNAMED_NETWORK, allowed_changes, open_folder, stored_summary
+from mpitrain.training.loop.signals import Asked, Questions, Signals, begin_training, listening_to
+from mpitrain.training.loop.start import UNNAMED_NETWORK, open_folder, stored_summary
 from mpitrain.training.store.checkpoint import Origin, newest_in, read
 from mpitrain.training.store.folder_lock import tell_of_folder
 from mpitrain.training.store.run_folder import RunFolder, write_whole
@@ -59,8 +59,12 @@ class TorchRun:
         self._output = output
         self._is_virtual = world.engine == "virtual"
         self._tell_ranks_needed(1)
+        begin_training(world)
         self._folder = folder = open_folder(world, partial(RunFolder.at, path), start)
         folder.network = UNNAMED_NETWORK if self._is_virtual else None
+        self._signals = Signals()
+        folder.note_opened(world, self._signals)
+        self._result: dict[str, Any] = {}
         self.files = folder.files
         self.close = weakref.finalize(self, folder.files.close)
         self._saved: SavedSections | None = None
@@ -88,10 +92,10 @@ class TorchRun:
             if (caller := saved.origin.description.get("caller", "program")) != "torch":
                 self._allow([Change(f"a model of mpitrain, by {CALLERS[caller]}", CALLERS["torch"])])
             self._saved = SavedSections(self.world, saved, self.files.path)
-            self._changes = self.objects.resume(self._saved)
+            self._changes = self.objects.resume(self._saved, self._folder)
 
     def _allow(self, changes: list[Change]) -> None:
-        self._changes += agreed(self.world, lambda: allowed_changes(changes, self.files.path))
+        self._changes += agreed(self.world, lambda: self._folder.allowed(changes))
 
     def _tell_ranks_needed(self, multiple: int) -> None:
         if current_attempt() is not None and self.world.rank == 0 and not self._is_virtual:
@@ -136,7 +140,7 @@ class TorchRun:
         self._averages = passes is not None and not passes.has_one_model
         self._stopped = self.notes["stopped"] if self.notes.get("last") == last else ""
         self._generators = randomness.states()
-        signals = Signals()
+        signals = self._signals
         with ExitStack() as at_the_end:
             at_the_end.callback(self.close)
             at_the_end.enter_context(listening_to(self.world, signals))
@@ -154,6 +158,7 @@ class TorchRun:
             if passes is not None:
                 passes.exchange.strategy.close()
             randomness.restore(self._generators)
+            self._folder.end_after_signal(self.world, signals, self.step, self._result)
 
     def _resume(self) -> None:
         """Load what the program could still have changed between `State` and its loop. Collective."""
@@ -246,7 +251,8 @@ class TorchRun:
             if self.world.rank == 0:
                 signals.answer(answer)
             self.files.is_interrupted = True
-            raise Interrupted(signals.code)
+            self._folder.note_left(self.world, signals, self.step, None)
+            signals.leave(self.world)
         self.metrics.resolve()
         life.save_last()
 
@@ -304,7 +310,7 @@ class TorchRun:
     def _finish(self) -> None:
         """Write the weights and the summary. Collective."""
         files, options = self.files, self._options
-        summary = self.metrics.summary(self.passes) | {
+        summary = self._result = self.metrics.summary(self.passes) | {
             "model": self._model_name,
             "parameters": sum(one.numel() for one in self.objects.parameters().values()),
             "global_batch": options.get("global_batch"),

@@ -8,8 +8,8 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
 from mpitrain.files import Unreadable, toml
-from mpitrain.launch.attempt import kept_options
 from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.record import kept_options
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
@@ -18,10 +18,10 @@ from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 
 
-def read_options(path: Path, what: str) -> dict[str, Any]:
-    """The options that a file gives, each of its kind. `UsageError` names the file; `what` says who asked for it."""
-    if (kept := kept_options(path)) is not None:  # under --survive, whatever has become of the file
-        return dict(kept)
+def _content(path: Path, what: str) -> dict[str, Any]:
+    """Return the table in a file. A job gets that of its record, whatever has become of the file."""
+    if (kept := kept_options(path)) is not None:
+        return kept
     try:
         text = path.read_bytes()
     except OSError as error:
@@ -34,7 +34,12 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
                 f"continue it; mpitrain.load(folder, model) gives you the model"
             ) from None
         raise UsageError(f"{what}: cannot read {path}: {error.strerror}") from None
-    content = toml(text, f"{what}: {path} is not TOML", "expected a configuration")
+    return toml(text, f"{what}: {path} is not TOML", "expected a configuration")
+
+
+def read_options(path: Path, what: str) -> dict[str, Any]:
+    """The options that a file gives, each of its kind. `UsageError` names the file; `what` says who asked for it."""
+    content = _content(path, what)
     hints = {flag(name)[2:]: (hint, OPTIONS[name].choices) for name, hint in get_type_hints(Config).items()}
     for key, value in content.items():
         if key not in hints:

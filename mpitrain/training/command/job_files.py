@@ -2,17 +2,16 @@
 
 import os
 import secrets
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.hub import Hub
 from mpitrain.launch.machine_faults import FOLDER_GONE
+from mpitrain.launch.record import JobRecord, shown_path
 from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES
-from mpitrain.training.command.config_file import read_options
 from mpitrain.training.store.folder_lock import JOB_LOCK, LockFile, is_locked, is_of_job, take_from_ranks
 from mpitrain.training.store.run_folder import SWEEP, RunFolder, try_disk
 from mpitrain.training.store.snapshots import NEWEST, save_as_checkpoint
@@ -26,23 +25,20 @@ class JobFiles:
 
     Args:
         command: "train", "sweep" or "exec".
-        option_files: The files from which the job takes options.
+        record: Has the options with which the job began, or those that its run has stored since.
         programs: The files of the user's code that it names.
         has_folder: Whether its command line names the folder of its run.
 
     Attributes:
         job: A random name.
-        options: What the `option_files` had at the start, or what the run itself has stored since; by path.
     """
 
-    def __init__(self, command: str, option_files: Iterable[Path], programs: Iterable[str], has_folder: bool):
+    def __init__(self, command: str, record: JobRecord, programs: Sequence[str], has_folder: bool):
         self.job = secrets.token_hex(8)
         self._command = command
         self._has_folder = has_folder
-        self.options: dict[str, dict[str, Any]] = {}
-        for path in option_files:
-            self._read_options(path)
-        self._programs = {name: _content(name) for name in programs}
+        self._record = record
+        self._programs = programs
         self._locks: dict[str, LockFile] = {}
         self._devices: dict[str, int | None] = {}  # of all folders that ranks have opened, in order
 
@@ -77,24 +73,16 @@ class JobFiles:
     def keep_options(self, folder: str) -> None:
         """Read the options that a training of the command line has stored."""
         if self._command == "train":
-            self._read_options(RunFolder(Path(folder)).config)
-
-    def _read_options(self, path: Path) -> None:
-        with suppress(UsageError):  # there is none yet; or the ranks report it
-            if os.path.isfile(path):
-                self.options[os.path.abspath(path)] = read_options(path, "")
+            self._record.keep_options(RunFolder(Path(folder)).config)
 
     def command_again(self, command: Sequence[str]) -> Sequence[str]:
         """Return the ranks' `command` for a later attempt, and say which of its programs have changed."""
-        for name, before in self._programs.items():
-            if (content := _content(name)) != before:
-                self._programs[name] = content
-                say(f"{name} has changed since the job began; the ranks start again with the file as it is now")
+        self._record.compare_programs(self._programs)
         if self._command == "exec":
             return command
         words = [word for word in command if word != "--preflight"]
         folder = None if self._has_folder else next(iter(self._devices), None)
-        return words if folder is None else [*words, f"--folder={_shown(folder)}"]
+        return words if folder is None else [*words, f"--folder={shown_path(folder)}"]
 
     def disk_fault(self) -> str:
         """Write a little into each folder that is locked. Return what has gone wrong, if anything."""
@@ -104,7 +92,7 @@ class JobFiles:
                     return _gone(folder)
                 try_disk(Path(folder))
             except OSError as error:
-                return f"cannot write {_shown(folder)}: {error.strerror}"
+                return f"cannot write {shown_path(folder)}: {error.strerror}"
         return ""
 
     def _is_absent(self, folder: str) -> bool:
@@ -122,17 +110,17 @@ class JobFiles:
                     continue  # the program has removed it, or another job has it now
                 self.lock(folder)
                 if step > max(run.saved_steps, default=-1) and not run.summary.exists():
-                    say(f"saving the snapshot of step {step} in {_shown(folder)}")
+                    say(f"saving the snapshot of step {step} in {shown_path(folder)}")
                     save_as_checkpoint(hub, run, note, is_over)
             except (UsageError, OSError) as error:
-                say(f"the snapshot of step {step} of {_shown(folder)} is not saved: {error}")
+                say(f"the snapshot of step {step} of {shown_path(folder)} is not saved: {error}")
             if not was_locked:
                 self.unlock(folder)
 
     def resume_line(self) -> str:
         """Return from which steps the runs that have not ended would go on; "" if there are none."""
         found = []
-        for run in (RunFolder(Path(_shown(folder))) for folder in self._devices):
+        for run in (RunFolder(Path(shown_path(folder))) for folder in self._devices):
             with suppress(UsageError, OSError):
                 if run.metrics.exists() and not run.summary.exists() and not (run.path / SWEEP).exists():
                     found.append((run.path, max(run.saved_steps, default=0)))
@@ -143,17 +131,4 @@ class JobFiles:
 
 
 def _gone(folder: str) -> str:
-    return f"cannot write {_shown(folder)}: {FOLDER_GONE}"
-
-
-def _content(name: str) -> bytes | None:
-    with suppress(OSError):
-        return Path(name).read_bytes() if os.path.isfile(name) else None
-    return None
-
-
-def _shown(folder: str) -> str:
-    """Return the path of a folder from the working directory, if it is below that."""
-    with suppress(ValueError, OSError):
-        return str(Path(folder).relative_to(Path.cwd()))
-    return folder
+    return f"cannot write {shown_path(folder)}: {FOLDER_GONE}"

@@ -1,5 +1,6 @@
 """A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
 
+import os
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -11,6 +12,7 @@ from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
+from mpitrain.launch.record import JobRecord
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
@@ -26,7 +28,7 @@ from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.loop.start import allowed_changes, open_folder
+from mpitrain.training.loop.start import OpenFolder, open_folder
 from mpitrain.training.loop.summary import ranks_as
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
@@ -84,9 +86,10 @@ def _train_on(
             if folder.saved is None and into is None:
                 raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
             signals.stuck = folder.saved is None
+            folder.note_opened(world, signals)
         saved = folder.saved if folder else None
         run = resumed if folder and folder.is_branching else into or resumed
-        config, trainer = _built(world, device, config, run, saved, signals, first_ranks)
+        config, trainer = _built(world, device, config, run, saved, signals, first_ranks, folder)
         if folder is None:
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
@@ -134,6 +137,7 @@ def _built(
     saved: Checkpoint | None,
     signals: Signals,
     first_ranks: int | None = None,
+    folder: OpenFolder | None = None,
 ) -> tuple[Config, Trainer]:
     """Read the data and make the trainer, as the checkpoint `saved` needs them. Return the completed options, too."""
     if saved is not None:
@@ -142,11 +146,11 @@ def _built(
         config, notes = agreed(world, lambda: without_obsolete(config, run, ranks_of(world)))
         for note in notes if world.rank == 0 else ():
             logger.info("%s", note)
-    if saved is not None:
+    if saved is not None and folder is not None:
         # Before a changed option could ask for anything. A larger batch may yet be cut to the number of samples.
         least = min(config.global_batch or 0, saved.origin.global_batch or 0) or config.global_batch
         found = changes(saved.origin.description, replace(config, global_batch=least).described())
-        agreed(world, lambda: allowed_changes(found, run or saved.path))
+        agreed(world, lambda: folder.allowed(found))
     config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
     edition = 1 if saved is not None and schema is None else EDITION
@@ -189,6 +193,8 @@ class Announcer(Callback):
     def _write(self, files: RunFolder) -> None:
         config = self._config
         files.write_config(config)
+        if os.path.abspath(files.config) in (record := JobRecord.current()).options:
+            record.keep_options(files.config)
         if self._new and isinstance(config, PublishedConfig):
             try:
                 config.published.copy_into(files.pretrained, config.takes_weights, config.lora is not None)

@@ -29,7 +29,7 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import with_model
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import check_start, train
-from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.signals import Signals, is_requeued
 from mpitrain.training.store.run_folder import cannot_write
 from mpitrain.world import World
 
@@ -66,6 +66,9 @@ class TrialSignals(Signals):
         else:
             with super().seen_to():
                 yield
+
+    def _is_stuck(self) -> bool:
+        return self.stuck and is_requeued()  # each group knows only its own part of the job's history
 
     def answer(self, text: str) -> None:
         """Say `text`, unless it is the answer of a single trial: the job answers once for all."""

@@ -12,6 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger, notes_hidden
+from mpitrain.ownership import is_ours
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
@@ -19,11 +20,12 @@ from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.signals import Interrupted, Signals, listening_to
+from mpitrain.training.loop.signals import Interrupted as Interrupted
+from mpitrain.training.loop.signals import Signals, begin_training, listening_to
 from mpitrain.training.loop.start import UNNAMED_NETWORK, OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
-from mpitrain.training.loop.unnamed import new_folder
-from mpitrain.training.store.experiment import options_of_program, plain_settings
+from mpitrain.training.loop.unnamed import UnnamedRun
+from mpitrain.training.store.experiment import options_of_program
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
@@ -89,43 +91,41 @@ def fit(
         given = path.signals if isinstance(path, OpenFolder) else None
         signals = given or Signals()
         if given is None:
+            begin_training(world)
             at_the_end.enter_context(listening_to(world, signals))
         at_the_end.enter_context(trainer._driven_by_fit())
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
-        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings)
+        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings, callbacks)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
+        folder.note_opened(world, signals)
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
         folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
-        if (summary := _ended_before(run, folder, changes, is_quiet)) is not None:
-            return summary | {"folder": str(run.folder)}
-        agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
-        folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
-        summary = run.train(signals, periods, keep, progress, profile)
+        if (summary := _ended_before(run, folder, changes, is_quiet)) is None:
+            agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
+            folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
+            summary = run.train(signals, periods, keep, progress, profile)
         folder.files.is_interrupted = summary is None
-    if summary is None:
-        raise Interrupted(signals.code)
-    return summary
+        if summary is not None and given is None:
+            folder.end_after_signal(world, signals, run.step, summary)
+        else:
+            folder.note_left(world, signals, run.step, summary)
+        if summary is None:
+            signals.leave(world)
+    return summary | {"folder": str(run.folder)}
 
 
 def _open(
-    trainer: BaseTrainer, model: str, path: str | Path | None, start: str | Path | None, settings: Any
+    trainer: BaseTrainer, model: str, path: Any, start: str | Path | None, settings: Any, callbacks: Sequence[Callback]
 ) -> OpenFolder:
-    """Open the folder `path`, or a new one. Collective."""
-
-    def lock() -> RunFolder:
-        if path is not None:
-            return RunFolder.at(Path(path))
-        named = None if settings is None else sorted(plain_settings(settings).items())
-        return new_folder(model, (trainer.options.seed, trainer.options.lr, trainer._shapes, start, named))
-
-    folder = open_folder(trainer.world, lock, None if start is None else Path(start))
+    """Open the folder `path`, or one for a training that has none. Collective."""
     if path is None:
-        folder.again = f"to continue in another job, give fit the path {folder.files.path}"
-    return folder
+        has_callbacks = not all(is_ours(type(one)) for one in callbacks)
+        return UnnamedRun(trainer, model, start, settings, has_callbacks).open()
+    return open_folder(trainer.world, lambda: RunFolder.at(Path(path)), None if start is None else Path(start))
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:

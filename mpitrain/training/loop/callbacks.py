@@ -1,13 +1,16 @@
 """Callbacks: a program's own code within `fit`, and the two that most runs want."""
 
+import json
 import math
 from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
+from mpitrain.files import FAULTS
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
@@ -185,9 +188,14 @@ class KeepBest(Monitor):
             self._about = {name: one for name, one in best.items() if name != "loss"} | {"value": self._best.value}
         elif best:
             agreed(run.world, lambda: _set_aside(run.files.best, best) if run.world.rank == 0 else None)
+        if run._is_branching and self._best is None and self.metric in (results := _results_at_start(run)):
+            self._keep_if_better(run, self._standing(results))
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
-        standing, trainer = self._standing(results), run.trainer
+        self._keep_if_better(run, self._standing(results))
+
+    def _keep_if_better(self, run: "Run", standing: Standing) -> None:
+        trainer = run.trainer
         if not self._is_better(standing, self._best):
             return
         self._best = standing
@@ -209,6 +217,28 @@ class KeepBest(Monitor):
         if self._about:
             run._our_summary["best"] = dict(self._about)
             run.summary.setdefault("best", dict(self._about))  # later callbacks may change or remove it
+
+
+def _results_at_start(run: "Run") -> dict[str, float]:
+    """Return the results of the weights from which a branch starts: from its metrics, or else evaluated. Collective."""
+
+    def read() -> dict[str, float]:
+        found: dict[str, float] = {}
+        with suppress(OSError), run.files.metrics.open(errors="replace") as lines:
+            for text in lines:
+                with suppress(*FAULTS, KeyError):  # a line that is damaged
+                    if (line := dict(json.loads(text)))["step"] == run.step and line["kind"] != "step":
+                        found |= line | {key[5:]: one for key, one in line.items() if key.startswith("test_")}
+        return found if "loss" in found and not run.new_data else {}
+
+    trainer = run.trainer
+    if (results := from_rank_0(run.world, read)) or not trainer.held_out_count:
+        return dict(results)
+    with ExitStack() as stack:
+        for learner in trainer._learners.values():
+            stack.enter_context(learner.statistics_kept())
+        evaluated = dict(trainer.evaluate().metrics)
+    return dict(from_rank_0(run.world, lambda: evaluated))
 
 
 def _set_aside(file: Path, about: Mapping[str, Any]) -> None:

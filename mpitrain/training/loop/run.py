@@ -25,6 +25,7 @@ class Run:
     """
 
     _omitted: Omitted | None = None  # from the files of weights
+    _is_branching = False  # it starts from the checkpoint of another run
 
     def __init__(self, trainer: BaseTrainer, files: RunFolder, callbacks: Sequence[Callback]):
         self.trainer, self.world, self.files, self.callbacks = trainer, trainer.world, files, callbacks

@@ -9,20 +9,27 @@ an evaluation they ask each other between microbatches.
 
 Before its first step a run has nothing to save. SIGINT and SIGTERM then end it at once. SIGUSR1 leaves it a moment to
 reach its steps; after that it ends, too: on all ranks together if they are reading data, else wherever it is.
+
+SLURM warns only once. So from a process's first training on, SIGUSR1 also ends the program between two trainings, with
+code 75. If the program catches that, its next training ends.
 """
 
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple, NoReturn
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from mpitrain.engines.watch.endings import listening, say, say_last
-from mpitrain.launch.environment import write_past_launcher
+from mpitrain.engines.watch.endings import interrupt, listening, say, say_last
+from mpitrain.launch.environment import environment_rank, write_past_launcher
+from mpitrain.launch.record import JobRecord
 from mpitrain.world import Work, World
 
 OPEN_MPI = "OMPI_COMM_WORLD_RANK" in os.environ
@@ -32,6 +39,33 @@ TRY_AGAIN = os.EX_TEMPFAIL
 
 END_TOGETHER, END_ALONE = 2.0, 4.0
 """Seconds from SIGUSR1 until a run that is still being prepared ends: where its ranks meet, and anywhere else."""
+
+NO_PROGRESS = 128 + signal.SIGUSR1
+"""138: the exit code after SIGUSR1 of a job that would else be requeued for ever."""
+
+STUCK = "the job has made no progress, so it does not ask for a requeue: expected a longer time limit"
+
+
+@dataclass
+class _Process:
+    """What outlasts a training.
+
+    Attributes:
+        has_trained: Whether one has begun.
+        unanswered: A signal that has asked to end, and that no training has seen to; else 0.
+        is_stuck: What the job's record has last said of that.
+    """
+
+    has_trained: bool = False
+    unanswered: int = 0
+    is_stuck: bool | None = None
+
+
+PROCESS = _Process()
+
+
+class TimeLimit(KeyboardInterrupt, SystemExit):
+    """SIGUSR1 has come between two trainings. Programs catch it as they do Ctrl-C; else they exit with its code."""
 
 
 class EndedOutsideSteps(KeyboardInterrupt):
@@ -107,8 +141,28 @@ class Signals:
         """With which the process exits if the run has ended early."""
         if self.ending not in (0, signal.SIGUSR1):
             return 128 + self.ending
-        requeued = os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-        return 128 + signal.SIGUSR1 if self.stuck and requeued else TRY_AGAIN  # else it would be requeued for ever
+        return NO_PROGRESS if self._is_stuck() else TRY_AGAIN
+
+    def _is_stuck(self) -> bool:
+        """Return what the job's record says; without one, whether this run is stuck after a requeue."""
+        return self.stuck and is_requeued() if PROCESS.is_stuck is None else PROCESS.is_stuck
+
+    def note(self, world: World, *entry: Any) -> int:
+        """Add an entry to the job's history, and learn whether the job is stuck. Collective.
+
+        Return the signal that has asked any rank to end; 0 if none has.
+        """
+        found = [-1, self.ending]
+        if world.rank == 0:
+            record = JobRecord.current()
+            record.note(*entry)
+            is_stuck = record.is_stuck() if record.start else None
+            found[0] = -1 if is_stuck is None else is_stuck
+        if not _is_virtual(world):
+            found = world.allreduce(np.array(found), "max").tolist()
+        if world.rank == 0 or not _is_virtual(world):
+            PROCESS.is_stuck = None if found[0] < 0 else bool(found[0])
+        return int(found[1])
 
     @property
     def in_a_hurry(self) -> bool:
@@ -141,6 +195,12 @@ class Signals:
         """Say it to whoever sent the signal."""
         if not (self.in_a_hurry and write_past_launcher(f"{text}\n")):
             say(text)
+
+    def leave(self, world: World) -> NoReturn:
+        """End the program after a signal whose answer rank 0 has given. All ranks come here."""
+        if self.code == NO_PROGRESS and world.rank == 0:
+            say(f"mpitrain: {STUCK}")
+        raise Interrupted(self.code)
 
     def take(self) -> Asked:
         """What they ask of the next step."""
@@ -203,14 +263,74 @@ class Interrupted(SystemExit):
     """A signal has ended the run before it was finished. Its steps are saved."""
 
 
+def is_requeued() -> bool:
+    """Return whether this process belongs to a job that has been in the queue again."""
+    return JobRecord.current().start > 0 or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+
+
+def _is_virtual(world: World) -> bool:
+    return getattr(world, "engine", "") == "virtual"
+
+
+def _can_listen(world: World) -> bool:
+    return not _is_virtual(world) and threading.current_thread() is threading.main_thread()
+
+
+def begin_training(world: World) -> None:
+    """Note that a program begins a training. Before its first one, take SIGUSR1, and look at the program's file."""
+    if PROCESS.has_trained or not _can_listen(world):
+        return
+    PROCESS.has_trained = True
+    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        take_warnings()
+    record, program = JobRecord.current(), getattr(sys.modules["__main__"], "__file__", None)
+    if world.rank == 0 and program and record.history and record.run is None:  # else `mpitrain run` has done so
+        record.compare_programs([program])
+
+
+def take_warnings() -> None:
+    """Let SIGUSR1 end the program from now on, as its own handler of SIGTERM or Ctrl-C does, or by an exception."""
+    signal.signal(signal.SIGUSR1, _end_program)
+    os.register_at_fork(after_in_child=_ignore_warning)
+
+
+def _ignore_warning() -> None:
+    """Let a forked child, such as a data loader, live on: SLURM sends SIGUSR1 to it, too, and its rank needs it."""
+    if signal.getsignal(signal.SIGUSR1) is _end_program:
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+
+def _end_program(number: int, frame: FrameType | None) -> None:
+    PROCESS.unanswered = number if PROCESS.has_trained else 0
+    for asked in (signal.SIGTERM, signal.SIGINT):
+        own = signal.getsignal(asked)
+        if callable(own) and own not in (signal.default_int_handler, interrupt):
+            signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
+            return
+    if not PROCESS.has_trained:
+        return interrupt(number, frame)
+    if (launched := environment_rank(os.environ)) is None or launched.rank == 0:
+        line = f"SIGUSR1 has come outside a training; {STUCK if PROCESS.is_stuck else 'start it again to continue'}"
+        os.write(2, f"mpitrain: {line}\n".encode())  # the program may be in the midst of a `print`
+    limit = TimeLimit()
+    limit.code = NO_PROGRESS if PROCESS.is_stuck else TRY_AGAIN
+    raise limit
+
+
 @contextmanager
 def listening_to(world: World, signals: Signals) -> Iterator[None]:
-    """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within."""
-    if getattr(world, "engine", "") == "virtual" or threading.current_thread() is not threading.main_thread():
+    """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within.
+
+    A SIGUSR1 that the run has not seen to goes on to the program. After an error it waits for the next training.
+    """
+    if not _can_listen(world):
         yield
         return
     with signals.heard():
         try:
+            waiting, PROCESS.unanswered = PROCESS.unanswered, 0
+            if waiting:
+                signal.raise_signal(waiting)
             yield
         except EndedOutsideSteps as ending:
             if signals.ending == signal.SIGINT:
@@ -218,4 +338,9 @@ def listening_to(world: World, signals: Signals) -> Iterator[None]:
             if world.size > 1:
                 signals.abort(world, f"mpitrain: {ending}")
             signals.answer(f"mpitrain: {ending}")
-            raise Interrupted(signals.code) from None
+            signals.leave(world)
+        except (Exception, GeneratorExit):
+            PROCESS.unanswered = 0 if signals.ending == signal.SIGINT else signals.ending
+            raise
+    if signals.ending == signal.SIGUSR1:
+        signal.raise_signal(signal.SIGUSR1)

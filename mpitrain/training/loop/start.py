@@ -9,6 +9,7 @@ change, with a warning, but only if steps are left: else the stored result would
 """
 
 import os
+import signal
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
+from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, newest_in, run_notes
 from mpitrain.training.store.damage import reading
@@ -46,7 +48,8 @@ class OpenFolder:
     """The folder of a run that is about to start or continue. `files` are locked by rank 0, which alone writes them.
 
     The command line also sets the `signals` that it already listens to, how to continue
-    (`again`), and the modelled `network` of virtual ranks.
+    (`again`), and the modelled `network` of virtual ranks. A folder that nobody has named can `identify` its training:
+    see `UnnamedRun.notes`.
     """
 
     files: RunFolder
@@ -57,18 +60,56 @@ class OpenFolder:
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
     experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
+    identify: Callable[[float | None, bool], dict[str, Any]] | None = None
 
     @property
     def is_branching(self) -> bool:
         """Whether the checkpoint is that of another run."""
         return self.saved is not None and self.files.path not in (self.saved.path.parent, self.saved.path.parent.parent)
 
+    def allowed(self, found: Iterable[Change]) -> list[str]:
+        """Return a sentence for each change. Raise `UsageError` for one that makes it another run than the stored."""
+        sentences = []
+        for was, now, allowed in found:
+            if not allowed and self.saved is not None and self.is_branching:
+                raise UsageError(
+                    f"a branch from {self.saved.path} must be the same run: that was saved with {was}, found {now}; "
+                    f"undo that change, or start a new run with that checkpoint as its initial weights"
+                )
+            if not allowed:
+                raise UsageError(
+                    f"{self.files.path} holds another run: it was saved with {was}, found {now}; undo that change, or "
+                    f"choose another folder"
+                )
+            sentences.append(f"{was} has changed to {now}")
+        return sentences
+
+    def note_opened(self, world: World, signals: Signals) -> None:
+        """Tell the job's history of this folder, and of the step that it has. Collective."""
+        step = 0 if self.saved is None or self.is_branching else self.saved.origin.step
+        signals.note(world, "opened", os.path.abspath(self.files.path), step)
+
+    def note_left(self, world: World, signals: Signals, step: int, summary: Mapping[str, Any] | None) -> int:
+        """Tell it that the run was saved at a `step`, or has ended with a `summary`. Return as `Signals.note` does."""
+        path = os.path.abspath(self.files.path)
+        result = "" if summary is None else summary.get("parameters_sha256") or path
+        return signals.note(world, "left", path, step, result)
+
+    def end_after_signal(self, world: World, signals: Signals, step: int, summary: Mapping[str, Any]) -> None:
+        """Note that a program's run has ended. End the program, too, if a signal has come that late. Collective."""
+        ending = self.note_left(world, signals, step, summary)
+        if ending and not (ending == signal.SIGINT and is_in_notebook()):  # which gets its result
+            signals.ending = ending
+            if world.rank == 0:
+                signals.answer(f"mpitrain: {self.files.path} has ended; a signal now ends the program")
+            signals.leave(world)
+
     def take_settings(self, world: World, settings: Any) -> list[str]:
         """Note a program's settings, if it has given any. Return a sentence for each that has changed. Collective."""
 
         def take() -> list[str]:
             given = plain_settings(settings)
-            changed = allowed_changes(self.experiment.changes(given), self.files.path)
+            changed = self.allowed(self.experiment.changes(given))
             self.experiment.settings = given
             return changed
 
@@ -88,7 +129,7 @@ class OpenFolder:
         if self.is_branching:
             files.take_history(RunFolder(Path(self.experiment.start)), step)
         files.forget_after(step, evaluation_due)  # also of a run that died before it had saved itself
-        self.experiment.steps = last
+        self.experiment.steps, self.experiment.first_step = last, step
         self.experiment.write(files)
 
 
@@ -164,12 +205,12 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     if saved is None:
         return []
     if (stored := saved.origin.description).get("caller") == "torch":  # no upgrade makes that fit
-        agreed(world, lambda: allowed_changes(changes(stored, trainer.description), folder.files.path))
-    notes = _notes_of(world, saved)
+        agreed(world, lambda: folder.allowed(changes(stored, trainer.description)))
+    notes = notes_of(world, saved)
     if trainer.options.reproducible and "seeded" not in notes:
         saved = without_random_checksum(trainer, saved)
     found = _changes(trainer, saved, notes)
-    changed = agreed(world, lambda: allowed_changes(found, folder.files.path))
+    changed = agreed(world, lambda: folder.allowed(found))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
         if edits := describe_edits(notes, name, learner.forward, continues=True):
             logger.warning("%s: %s; to train this one from the start, choose another folder", saved.path, edits)
@@ -197,7 +238,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     return changed
 
 
-def _notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
+def notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
     """Return the plain values that the loop has saved; none if they are damaged, which the loop reports. Collective."""
     return run_notes(saved.state.broadcast(world, {"run"} & set(saved.state.keys)).get("run"))
 
@@ -214,19 +255,6 @@ def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) 
         if first_rank(world, not all(change.allowed for change in found)) is None:
             return found
     return upgrade(trainer, saved, notes, other_data)
-
-
-def allowed_changes(found: Iterable[Change], folder: Path) -> list[str]:
-    """Return a sentence for each change. Raise `UsageError` for one that makes it another run than the `folder`'s."""
-    sentences = []
-    for was, now, allowed in found:
-        if not allowed:
-            raise UsageError(
-                f"{folder} holds another run: it was saved with {was}, found {now}; undo that change, or choose "
-                f"another folder"
-            )
-        sentences.append(f"{was} has changed to {now}")
-    return sentences
 
 
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:

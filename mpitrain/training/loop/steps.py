@@ -143,6 +143,8 @@ class TrainingLoop(Run):
         self._scratch: set[tuple[str, str]] = set()  # the arrays that a forward writes, with their learners
         self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
         self._warned: set[str] = set()
+        self._is_leaving = False  # after a signal
+        self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
@@ -181,6 +183,9 @@ class TrainingLoop(Run):
         """Return this rank's share of a checkpoint. Collective."""
         state, totals = state_of(self.trainer), self._all_totals()
         forwards = {name: learner.forward for name, learner in self.trainer._learners.items()}
+        step, held_out = self._held_out
+        evaluated = held_out.loss if held_out is not None and step == self.step else None
+        known = {} if self._opened.identify is None else self._opened.identify(evaluated, self._is_leaving)
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
@@ -198,7 +203,7 @@ class TrainingLoop(Run):
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
             due |= {"inputs": notes_on(self.trainer.model).input_shapes}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
-            text = json.dumps(plain | due).encode()
+            text = json.dumps(plain | due | known).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
@@ -547,6 +552,7 @@ class TrainingLoop(Run):
 
     def _leave(self) -> None:
         """Save the run after a signal, and say so. Collective."""
+        self._is_leaving = True
         answer = self._life.save_for_signal()
         if self.world.rank == 0:
             self._screen.close()
@@ -577,4 +583,4 @@ class TrainingLoop(Run):
         summary = self._life.write_summary(summary, self.summary)
         if world.rank == 0 and progress != "none":
             show(terminal(progress), without_added(summary), str(files.path), trainer.task)
-        return summary | {"folder": str(files.path)}
+        return summary

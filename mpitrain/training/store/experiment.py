@@ -27,6 +27,7 @@ class Experiment:
     Attributes:
         model: The name of the model's class.
         steps: The step at which the run is to end.
+        first_step: The step at which its latest start began, when it wrote this file; -1 if that is not known.
         options: Those of a program's trainer, with its optimiser and strategy. The command line has config.toml.
         settings: The hyperparameters that a program has named.
         start: The checkpoint of another run from which this one has branched, if any.
@@ -36,6 +37,7 @@ class Experiment:
 
     model: str = ""
     steps: int = 0
+    first_step: int = -1
     options: dict[str, Any] = field(default_factory=dict)
     settings: dict[str, Any] = field(default_factory=dict)
     start: str = ""

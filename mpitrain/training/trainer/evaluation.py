@@ -113,9 +113,10 @@ class Evaluation(_LossAndScore):
         return json.loads(world.bcast(text).tobytes())
 
 
-def evaluate(trainer: "BaseTrainer") -> Evaluation:
-    """Do the work of `Trainer.evaluate`."""
-    samples, batches, task = trainer.samples, trainer.batches, trainer.task
+def evaluate(trainer: "BaseTrainer", first: int | None = None) -> Evaluation:
+    """Do the work of `Trainer.evaluate`. Of only the `first` samples, return only the loss; NaN if they have none."""
+    samples, batches = trainer.samples, trainer.batches
+    task, held_out = trainer.task if first is None else trainer.task._replace(metrics=()), first or samples.test_count
     if not samples.test_count:
         raise UsageError(f"{batches.name}: nothing is held out, expected a held_out batch to evaluate", agreed=True)
     if trainer.mesh.sides["sequence"] > 1 and any(metric.whole for metric in task.metrics):
@@ -141,8 +142,8 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     def in_whole_batches() -> Dealt:
         """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
         size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
-        for start in range(0, samples.test_count, size):
-            window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
+        for start in range(0, held_out, size):
+            window, pieces = range(start, min(start + size, held_out)), Pieces()
             yield from _microbatches(trainer, window, partial(_keep, pieces), loads)
             if pieces.like is not None:
                 whole = joined(list(pieces.gathered(sharing).values()))
@@ -153,14 +154,18 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
 
     trainer.replica.terms.begin()
     batches.count_held_out()
-    in_shares = _microbatches(trainer, range(samples.test_count), score, loads)
+    in_shares = _microbatches(trainer, range(held_out), score, loads)
     for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
+    if not count and first is not None:
+        return Evaluation(math.nan, math.nan)
     if not count:
         raise UsageError(f"{batches.name}: all held-out targets are ignored, expected some that count", agreed=True)
-    terms = trainer.replica.terms.means(trainer.world, samples.test_count, task)
+    terms = trainer.replica.terms.means(trainer.world, held_out, task)
     loss = loss_sum / count + sum(terms.values())
+    if first is not None:
+        return Evaluation(loss, math.nan)
     main = task.score.beside_terms(loss_sum / count, score_sum / count, sum(terms.values()))
     evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world) | terms)
     evaluation.terms = terms

@@ -19,6 +19,7 @@ import json
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
@@ -237,7 +238,9 @@ def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
     return load_saved(trainer, SavedState(states))
 
 
-def load_saved(trainer: BaseTrainer, saved: SavedState, old_padding: str = "") -> list[str]:
+def load_saved(
+    trainer: BaseTrainer, saved: SavedState, old_padding: str = "", with_constants: bool = True
+) -> list[str]:
     """Let the trainer continue from a state of any mesh and strategy. Collective.
 
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
@@ -251,12 +254,32 @@ def load_saved(trainer: BaseTrainer, saved: SavedState, old_padding: str = "") -
     weights = {key.partition("/")[2] for key in saved.keys}
     weights.update(implied_marks(weights, old_padding))
     for name, one in trainer._learners.items():
-        left.update(_load_network(one, _of_learner(name, saved) if name else saved, numbers["done"].item()))
+        own = _of_learner(name, saved) if name else saved
+        left.update(_load_network(one, own, numbers["done"].item(), with_constants))
         take_marks(one.model, weights)
         copy_marks(one.model, one.partition.model)
     trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
     trainer._checks_gradients = not trainer.done
     return sorted(left)
+
+
+@contextmanager
+def loaded_on_trial(trainer: BaseTrainer, saved: SavedState) -> Iterator[None]:
+    """Let the trainer have a saved state while this lasts, but its own constant weights. Collective."""
+    with ExitStack() as undo:
+        for name in ("done", "last_loss", "_checks_gradients"):
+            undo.callback(setattr, trainer, name, getattr(trainer, name))
+        for one in trainer._learners.values():
+            kept = {
+                name: np.array(to_host(array))
+                for name, array in (one.strategy.state() | one.strategy.own_state()).items()
+            }
+            undo.callback(one.passes.continue_at, trainer.done)
+            undo.callback(one.strategy.load_state, kept)
+            undo.enter_context(one.statistics_kept())
+            undo.enter_context(one.replica.frozen.kept())
+        load_saved(trainer, saved, with_constants=False)
+        yield
 
 
 def _of_learner(name: str, saved: SavedState) -> SavedState:
@@ -266,7 +289,7 @@ def _of_learner(name: str, saved: SavedState) -> SavedState:
     return saved.renamed(keys)
 
 
-def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[str]:
+def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_constants: bool) -> set[str]:
     replica, strategy = learner.replica, learner.strategy
     own = strategy.own_state()
     kept = strategy.state() | own
@@ -276,7 +299,8 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[st
         return _saved_buffers(learner, saved), frozen, _sources(learner, kept, own, saved)
 
     buffers, frozen, sources = agreed(learner.world, look)  # nothing has changed so far
-    _load_frozen(learner, *frozen)
+    if with_constants or not replica.frozen.is_constant:
+        _load_frozen(learner, *frozen)
     replica.mark_trained()
     learner.restore_statistics()
     learner.passes.continue_at(done)

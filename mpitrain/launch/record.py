@@ -1,0 +1,228 @@
+"""The record of a job, which makes a restart under --survive and a requeue the same job. Needs nothing but Python.
+
+    submit, run  --  MPITRAIN_JOB  -->  the ranks     its name, the number of this start, its options and programs
+    one start    --  its history   -->  the next      those, too, and how far its trainings have come
+
+Only a job of SLURM has a history: a file with one line of JSON for each entry. All commands of a script append to it.
+
+    [START, "options", RUN, PATH, OPTIONS]    the command with this --folder has taken these options from a file
+    [START, "ended", RUN]                     that command has ended, and has not asked for a requeue
+    [START, "program", PATH, HASH]
+    [START, "began"]                          the ranks of a command have started
+    [START, "opened", FOLDER, STEP]           a training begins, or goes on from a step
+    [START, "left", FOLDER, STEP, RESULT]     RESULT is "" if it can go on, else the hash of its weights if known
+"""
+
+import json
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+from mpitrain.errors import UsageError
+from mpitrain.escaping import visible
+from mpitrain.files import toml
+from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.progress import JobProgress
+
+JOB = "MPITRAIN_JOB"
+"""Holds the `JobRecord` as JSON, after the number of the SLURM job for which it is meant: other jobs inherit it."""
+
+FIELDS: dict[str, list[type]] = {
+    "options": [str, str, dict],
+    "ended": [str],
+    "program": [str, str],
+    "began": [],
+    "opened": [str, int],
+    "left": [str, int, str],
+}
+"""The types of the fields in each kind of entry."""
+
+HISTORIES = ".mpitrain-jobs"
+"""The folder of the histories, in the directory from which the job was submitted."""
+
+
+@dataclass
+class JobRecord:
+    """What a process knows of its job.
+
+    Attributes:
+        name: The number of the first SLURM job, if others continue it. "" outside of SLURM.
+        start: How often the job has gone back into the queue.
+        options: What the job takes its files of options to hold, by their absolute paths.
+        programs: The hashes of its files of Python, likewise.
+        history: The path of that file; "" outside of SLURM.
+        run: The --folder or --resume of this command; None until `recall` has looked at the history.
+    """
+
+    name: str = ""
+    start: int = 0
+    options: dict[str, dict[str, Any] | None] = field(default_factory=dict)
+    programs: dict[str, str] = field(default_factory=dict)
+    history: str = ""
+    run: str | None = None
+
+    @classmethod
+    def current(cls) -> "JobRecord":
+        """Return the record of this process's job. Outside of SLURM and --survive it is empty."""
+        job = os.environ.get("SLURM_JOB_ID", "")
+        meant, _, text = os.environ.get(JOB, "").partition(" ")
+        record = cls(**json.loads(text)) if text and job in ("", meant) else cls()
+        if job and not record.history:
+            if not record.name:
+                record.name, record.start = job, int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+            cluster = os.environ.get("SLURM_CLUSTER_NAME", "job").replace(os.sep, "-")
+            home = os.environ.get("SLURM_SUBMIT_DIR", "")
+            record.history = os.path.abspath(os.path.join(home, HISTORIES, f"{cluster}-{record.name}.jsonl"))
+        return record
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment from which other processes of the job get this record."""
+        return {JOB: f"{os.environ.get('SLURM_JOB_ID', '')} {json.dumps(asdict(self), separators=(',', ':'))}"}
+
+    def note(self, *entry: Any) -> None:
+        """Add an entry to the history. If the disk refuses, later starts say that they lack it."""
+        if not self.history:
+            return
+        with suppress(OSError):
+            folder = Path(self.history).parent
+            with suppress(FileExistsError):
+                folder.mkdir()
+                (folder / ".gitignore").write_text("*\n")
+            with open(self.history, "ab", buffering=0) as file:
+                file.write(f"\n{json.dumps([self.start, *entry])}".encode())  # a torn line spoils no other
+
+    def entries(self, *kinds: str) -> Iterator[list[Any]]:
+        """Yield the entries of some kinds, in order. Those of later starts are of an old job with the same number."""
+        lines = []
+        with suppress(OSError):
+            lines = Path(self.history).read_bytes().splitlines() if self.history else []
+        for line in lines:
+            with suppress(ValueError, TypeError, LookupError):  # NFS may mix the lines of two hosts
+                start, kind, *fields = entry = json.loads(line)
+                if kind in kinds and start <= self.start and [*map(type, fields)] == FIELDS[kind]:
+                    yield entry
+
+    def recall(self, run: str, files: Iterable[Path], is_first: bool) -> None:
+        """Take the options of a command's `files` from an earlier start, else from `submit`, else from the disk.
+
+        A script may also change a file itself, between two commands for one `run`. These then read it as it is.
+        Only the process that `is_first` writes the history, and says what has changed.
+        """
+        self.run = run
+        kept, ended, is_repeated = dict[str, Any](), set[int](), False
+        for start, kind, of_run, *rest in self.entries("options", "ended") if self.start else ():
+            if of_run == run and kind == "ended":
+                ended.add(start)
+            elif of_run == run:
+                is_repeated |= start in ended
+                kept |= {rest[0]: rest[1]} if start < self.start else {}
+        if not (is_repeated or self.start in ended):
+            self.options |= kept
+        for path in map(os.path.abspath, files):
+            found = options_in(path)
+            if (options := self.options.get(path)) is None:
+                options = self.options[path] = found
+                if is_first and self.start and found and not os.path.exists(self.history):
+                    _say(f"{shown_path(self.history)} is missing, so the job reads {shown_path(path)} as it is now")
+            if is_first and options is not None:
+                self.note("options", run, path, options)
+                if options != found:
+                    _say(f"{shown_path(path)} has changed since the job began; the job keeps its options")
+
+    def keep_options(self, path: Path) -> None:
+        """Take the options that the job itself has just stored in a file."""
+        name = os.path.abspath(path)
+        self.options[name] = options_in(name)
+        self.note("options", self.run, name, self.options[name])
+
+    def compare_programs(self, names: Iterable[str]) -> None:
+        """Say which of these files of Python have changed since the job has last looked at them."""
+        earlier = {path: digest for start, _, path, digest in self.entries("program") if start < self.start}
+        for name in names:
+            path, digest = os.path.abspath(name), hash_of(name)
+            if (self.programs.get(path) or earlier.get(path) or digest) != digest:
+                _say(f"{name} has changed since the job began; the ranks start again with the file as it is now")
+            if self.programs.get(path) != digest:
+                self.programs[path] = digest
+                self.note("program", path, digest)
+
+    def is_stuck(self) -> bool | None:
+        """Return whether neither this start nor the one before has come further. None if the history lacks this one."""
+        progress, results, latest, was_fruitless = JobProgress(), set(), -1, False
+        for start, kind, *rest in self.entries("began", "opened", "left"):
+            if start != latest:
+                was_fruitless = latest >= 0 and not progress.has_progressed
+                latest = start
+                progress.begin_attempt(may_skip=True)
+            if kind == "opened":
+                progress.note_opened(rest[0])
+                was_fruitless &= not progress.note_found(*rest)  # a start that was killed has saved that step
+            elif kind == "left":
+                folder, step, result = rest
+                if result not in results:  # else it has only repeated a training
+                    progress.note_kept(folder, step)
+                if result:
+                    results.add(result)
+                    progress.open.discard(folder)
+        return None if latest < self.start else was_fruitless and not progress.has_progressed
+
+
+@contextmanager
+def recalled(run: str, files: Sequence[Path]) -> Iterator[None]:
+    """Let a command in a job of SLURM take the options of its `files` from the job's record; see `JobRecord.recall`."""
+    record, launched = JobRecord.current(), environment_rank(os.environ)
+    if not record.history or record.run is not None:
+        yield
+        return
+    is_first = launched is None or launched.rank == 0
+    record.recall(run, files, is_first)
+    before = os.environ.get(JOB)
+    os.environ.update(record.variables)
+    try:
+        yield
+    except SystemExit as end:
+        if is_first and files and end.code in (0, 1, 2):
+            record.note("ended", run)
+        raise
+    finally:
+        del os.environ[JOB]
+        os.environ.update({} if before is None else {JOB: before})
+
+
+def kept_options(path: os.PathLike[str]) -> dict[str, Any] | None:
+    """Return the options that the job takes a file to hold; None if it has kept none."""
+    return JobRecord.current().options.get(os.path.abspath(path))
+
+
+def options_in(path: str) -> dict[str, Any] | None:
+    """Return the content of a file of options. None if it has none that could be valid, or is a pipe."""
+    with suppress(OSError, UsageError, TypeError):
+        if os.path.isfile(path):
+            return dict(json.loads(json.dumps(toml(Path(path).read_bytes(), "", ""))))
+    return None
+
+
+def hash_of(name: str) -> str:
+    """Return a hash of a file's content; "-" if it cannot be read."""
+    with suppress(OSError):
+        if os.path.isfile(name):
+            return blake2b(Path(name).read_bytes(), digest_size=8).hexdigest()
+    return "-"
+
+
+def shown_path(path: str) -> str:
+    """Return a path from the working directory, if it is below that."""
+    with suppress(ValueError, OSError):
+        return str(Path(path).relative_to(Path.cwd()))
+    return path
+
+
+def _say(line: str) -> None:
+    with suppress(OSError):
+        print(f"mpitrain: {visible(line)}", file=sys.stderr, flush=True)
