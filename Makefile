@@ -173,9 +173,10 @@ MINUTES ?= 10
 FAULTS  ?= 100
 COMBINATIONS ?= 2400
 HISTORIES ?= 20000
-soak: $(VENV)/installed-test  ## COMBINATIONS=2400 of options; random programs, and ranks that are killed and frozen, for MINUTES=10; then HISTORIES=20000 simulated, and FAULTS=100 real ones, under --survive; SEED=1000 goes on elsewhere
+soak: $(VENV)/installed-test  ## COMBINATIONS=2400 of options; random programs, and ranks that are killed and frozen, for MINUTES=10; then HISTORIES=20000 simulated, and FAULTS=100 real ones, under --survive, and as many requeued jobs; SEED=1000 goes on elsewhere
 	KILLS=200 $(BIN)/python -m pytest tests/training/test_checkpoint.py -k killed
 	$(BIN)/python tests/support/combinations.py --seeds $(COMBINATIONS) $(addprefix --seed=,$(SEED))
+	$(BIN)/python tests/support/job_histories.py --histories $(FAULTS) $(addprefix --seed=,$(SEED))
 	$(BIN)/python tests/soak/soak.py --minutes $(MINUTES) $(addprefix --seed=,$(SEED))
 	$(BIN)/python tests/support/simulated_job.py --histories $(HISTORIES) --large $$(($(HISTORIES) / 1000)) $(addprefix --seed=,$(SEED))
 	$(BIN)/python tests/soak/soak_failures.py --faults $(FAULTS) $(addprefix --seed=,$(SEED))

@@ -13,6 +13,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+import job_histories
+import job_study
 import pytest
 from deadlines import LIMIT
 from failing_hosts import send, undisturbed
@@ -459,3 +461,60 @@ def test_the_report_of_the_doctor(cluster, tmp_path):
     implausible = [part["name"] for part in report["parts"] if part["text"].endswith("which is not plausible")]
     skipped = [name for name in ("calibration", "tuning") if implausible and name not in implausible]
     assert [part["name"] for part in report["parts"] if not part["records"]] == ["start", "GPUs", *skipped]
+
+
+STUDY = """#!/bin/bash
+#SBATCH --requeue --open-mode=append --output=output
+{python} {study}
+code=$?
+case $code in 75|137|143) scontrol requeue $SLURM_JOB_ID;; esac
+exit $code
+"""
+
+
+@pytest.mark.parametrize("seed", [3, 5, 9])
+def test_a_seeded_history_of_several_trainings(cluster, tmp_path, seed):
+    plan = job_histories.drawn(seed)
+    (tmp_path / "job.sh").write_text(STUDY.format(python=sys.executable, study=job_study.__file__))
+    for name, interruptions in (("plain", []), ("job", plan["interruptions"][:3])):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "plan.json").write_text(json.dumps(plan | {"interruptions": interruptions}))
+    cluster(sys.executable, job_study.__file__, PWD=str(tmp_path / "plain"))
+    job = cluster("sbatch", "--parsable", "../job.sh", PWD=str(tmp_path / "job")).strip()
+    cluster.wait(lambda: cluster.state(job) == "COMPLETED", tmp_path / "job.sh")
+    assert job_histories.results_in(tmp_path / "job") == job_histories.results_in(tmp_path / "plain")
+    assert "Restarts=0" not in cluster("scontrol", "show", "job", job)
+
+
+def test_a_job_keeps_its_options_while_its_file_is_edited_and_counts_its_own_starts(cluster, submit, tmp_path):
+    """It is submitted as from a job that was requeued once: SLURM 22.05 hands that count on."""
+    (tmp_path / "run.toml").write_text('hidden = [8]\nglobal-batch = 5\nepochs = 1\nprogress = "plain"\n')
+    job, run, log = submit("--nodes", "1", "--no-preflight", "--config", "run.toml", SLURM_RESTART_COUNT="1")
+    (tmp_path / "run.toml").write_text("hidden = [8]\nglobal-batch = 5\nsteps = 3\n")
+    cluster.wait(lambda: steps(run) > 20, log)
+    cluster("scancel", "--batch", "--signal=USR1", job)
+    cluster.wait(lambda: cluster.state(job) == "COMPLETED", log)
+    assert summary(run)["steps"] == 1000 and log.read_text().count("run.toml has changed") == 2, log.read_text()
+    (history,) = tmp_path.glob(".mpitrain-jobs/*.jsonl")
+    assert {json.loads(line)[0] for line in history.read_text().split("\n")[1:]} == {0, 1}
+
+
+@pytest.mark.parametrize("requeue", ["--requeue", "--no-requeue"])
+def test_a_guard_acts_on_a_silent_first_node_before_slurm_does(tmp_path, requeue):
+    cluster, run, log = Cluster(tmp_path / "slurm", nodes=2, patience=600), tmp_path / "run", tmp_path / "log"
+    command = shlex.join((*PROGRAM, "run", "--survive", "--ranks-per-node", "1", "--folder", "run", *LONG[:-1], "99"))
+    options, frozen = ("--parsable", "--nodes=2", "--no-kill", requeue, "--output=log", f"--wrap={command}"), []
+    try:
+        job = cluster("sbatch", *options, PWD=str(tmp_path)).strip()
+        cluster.wait(lambda: steps(run) > 20, log)
+        own = os.readlink(f"/proc/{(cluster.folder / 'n1.pid').read_text().strip()}/ns/uts")
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                frozen += [int(entry.name)] * (os.readlink(entry / "ns/uts") == own)
+        send(frozen, signal.SIGSTOP)
+        cluster.wait(lambda: "JobState=RUNNING" not in cluster("scontrol", "show", "job", job), log)
+        assert ("Restarts=1" if requeue == "--requeue" else "JobState=C") in cluster("scontrol", "show", "job", job)
+        assert "down" not in cluster("sinfo", "-h", "-n", "n1", "-o", "%t")
+    finally:
+        send(frozen, signal.SIGCONT)
+        cluster.close()

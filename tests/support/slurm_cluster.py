@@ -42,7 +42,7 @@ MailProg=/bin/true
 ReturnToService=2
 TreeWidth=65533
 KillWait=5
-SlurmdTimeout=30
+SlurmdTimeout={patience}
 PropagateResourceLimits=NONE
 SchedulerParameters=sched_interval=2,batch_sched_delay=0,bf_interval=2,sched_min_interval=0
 NodeName=n[1-{nodes}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{first}-{last}] {cores} RealMemory=2000
@@ -55,9 +55,14 @@ PartitionName=capped Nodes=ALL MaxMemPerNode=1900 MaxTime=INFINITE State=UP
 
 
 class Cluster:
-    """`environment` is that of a user on its login node. Each node has so many `gpus`, which are links to /dev/null."""
+    """`environment` is that of a user on its login node. Each node has so many `gpus`, which are links to /dev/null.
 
-    def __init__(self, folder: Path, nodes: int = 4, cores: int = 4, threads: int = 1, gpus: int = 0):
+    A silent node is down after `patience` seconds.
+    """
+
+    def __init__(
+        self, folder: Path, nodes: int = 4, cores: int = 4, threads: int = 1, gpus: int = 0, patience: int = 30
+    ):
         self.folder, self.nodes, port = folder, nodes, free_ports(nodes + 1)
         for name in ("state", *(f"n{n}/{part}" for n in range(1, nodes + 1) for part in ("spool", "tmp"))):
             (folder / name).mkdir(parents=True)
@@ -72,6 +77,7 @@ class Cluster:
         (folder / "slurm.conf").write_text(CONFIGURATION.format(
             host=socket.gethostname().partition(".")[0], port=port, first=port + 1, last=port + nodes, nodes=nodes,
             cores=f"Sockets=1 CoresPerSocket={cores} ThreadsPerCore={threads}{gres}", folder=folder,
+            patience=patience,
         ) + "GresTypes=gpu\n" * bool(gpus))  # fmt: skip
         key = folder / "munge.key"
         key.touch(mode=0o600)
