@@ -144,7 +144,7 @@ def test_runs_and_the_report_show_what_differs(command, caplog):
         fitted("runs/b", options={"lr": 0.5}, settings=settings, callbacks=[Fail()])
     a, b = command("runs").splitlines()[1:]
     assert "Sequential" in a and a.endswith("lr=0.02 noise.size=0.5")
-    assert re.search(r"  5 steps, 0.0 s +lr=0.5 noise.size=2; losses unlike a's from step 2$", b)
+    assert re.search(r"  5 steps, [\d.]+ s +lr=0.5 noise.size=2; losses unlike a's from step 2$", b)
     command("report runs/a runs/b")
     page = Path("report.html").read_text()
     assert "first differ at step 2" in page and "<td>noise.size<td>0.5<td>2" in page and "<td><b>" not in page
