@@ -13,6 +13,7 @@ from cyclopts import Parameter
 
 from mpitrain.cli.inputs import training_files
 from mpitrain.cli.options import checked_options, run_with_options
+from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import first_bytes
@@ -108,6 +109,7 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
         ) as world,
     ):
         try:
+            agreed(world, lambda: None)  # a rank whose options have failed says so here
             signals.note(world, "began")
             ended = program(world)
         except EndedOutsideSteps as ending:
