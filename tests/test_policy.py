@@ -189,6 +189,7 @@ def raised_from(cause, link="__cause__"):
         (OSError(errno.ESTALE, ""), "here"),
         (raised_from(OSError(errno.EIO, "")), "here"),
         (raised_from(OSError(errno.ENOSPC, ""), "__context__"), ""),  # a bug in a handler
+        (OSError("500000 requested and 282608 written"), "disk"),
         (OSError(errno.EROFS, ""), ""),
         (OSError(errno.EDQUOT, ""), "disk"),
         (on_another_rank(OSError(errno.EIO, "")), "elsewhere"),

@@ -146,13 +146,15 @@ def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
     from mpitrain.cli.early_start import option_files, run_named
     from mpitrain.launch.record import recalled
 
+    if environment_rank(os.environ) is None:
+        from mpitrain.launch.slurm import complete_start
+
+        complete_start(os.environ)
     if arguments[:1] == ["run"]:
         from mpitrain.cli.run import with_delimiter
-        from mpitrain.launch.slurm import correct_restart_count
 
-        correct_restart_count(os.environ)
         arguments = list(takewhile("--".__ne__, with_delimiter(arguments)))  # a program reads its own files
-    return recalled(run_named(arguments), option_files(arguments))
+    return recalled(run_named(arguments), option_files(arguments), "--dry-run" in arguments)
 
 
 def _is_alone(command: str, rank: int) -> bool:

@@ -28,7 +28,7 @@ from mpitrain.ownership import is_ours
 from mpitrain.tracebacks import format_error
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
-from mpitrain.training.loop.signals import TRY_AGAIN, TimeLimit, take_warnings
+from mpitrain.training.loop.signals import TRY_AGAIN, TimeLimit, code_of_time_limit, take_warnings
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""
@@ -189,12 +189,10 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         program = instead_of_gloo(program, command)
     try:
         program()
-    except TimeLimit as limit:
-        return for_launcher(int(limit.code or 0))
-    except SystemExit as exiting:
-        if exiting.code != TRY_AGAIN:
+    except (SystemExit, TimeLimit) as ending:
+        if (code := code_of_time_limit(ending)) is None and getattr(ending, "code", None) != TRY_AGAIN:
             raise
-        return for_launcher(TRY_AGAIN)
+        return for_launcher(code or TRY_AGAIN)
     except Exception as error:
         check_environment(error, command)
         report_error(error)

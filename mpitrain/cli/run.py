@@ -121,7 +121,7 @@ def run(
         sweep, asked = sweep_options(arguments[1:])
     record, programs = JobRecord.current(), programs_of(arguments, asked)
     if record.run is None:
-        record.recall(run_named(arguments), () if asked is None else option_files(arguments), is_first=True)
+        record.recall(run_named(arguments), () if asked is None else option_files(arguments), not dry_run)
     if not dry_run:
         record.compare_programs(programs)
     command = "exec" if asked is None else "sweep" if sweep else "train"

@@ -41,6 +41,8 @@ def cause_of(error: BaseException | None) -> str:
     for one in _chain(error):
         if isinstance(one, OSError) and (cause := OF_THE_SYSTEM.get(errorcode.get(one.errno or 0, ""))):
             return cause
+        if isinstance(one, OSError) and re.search(r"\d+ requested and \d+ written", str(one)):  # by NumPy
+            return "disk"
         if isinstance(one, UsageError):
             for cause in (cause for name, cause in OF_OUR_FILES.items() if name in causes_of(one)):
                 return "elsewhere" if one.agreed and cause == "here" else cause

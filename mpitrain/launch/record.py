@@ -5,12 +5,11 @@
 
 Only a job of SLURM has a history: a file with one line of JSON for each entry. All commands of a script append to it.
 
-    [START, "options", RUN, PATH, OPTIONS]    the command with this --folder has taken these options from a file
-    [START, "ended", RUN]                     that command has ended, and has not asked for a requeue
+    [START, "options", RUN, PATH, HASH, OPTIONS]    the command with this --folder has taken these options for a file
     [START, "program", PATH, HASH]
     [START, "began"]                          the ranks of a command have started
     [START, "opened", FOLDER, STEP]           a training begins, or goes on from a step
-    [START, "left", FOLDER, STEP, RESULT]     RESULT is "" if it can go on, else the hash of its weights if known
+    [START, "left", FOLDER, STEP, RESULT]     RESULT is "" if it can go on; else it tells this end from others
 """
 
 import json
@@ -33,8 +32,7 @@ JOB = "MPITRAIN_JOB"
 """Holds the `JobRecord` as JSON, after the number of the SLURM job for which it is meant: other jobs inherit it."""
 
 FIELDS: dict[str, list[type]] = {
-    "options": [str, str, dict],
-    "ended": [str],
+    "options": [str, str, str, dict],
     "program": [str, str],
     "began": [],
     "opened": [str, int],
@@ -111,35 +109,41 @@ class JobRecord:
     def recall(self, run: str, files: Iterable[Path], is_first: bool) -> None:
         """Take the options of a command's `files` from an earlier start, else from `submit`, else from the disk.
 
-        A script may also change a file itself, between two commands for one `run`. These then read it as it is.
-        Only the process that `is_first` writes the history, and says what has changed.
+        `run` is the command's folder. Only the process that `is_first` writes the history, and says what has changed.
         """
         self.run = run
-        kept, ended, is_repeated = dict[str, Any](), set[int](), False
-        for start, kind, of_run, *rest in self.entries("options", "ended") if self.start else ():
-            if of_run == run and kind == "ended":
-                ended.add(start)
-            elif of_run == run:
-                is_repeated |= start in ended
-                kept |= {rest[0]: rest[1]} if start < self.start else {}
-        if not (is_repeated or self.start in ended):
-            self.options |= kept
         for path in map(os.path.abspath, files):
-            found = options_in(path)
-            if (options := self.options.get(path)) is None:
-                options = self.options[path] = found
-                if is_first and self.start and found and not os.path.exists(self.history):
-                    _say(f"{shown_path(self.history)} is missing, so the job reads {shown_path(path)} as it is now")
-            if is_first and options is not None:
-                self.note("options", run, path, options)
-                if options != found:
-                    _say(f"{shown_path(path)} has changed since the job began; the job keeps its options")
+            found, digest = options_in(path), hash_of(path)
+            earlier = self._earlier_options(path, digest) if self.start and not _is_written_by_job(path) else None
+            options = self.options[path] = next(
+                (one for one in (earlier, self.options.get(path)) if one is not None), found
+            )
+            if not is_first or options is None:
+                continue
+            if options != found:
+                _say(f"{shown_path(path)} has changed since the job began; the job keeps its options")
+            elif self.start and any(entry[3] == path and entry[5] != found for entry in self.entries("options")):
+                _say(f"{shown_path(path)} has changed since the job began; this command reads it as it is now")
+            elif self.start and not os.path.exists(self.history):
+                _say(f"{shown_path(self.history)} is missing, so the job reads {shown_path(path)} as it is now")
+            self.note("options", run, path, digest, options)
+
+    def _earlier_options(self, path: str, digest: str) -> dict[str, Any] | None:
+        """Return the options that the job has taken for a file that has this hash now. None if it is to read the file.
+
+        A script may change the file between two commands. So other commands count only if they have found this hash.
+        """
+        entries = [entry for entry in self.entries("options") if entry[3] == path]
+        own = [entry for entry in entries if entry[2] == self.run]
+        found = [entry for entry in own if entry[4] == digest] or [entry for entry in own[-1:] if entry[0] < self.start]
+        found = found or [entry for entry in entries if entry[0] == self.start and entry[4] == digest]
+        return dict(found[-1][5]) if found else None
 
     def keep_options(self, path: Path) -> None:
         """Take the options that the job itself has just stored in a file."""
         name = os.path.abspath(path)
         self.options[name] = options_in(name)
-        self.note("options", self.run, name, self.options[name])
+        self.note("options", self.run, name, hash_of(name), self.options[name])
 
     def compare_programs(self, names: Iterable[str]) -> None:
         """Say which of these files of Python have changed since the job has last looked at them."""
@@ -167,6 +171,7 @@ class JobRecord:
                 folder, step, result = rest
                 if result not in results:  # else it has only repeated a training
                     progress.note_kept(folder, step)
+                    progress.has_progressed |= bool(result)
                 if result:
                     results.add(result)
                     progress.open.discard(folder)
@@ -174,22 +179,18 @@ class JobRecord:
 
 
 @contextmanager
-def recalled(run: str, files: Sequence[Path]) -> Iterator[None]:
+def recalled(run: str, files: Sequence[Path], is_dry: bool) -> Iterator[None]:
     """Let a command in a job of SLURM take the options of its `files` from the job's record; see `JobRecord.recall`."""
     record, launched = JobRecord.current(), environment_rank(os.environ)
     if not record.history or record.run is not None:
         yield
         return
     is_first = launched is None or launched.rank == 0
-    record.recall(run, files, is_first)
+    record.recall(run, files, is_first and not is_dry)
     before = os.environ.get(JOB)
     os.environ.update(record.variables)
     try:
         yield
-    except SystemExit as end:
-        if is_first and files and end.code in (0, 1, 2):
-            record.note("ended", run)
-        raise
     finally:
         del os.environ[JOB]
         os.environ.update({} if before is None else {JOB: before})
@@ -198,6 +199,13 @@ def recalled(run: str, files: Sequence[Path]) -> Iterator[None]:
 def kept_options(path: os.PathLike[str]) -> dict[str, Any] | None:
     """Return the options that the job takes a file to hold; None if it has kept none."""
     return JobRecord.current().options.get(os.path.abspath(path))
+
+
+def _is_written_by_job(path: str) -> bool:
+    """Return whether a file has changed since this start of the job, if SLURM has said when that was."""
+    with suppress(OSError, KeyError, ValueError):
+        return os.stat(path).st_mtime >= int(os.environ["SLURM_JOB_START_TIME"])
+    return False
 
 
 def options_in(path: str) -> dict[str, Any] | None:

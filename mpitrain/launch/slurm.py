@@ -178,17 +178,18 @@ def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:
         )
 
 
-def correct_restart_count(environment: MutableMapping[str, str]) -> None:
-    """Ask SLURM how often this job was requeued, if its variable says that it was.
+def complete_start(environment: MutableMapping[str, str]) -> None:
+    """Ask SLURM for the number and the time of this start of a job, if its variables say that it was requeued.
 
-    SLURM 22.05 does not set that in a job's first start, which then has the count of the job that has submitted it.
+    SLURM 22.05 has no variable for the time. And a job's first start has the number of the job that has submitted it.
     """
-    if environment.get("SLURM_RESTART_COUNT", "0") != "0":
-        job = environment["SLURM_JOB_ID"]
-        with suppress(UsageError):
-            records = answer("scontrol", "--oneliner", "show", "job", job)[1]  # an array lists other tasks, too
-            if found := re.search(rf"^JobId={job} .* Restarts=(\d+) ", records, re.MULTILINE):
-                environment["SLURM_RESTART_COUNT"] = found[1]
+    if environment.get("SLURM_RESTART_COUNT", "0") == "0":
+        return
+    job = environment["SLURM_JOB_ID"]
+    with suppress(UsageError):
+        records = answer("env", "SLURM_TIME_FORMAT=%s", "scontrol", "--oneliner", "show", "job", job)[1]
+        if found := re.search(rf"^JobId={job} .* Restarts=(\d+) .* StartTime=(\d+) ", records, re.MULTILINE):
+            environment["SLURM_RESTART_COUNT"], environment["SLURM_JOB_START_TIME"] = found.groups()
 
 
 def is_running(job: str) -> bool:

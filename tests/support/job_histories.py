@@ -68,13 +68,20 @@ def undisturbed(plan):
 def outcome_of(plan, folder):
     """Play a job in a folder. Return "finished", "stuck", or what is wrong."""
     Path(folder, "plan.json").write_text(json.dumps(plan))
-    codes, expected = [], undisturbed(plan)
+    codes, counts, expected = [], [0, 0], undisturbed(plan)
     while len(codes) <= len(plan["interruptions"]) and all(code in COMES_BACK for code in codes):
         codes.append(exit_code(folder, SLURM_JOB_ID="7", SLURM_RESTART_COUNT=str(len(codes))))
+        counts.append(len(results_in(folder)))
     found, output = results_in(folder), Path(folder, "output").read_text()
     if codes[-1] == 0 and found == expected:
         return "finished"
-    if codes[-1] == 138 and "has made no progress" in output.splitlines()[-1] and found.items() <= expected.items():
+    is_stuck = counts[-1] - counts[-3] <= 1  # the program may note a result in the start after its training
+    if (
+        codes[-1] == 138
+        and is_stuck
+        and "has made no progress" in output.splitlines()[-1]
+        and found.items() <= expected.items()
+    ):
         return "stuck"
     wrong = [name for name in expected if found.get(name) != expected[name]]
     return f"exit codes {codes}, wrong or missing results {wrong}: {plan}\n{output}"

@@ -97,8 +97,10 @@ def by_command(world, number, training, places):
 def main():
     plan, start = json.loads(Path("plan.json").read_text()), int(os.environ.get("SLURM_RESTART_COUNT", 0))
     places = Places([*plan["interruptions"][start:], (0, "")][0])
-    for config in Path().glob("run-*.toml") if plan["edits"] else ():
-        config.write_text(EDITED)
+    if plan["edits"]:
+        for config in Path().glob("run-*.toml"):
+            config.write_text(EDITED)
+            os.utime(config, (0, 0))  # as while the job waited
     Path("results").mkdir(exist_ok=True)
     with mpitrain.init() as world:
         for number, training in enumerate(plan["trainings"]):

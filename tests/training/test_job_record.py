@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -58,9 +59,13 @@ def penalised(penalty):
     return models.Task.from_function(lambda y, target: ((y - target) ** 2 + penalty * y * y).sum(axis=1))
 
 
+def model_of():
+    return nn.Sequential(up=nn.Linear(3, 4), norm=nn.BatchNorm(4), head=nn.Linear(4, 1))
+
+
 def fitted(world, task=models.NUMBERS, path=None, callbacks=(), settings=None, **options):
     """Return the summary of 6 steps, or the exit code."""
-    model = nn.Sequential(up=nn.Linear(3, 4), norm=nn.BatchNorm(4), head=nn.Linear(4, 1))
+    model = model_of()
     trainer = Trainer(
         world, model, task, SAMPLES, optim.AdamW, **{"lr": 0.05, "global_batch": 8, "epochs": 2} | options
     )
@@ -102,7 +107,7 @@ def test_a_training_continues_its_own_folder_and_passes_over_that_of_another_los
     own = train(penalised(0), callbacks=[Ending(0)])
     assert [own["parameters_sha256"], other["parameters_sha256"]] == expected
     assert own["folder"] == str(first) != other["folder"]
-    assert "cannot confirm" not in caplog.text
+    assert "cannot try" not in caplog.text
 
 
 @pytest.mark.parametrize("settings", [None, {"penalty": 0}])
@@ -135,16 +140,66 @@ def test_a_loss_that_a_callback_changes_continues_with_a_warning(start, caplog):
     start(0)
     train(2)
     start(1)
-    assert train(0)["resumed_at"] == 2 and caplog.text.count("cannot confirm") == 1
+    assert train(0)["resumed_at"] == 2 and caplog.text.count("whose loss it cannot try") == 1
 
 
-def test_a_loss_with_a_state_is_called_as_often_as_outside_a_job(start):
-    def count():
-        calls = []
-        on(1, models.Task.from_function(lambda y, target: calls.append(1) or ((y - target) ** 2).sum(axis=1)))
-        return len(calls)
+class Noisy:
+    """Samples with noise from a generator of their own."""
 
-    assert count() == (start(0) or count())
+    count, test_count = 24, 7
+
+    def __init__(self):
+        self._draw = np.random.default_rng(0)
+
+    def batch(self, indices):
+        return POINTS[indices] + self._draw.random((), np.float32), POINTS[indices, :1]
+
+    def test_batch(self, indices):
+        return self.batch(np.arange(7)[indices])
+
+
+def test_noisy_samples_train_as_outside_a_job_and_continue(start):
+    def train(end):
+        trainer = Trainer(
+            SoloWorld(), nn.Sequential(nn.Linear(3, 1)), models.NUMBERS, Noisy(), lr=0.1, global_batch=8, epochs=2
+        )
+        with suppress(SystemExit):
+            return mpitrain.fit(
+                trainer, callbacks=[Ending(end)], save_every=1, settings={"end": bool(end)}, progress="none"
+            )
+
+    assert train(0)["parameters_sha256"] == (start(0) or train(0)["parameters_sha256"])
+    train(2)
+    start(1)
+    assert train(9)["resumed_at"] == 2
+
+
+def test_a_member_of_an_ensemble_takes_its_own_folder_though_that_has_no_checkpoint(start):
+    class Killed(Callback):
+        def on_start(self, run):
+            raise SystemExit(137)
+
+    def member(number, *callbacks):
+        weights = dict(
+            Trainer(SoloWorld(), model_of(), models.NUMBERS, SAMPLES, lr=0, global_batch=8, seed=number).weights()
+        )
+        return fitted(SoloWorld(), callbacks=callbacks, settings={"same": 1}, initial=weights)
+
+    expected = member(1)["parameters_sha256"]
+    start(0)
+    assert member(0)["parameters_sha256"] != expected and member(1, Killed()) == 137
+    start(1)
+    assert member(1)["parameters_sha256"] == expected
+
+
+def test_a_training_with_another_schedule_begins_anew(start):
+    def train(peak, end):
+        return on(1, callbacks=[Ending(end)], lr=lambda step, steps: peak * (1 - step / steps))
+
+    start(0)
+    train(0.1, 2)
+    start(1)
+    assert [train(peak, 0)["resumed_at"] for peak in (0.2, 0.1)] == [0, 2]
 
 
 # Progress
@@ -173,6 +228,13 @@ def test_a_training_that_ends_is_progress_unless_its_result_is_an_old_one(start,
         JobRecord.current().note("opened", f"run-{number}", 0)
         JobRecord.current().note("left", f"run-{number}", 6, result)
     assert JobRecord.current().is_stuck() is is_stuck
+
+
+def test_a_study_that_gives_up_its_interrupted_trials_makes_progress(start):
+    for number in range(4):
+        start(number)
+        fitted(SoloWorld(), path=f"whole-{number}", seed=number)
+        assert fitted(SoloWorld(), path=f"cut-{number}", callbacks=[Ending(2)]) == 75
 
 
 def test_the_steps_of_a_start_that_was_killed_count(start):
@@ -230,6 +292,32 @@ def test_a_script_may_write_its_options_itself(start, folders):
             for steps, one in enumerate(folders, 1)
         ]
         assert found == ([2, 2] if (number, folders) == (1, "aa") else [1, 2])
+
+
+@pytest.mark.thorough
+def test_a_dry_run_changes_nothing_and_a_command_that_comes_later_has_the_first_options_too(start):
+    def dry_run():
+        with pytest.raises(SystemExit):
+            main(["run", "--dry-run", "-n", "1", "--config", "run.toml", "--folder", "a"])
+
+    start(0)
+    Path("run.toml").write_text(OPTIONS.format(1))
+    dry_run()
+    steps_of_command("a")
+    Path("run.toml").write_text(OPTIONS.format(2))
+    start(1)
+    dry_run()
+    assert [steps_of_command(folder) for folder in "ab"] == [1, 1]
+
+
+@pytest.mark.thorough
+def test_a_file_that_the_job_has_written_in_this_start_is_read(start, monkeypatch, capfd):
+    for number in (0, 1):
+        start(number)
+        monkeypatch.setenv("SLURM_JOB_START_TIME", str(int(os.stat(".").st_mtime) - 1))
+        Path("run.toml").write_text(OPTIONS.format(number + 1))
+        assert steps_of_command() == number + 1
+    assert "run.toml has changed since the job began; this command reads it as it is now" in capfd.readouterr().err
 
 
 def submitted(tmp_path, *words, site=""):
@@ -308,7 +396,7 @@ def at(place):
 class Late(mpitrain.callbacks.Callback):
     def after_evaluation(self, run, results):
         at("evaluation")
-        if where == "evaluation fails":
+        if "fails" in where:
             raise KeyError
 
     def on_end(self, run):
@@ -325,10 +413,10 @@ with mpitrain.init() as world:
         train("first", Late())
         at("between")
     except KeyError:
-        pass
+        time.sleep(3600 if "long" in where else 0)
     except KeyboardInterrupt:
-        if where != "between, caught":
-            raise
+        if "click" in where:
+            sys.exit(1)
         print("caught")
     train("second")
 """
@@ -346,11 +434,13 @@ with mpitrain.init() as world:
         (0, "between", "SIGUSR1", 75),
         (2, "between", "SIGUSR1", 75),
         (0, "between, caught", "SIGUSR1", 75),
+        (0, "between, as by click", "SIGUSR1", 75),
+        (0, "evaluation fails before long work", "SIGUSR1", 75),
     ],
 )
 def test_a_signal_is_not_forgotten_at_the_end_of_a_training_nor_after_it(launch, tmp_path, ranks, where, name, code):
     (tmp_path / "stages.py").write_text(STAGES)
-    job = launch(ranks, "stages.py", where, name)
+    job = launch(ranks, *(["-m", "mpitrain", "run", "-n", "2"] if "," in where else []), "stages.py", where, name)
     out, err = job.communicate(timeout=LIMIT)
     assert (job.returncode, (tmp_path / "second/summary.json").exists()) == (code, False), err
     assert ("caught" in out) == ("caught" in where)

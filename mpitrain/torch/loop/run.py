@@ -298,6 +298,9 @@ class TorchRun:
         self.watched.abandon(f"{line}, and other ranks wait in it; to end a run early, call state.stop()")
         self.files.is_interrupted = True  # perhaps by an error of the machine, which a generator does not see
         randomness.restore(self._generators)
+        self._folder.note_given_up(
+            self.world, self.step, self.files.path if self.passes is None else self.passes.sums[0]
+        )
         if self.world.size == 1:
             self._life.writer.finish()
         if self.world.rank == 0:

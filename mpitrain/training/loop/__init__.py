@@ -12,7 +12,6 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger, notes_hidden
-from mpitrain.ownership import is_ours
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
@@ -95,12 +94,15 @@ def fit(
             at_the_end.enter_context(listening_to(world, signals))
         at_the_end.enter_context(trainer._driven_by_fit())
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
-        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings, callbacks)
+        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
         folder.note_opened(world, signals)
+        at_the_end.push(
+            lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None
+        )
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
         folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
@@ -118,13 +120,14 @@ def fit(
     return summary | {"folder": str(run.folder)}
 
 
-def _open(
-    trainer: BaseTrainer, model: str, path: Any, start: str | Path | None, settings: Any, callbacks: Sequence[Callback]
-) -> OpenFolder:
+def _is_error(kind: type[BaseException] | None) -> bool:
+    return kind is not None and issubclass(kind, Exception)
+
+
+def _open(trainer: BaseTrainer, model: str, path: Any, start: str | Path | None, settings: Any) -> OpenFolder:
     """Open the folder `path`, or one for a training that has none. Collective."""
     if path is None:
-        has_callbacks = not all(is_ours(type(one)) for one in callbacks)
-        return UnnamedRun(trainer, model, start, settings, has_callbacks).open()
+        return UnnamedRun(trainer, model, start, settings).open()
     return open_folder(trainer.world, lambda: RunFolder.at(Path(path)), None if start is None else Path(start))
 
 

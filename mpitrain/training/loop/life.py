@@ -88,7 +88,7 @@ class RunLife:
         self._every = every
         self._own_pace = own_pace
         self.writer = Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
-        self.first = STEP[0] = run.step
+        self.first = run.step
         is_there = folder.saved is not None and not (folder.saved.is_snapshot or folder.is_branching)
         self.saved = run.step if is_there else -1
         self.saves_epochs = steps_an_epoch > 1 or keep != Options.keep

@@ -11,7 +11,7 @@ Before its first step a run has nothing to save. SIGINT and SIGTERM then end it 
 reach its steps; after that it ends, too: on all ranks together if they are reading data, else wherever it is.
 
 SLURM warns only once. So from a process's first training on, SIGUSR1 also ends the program between two trainings, with
-code 75. If the program catches that, its next training ends.
+code 75: at once, or under `mpitrain run` by an exception. If the program catches that, its next training ends.
 """
 
 import os
@@ -53,19 +53,21 @@ class _Process:
     Attributes:
         has_trained: Whether one has begun.
         unanswered: A signal that has asked to end, and that no training has seen to; else 0.
+        reminder: Sends that again, if no training begins soon.
         is_stuck: What the job's record has last said of that.
     """
 
     has_trained: bool = False
     unanswered: int = 0
+    reminder: threading.Timer | None = None
     is_stuck: bool | None = None
 
 
 PROCESS = _Process()
 
 
-class TimeLimit(KeyboardInterrupt, SystemExit):
-    """SIGUSR1 has come between two trainings. Programs catch it as they do Ctrl-C; else they exit with its code."""
+class TimeLimit(KeyboardInterrupt):
+    """SIGUSR1 has come between two trainings. If the program does not catch this, `exec` exits with its argument."""
 
 
 class EndedOutsideSteps(KeyboardInterrupt):
@@ -253,14 +255,20 @@ class Signals:
             self._raised, self.ending = True, number
             raise EndedOutsideSteps("interrupted" if self._prepared else "interrupted while the run was prepared")
         if not self._prepared and self._reminder is None:
-            self._reminder = threading.Timer(END_ALONE, signal.pthread_kill, (threading.get_ident(), number))
-            self._reminder.daemon = True
-            self._reminder.start()
+            self._reminder = _send_later(number)
         return True
 
 
 class Interrupted(SystemExit):
     """A signal has ended the run before it was finished. Its steps are saved."""
+
+
+def _send_later(number: int) -> threading.Timer:
+    """Let this thread get a signal in `END_ALONE` seconds."""
+    timer = threading.Timer(END_ALONE, signal.pthread_kill, (threading.get_ident(), number))
+    timer.daemon = True
+    timer.start()
+    return timer
 
 
 def is_requeued() -> bool:
@@ -282,7 +290,8 @@ def begin_training(world: World) -> None:
         return
     PROCESS.has_trained = True
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        take_warnings()
+        signal.signal(signal.SIGUSR1, _exit_at_once)
+        os.register_at_fork(after_in_child=_ignore_warning)
     record, program = JobRecord.current(), getattr(sys.modules["__main__"], "__file__", None)
     if world.rank == 0 and program and record.history and record.run is None:  # else `mpitrain run` has done so
         record.compare_programs([program])
@@ -296,7 +305,7 @@ def take_warnings() -> None:
 
 def _ignore_warning() -> None:
     """Let a forked child, such as a data loader, live on: SLURM sends SIGUSR1 to it, too, and its rank needs it."""
-    if signal.getsignal(signal.SIGUSR1) is _end_program:
+    if signal.getsignal(signal.SIGUSR1) in (_end_program, _exit_at_once):
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 
@@ -309,19 +318,38 @@ def _end_program(number: int, frame: FrameType | None) -> None:
             return
     if not PROCESS.has_trained:
         return interrupt(number, frame)
+    raise TimeLimit(_answer_between_trainings())
+
+
+def _exit_at_once(number: int, frame: FrameType | None) -> None:
+    """End the process as the signal itself would, upon which a launcher ends the others. Only the code differs."""
+    os._exit(_answer_between_trainings())
+
+
+def _answer_between_trainings() -> int:
+    """Say that SIGUSR1 has come, and return the exit code."""
     if (launched := environment_rank(os.environ)) is None or launched.rank == 0:
         line = f"SIGUSR1 has come outside a training; {STUCK if PROCESS.is_stuck else 'start it again to continue'}"
         os.write(2, f"mpitrain: {line}\n".encode())  # the program may be in the midst of a `print`
-    limit = TimeLimit()
-    limit.code = NO_PROGRESS if PROCESS.is_stuck else TRY_AGAIN
-    raise limit
+    return NO_PROGRESS if PROCESS.is_stuck else TRY_AGAIN
+
+
+def code_of_time_limit(ending: BaseException) -> int | None:
+    """Return the code of the `TimeLimit` that has ended a program, if any. Click and Typer turn it into an exit."""
+    found: BaseException | None = ending
+    if isinstance(ending, SystemExit) and ending.code not in (1, 128 + signal.SIGINT):
+        return None
+    while found is not None and not isinstance(found, TimeLimit):
+        found = found.__context__
+    return None if found is None else int(found.args[0])
 
 
 @contextmanager
 def listening_to(world: World, signals: Signals) -> Iterator[None]:
     """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within.
 
-    A SIGUSR1 that the run has not seen to goes on to the program. After an error it waits for the next training.
+    A SIGUSR1 that the run has not seen to goes on to the program. After an error or a `break` it comes again
+    soon, unless the next training has taken it by then.
     """
     if not _can_listen(world):
         yield
@@ -329,6 +357,8 @@ def listening_to(world: World, signals: Signals) -> Iterator[None]:
     with signals.heard():
         try:
             waiting, PROCESS.unanswered = PROCESS.unanswered, 0
+            if PROCESS.reminder is not None:
+                PROCESS.reminder.cancel()
             if waiting:
                 signal.raise_signal(waiting)
             yield
@@ -340,7 +370,8 @@ def listening_to(world: World, signals: Signals) -> Iterator[None]:
             signals.answer(f"mpitrain: {ending}")
             signals.leave(world)
         except (Exception, GeneratorExit):
-            PROCESS.unanswered = 0 if signals.ending == signal.SIGINT else signals.ending
+            if signals.ending in (signal.SIGUSR1, signal.SIGTERM):
+                PROCESS.unanswered, PROCESS.reminder = signals.ending, _send_later(signals.ending)
             raise
     if signals.ending == signal.SIGUSR1:
         signal.raise_signal(signal.SIGUSR1)

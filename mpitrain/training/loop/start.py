@@ -22,11 +22,13 @@ from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.machine_faults import STEP
+from mpitrain.launch.record import JobRecord
 from mpitrain.log import logger
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.notebook import is_in_notebook
-from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.signals import PROCESS, Signals
 from mpitrain.training.store.checkpoint import Checkpoint, newest_in, run_notes
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.experiment import Experiment, plain_settings
@@ -48,8 +50,8 @@ class OpenFolder:
     """The folder of a run that is about to start or continue. `files` are locked by rank 0, which alone writes them.
 
     The command line also sets the `signals` that it already listens to, how to continue
-    (`again`), and the modelled `network` of virtual ranks. A folder that nobody has named can `identify` its training:
-    see `UnnamedRun.notes`.
+    (`again`), and the modelled `network` of virtual ranks. In a job, a folder that nobody has named is known by its
+    `stored_loss` (unnamed.py).
     """
 
     files: RunFolder
@@ -60,7 +62,7 @@ class OpenFolder:
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
     experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
-    identify: Callable[[float | None, bool], dict[str, Any]] | None = None
+    stored_loss: Any = None
 
     @property
     def is_branching(self) -> bool:
@@ -87,6 +89,7 @@ class OpenFolder:
     def note_opened(self, world: World, signals: Signals) -> None:
         """Tell the job's history of this folder, and of the step that it has. Collective."""
         step = 0 if self.saved is None or self.is_branching else self.saved.origin.step
+        STEP[0] = 0 if self.saved is None else self.saved.origin.step
         signals.note(world, "opened", os.path.abspath(self.files.path), step)
 
     def note_left(self, world: World, signals: Signals, step: int, summary: Mapping[str, Any] | None) -> int:
@@ -94,6 +97,12 @@ class OpenFolder:
         path = os.path.abspath(self.files.path)
         result = "" if summary is None else summary.get("parameters_sha256") or path
         return signals.note(world, "left", path, step, result)
+
+    def note_given_up(self, world: World, step: int, loss: object) -> None:
+        """Tell it that the program has left the run at a `step` with this `loss`: by an error, or by a `break`."""
+        PROCESS.is_stuck = False  # until the ranks have met again
+        if world.rank == 0:
+            JobRecord.current().note("left", os.path.abspath(self.files.path), step, f"{step} {loss}")
 
     def end_after_signal(self, world: World, signals: Signals, step: int, summary: Mapping[str, Any]) -> None:
         """Note that a program's run has ended. End the program, too, if a signal has come that late. Collective."""

@@ -184,8 +184,8 @@ class TrainingLoop(Run):
         state, totals = state_of(self.trainer), self._all_totals()
         forwards = {name: learner.forward for name, learner in self.trainer._learners.items()}
         step, held_out = self._held_out
-        evaluated = held_out.loss if held_out is not None and step == self.step else None
-        known = {} if self._opened.identify is None else self._opened.identify(evaluated, self._is_leaving)
+        evaluated = held_out.loss if held_out is not None and step == self.step != self._written_after else None
+        known = {} if self._opened.stored_loss is None else self._opened.stored_loss.notes(evaluated, self._is_leaving)
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
@@ -405,12 +405,15 @@ class TrainingLoop(Run):
         asked = self._life.ask()
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
-        before = self._sketches() if self.step == self._life.first else {}
+        is_first = self.step == self._life.first
+        before = self._sketches() if is_first else {}
         try:
             done = trainer.step(asked) if self._profile is None else self._profiled_step(self._profile, asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._note_scratch(before)
+        if is_first and self._opened.stored_loss is not None:
+            self._opened.stored_loss.watch()
         self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
