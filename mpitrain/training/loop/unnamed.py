@@ -235,7 +235,9 @@ def _sketch_rates(trainer: BaseTrainer) -> dict[str, Any]:
     """Return the constants of the program's functions for the learning rate. To call them might change their state."""
     functions = {f"{name} lr": one.given.lr for name, one in trainer._learners.items() if callable(one.given.lr)}
     reach = Reach(functions, ["__call__"])
-    numbers = {name: reach.found[name] for name in reach.certain if isinstance(reach.found[name], float | np.floating)}
+    numbers = {
+        name: reach.found[name] for name in reach.certain if isinstance(reach.found[name], int | float | np.number)
+    }
     return {name: sketch_of(number) for name, number in numbers.items()}
 
 
