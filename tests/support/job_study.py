@@ -16,6 +16,7 @@ import mpitrain
 from mpitrain import data, models, nn
 from mpitrain.callbacks import Callback
 from mpitrain.cli import main as command
+from mpitrain.training.loop.signals import begin_training
 from mpitrain.training.loop.steps import TrainingLoop
 
 POINTS = np.random.default_rng(0).standard_normal((48, 3)).astype(np.float32)
@@ -82,6 +83,7 @@ def by_state(world, number, training, places):
 
 def by_command(world, number, training, places):
     config, step = Path(f"run-{number}.toml"), TrainingLoop._step
+    begin_training(world)  # a real command ends its process; this one goes on as a program
     if not config.exists():
         config.write_text(OPTIONS)
     TrainingLoop._step = lambda loop: places.passed() or step(loop)
