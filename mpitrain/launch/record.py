@@ -7,9 +7,9 @@ Only a job of SLURM has a history: a file with one line of JSON for each entry. 
 
     [START, "options", RUN, PATH, HASH, OPTIONS]    the command with this --folder has taken these options for a file
     [START, "program", PATH, HASH]
-    [START, "began"]                          the ranks of a command have started
-    [START, "opened", FOLDER, STEP]           a training begins, or goes on from a step
-    [START, "left", FOLDER, STEP, RESULT]     RESULT is "" if it can go on; else it tells this end from others
+    [START, "began"]                                the ranks of a command have started
+    [START, "opened", FOLDER, STEP]                 a training begins, or goes on from a step
+    [START, "left", FOLDER, STEP, RESULT]           RESULT is "" if it can go on; else it tells this end from others
 """
 
 import json
