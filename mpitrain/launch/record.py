@@ -24,9 +24,7 @@ from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import visible
-from mpitrain.files import toml
 from mpitrain.launch.environment import environment_rank
-from mpitrain.launch.progress import JobProgress
 
 JOB = "MPITRAIN_JOB"
 """Holds the `JobRecord` as JSON, after the number of the SLURM job for which it is meant: other jobs inherit it."""
@@ -158,6 +156,8 @@ class JobRecord:
 
     def is_stuck(self) -> bool | None:
         """Return whether neither this start nor the one before has come further. None if the history lacks this one."""
+        from mpitrain.launch.progress import JobProgress
+
         progress, results, latest, was_fruitless = JobProgress(), set(), -1, False
         for start, kind, *rest in self.entries("began", "opened", "left"):
             if start != latest:
@@ -212,6 +212,8 @@ def options_in(path: str) -> dict[str, Any] | None:
     """Return the content of a file of options. None if it has none that could be valid, or is a pipe."""
     with suppress(OSError, UsageError, TypeError):
         if os.path.isfile(path):
+            from mpitrain.files import toml  # each rank of a large job loads this module from the disk
+
             return dict(json.loads(json.dumps(toml(Path(path).read_bytes(), "", ""))))
     return None
 
