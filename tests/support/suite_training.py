@@ -23,7 +23,7 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import train
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop import steps as run_module
-from mpitrain.training.loop.signals import Asked
+from mpitrain.training.loop.signals import Asked, Signals
 from mpitrain.training.loop.summary import replicas_alike
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Writer, newest
 from mpitrain.training.store.run_folder import RunFolder
@@ -269,13 +269,14 @@ def test_a_state_of_another_network_is_refused(world, folder):
         train(world, replace(options, steps=None), path)
 
 
-class Asking:
+class Asking(Signals):
     """Signals that are heard before a step."""
 
-    in_a_hurry, code, ending = False, 75, 0
+    in_a_hurry, code = False, 75
     are_deferred = False
 
     def __init__(self, asked, at):
+        super().__init__()
         self.asked, self.left, self.told = asked, at, []
 
     def take(self):
