@@ -81,13 +81,18 @@ def strategy_numbers(strategy: Callable[..., Strategy]) -> int:
     return getattr(kind, "_more_vectors", 0) + (options.get("compress") is not None)
 
 
+def snapshots_on_a_node(several_nodes: bool) -> int:
+    """Return how many snapshots a node keeps: two of its own, and on `several_nodes` also two of another node."""
+    return 4 if several_nodes else 2
+
+
 def snapshot_bytes(layout: Layout, ranks: int, state: int, dtype: Any, several_nodes: bool) -> int:
     """Return the memory that the snapshots of `run --survive` take on a node for each of its ranks.
 
-    A snapshot has each master weight and its `state` once for all `ranks`. A node keeps two of its own, and on
-    `several_nodes` also two of another node. The other arguments are as for `footprint`.
+    A snapshot has each master weight and its `state` once for all `ranks`, which may be on `several_nodes`. The other
+    arguments are as for `footprint`.
     """
-    return (4 if several_nodes else 2) * (1 + state) * (layout.count // ranks) * wide(dtype).itemsize
+    return snapshots_on_a_node(several_nodes) * (1 + state) * (layout.count // ranks) * wide(dtype).itemsize
 
 
 def state_numbers(optimiser: Callable[..., Optimiser]) -> int:

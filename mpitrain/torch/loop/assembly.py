@@ -13,8 +13,8 @@ from mpitrain.engines.agreement import agreed, different_texts, differs, first_r
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy, strategy_named
 from mpitrain.parallel.strategies.catalogue import full_strategy_name
+from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.batches import DatasetBatches, PartReader
-from mpitrain.torch.loop.checks import arithmetic
 from mpitrain.torch.loop.exchange import Allreduce
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
@@ -69,12 +69,10 @@ def assemble(
     run.take_options(fixed, free | {"threads": threads and int(threads)})
     if len(dataset) < (least := global_batch if drop_last else 1):
         raise UsageError(f"state.steps: the data set has {len(dataset)} samples, expected {least} or more", agreed=True)
-    if options.reproducible and len(found := different_texts(world, arithmetic(threads))) > 1:
-        raise UsageError(
-            f"reproducible=True: ranks have {' and '.join(found)}, expected nodes of one kind", agreed=True
-        )
+    if options.reproducible:
+        _check_arithmetic(run, threads)
     reader = PartReader(dataset, collate, options.seed)
-    run.warn(*_doubts(run, reader, options))
+    run.warn(*_doubts(run, reader, options, workers))
     deal = partial(DatasetBatches, reader, global_batch, int(options.epochs or 1), drop_last, workers)
     passes = TorchPasses(world, run.objects, options, making, deal, set(run.notes.get("exchanged", ())))
     if name := drifting_algorithm(passes.exchange.strategy):
@@ -85,6 +83,16 @@ def assemble(
         )
     run.warn(*_doubts_of_model(run.objects, options, world.size, passes.has_one_model))
     return passes
+
+
+def _check_arithmetic(run: TorchRun, threads: int | None) -> None:
+    """Raise `UsageError` if the ranks compute different bits. Warn if they may. Collective."""
+    first, *others = map(Arithmetic.parse, different_texts(run.world, str(Arithmetic.here(threads))))
+    for other in sorted(others, key=first.differs_from)[-1:]:
+        line = f"reproducible=True: ranks have {first} and {other}"
+        if first.differs_from(other) == "will":
+            raise UsageError(f"{line}, expected nodes of one kind", agreed=True)
+        run.warn(f"{line}: their bits may differ")
 
 
 def _checked_strategy(
@@ -126,18 +134,21 @@ def _check_objects(objects: Objects, options: Options) -> None:
             raise UsageError(f"compress=: expected none with {name}, whose overflows would stay in the error feedback")
 
 
-def _doubts(run: TorchRun, reader: PartReader, options: Options) -> Iterator[str]:
+def _doubts(run: TorchRun, reader: PartReader, options: Options, workers: int) -> Iterator[str]:
     """Note the data's fingerprint, and yield warnings about them and the options. Collective."""
-    world, found = run.world, reader.fingerprint()
-    if first_rank(world, found != reader.fingerprint()) is not None:
+    world = run.world
+    found, again = reader.fingerprints(workers)
+    if first_rank(world, found != again) is not None:
         yield (
             "the data set gives other samples each time, though the global generators are seeded: a resume will have "
             "other bits; draw from torch, random or np.random, and not from a generator of your own"
         )
-    elif differs(world, found):
+    elif differs(world, int(found.whole or "0", 16)):
         yield "the ranks have different data sets, expected the whole one on each; seed what splits or makes it"
+    elif found.whole:
+        run.data = found
     else:
-        run.data = f"{found:x}"
+        yield "a batch has no tensors, arrays, numbers or texts, so a resume on other data will get no warning"
     if options.reproducible and options.microbatches != 1:
         yield f"microbatches= is not used: each of the {options.parts} reproducible_parts is a microbatch"
 

@@ -4,19 +4,16 @@ A global batch is cut into parts. Their samples and their random numbers follow 
 number alone. So there is no position to save, and neither workers nor a resume change a bit.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from mpitrain.data import epoch_order, share
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop import randomness
-from mpitrain.torch.loop.values import array_of
-from mpitrain.torch.loop.workers import shield_worker
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.torch.loop.fingerprint import Fingerprint
 
 
 class BatchPart(NamedTuple):
@@ -47,20 +44,19 @@ class PartReader:
         several = getattr(self.dataset, "__getitems__", None)
         return self._collate(several(part.samples) if several else [self.dataset[index] for index in part.samples])
 
-    def fingerprint(self) -> int:
-        """Return a hash of the first and the last sample. Each is collated with itself: their sizes may differ."""
-        with randomness.put_back():
-            return hash_of(_arrays_in([self[BatchPart(-1, 0, [index] * 2)] for index in (0, len(self.dataset) - 1)]))
+    def fingerprints(self, workers: int) -> tuple[Fingerprint, Fingerprint]:
+        """Read and hash the first and the last sample twice; in a worker, if there are to be `workers`.
+
+        Each sample is collated with itself, since their sizes may differ. A data set that opens a file at its first
+        read must not do so here: forked workers would share its position.
+        """
+        parts = [BatchPart(-1, 0, [index] * 2) for index in (0, len(self.dataset) - 1)] * 2
+        batches = iter(_loader(self, parts, 1) if workers else map(self.__getitem__, parts))
+        return Fingerprint.of([next(batches), next(batches)]), Fingerprint.of(list(batches))
 
 
-def _arrays_in(batch: Any) -> Iterator[np.ndarray]:
-    if isinstance(batch, torch.Tensor) and batch.layout == torch.strided and not batch.is_nested:
-        yield array_of(batch)
-    elif isinstance(batch, str | int | float | np.ndarray) and not np.asarray(batch).dtype.hasobject:
-        yield np.asarray(batch)
-    elif isinstance(batch, Mapping | list | tuple):
-        for one in [batch[key] for key in sorted(batch, key=str)] if isinstance(batch, Mapping) else batch:
-            yield from _arrays_in(one)
+def _loader(reader: PartReader, parts: Iterable[BatchPart], workers: int, **options: Any) -> DataLoader[Any]:
+    return DataLoader(reader, batch_size=None, sampler=parts, num_workers=workers, collate_fn=_unchanged, **options)
 
 
 class DatasetBatches:
@@ -90,6 +86,8 @@ class DatasetBatches:
         self.fewest_parts = 1
         self._order = -1, np.empty(0, int)  # an epoch, and its order
         self._ahead: Any = None
+        self._again: Any = None
+        self._repeated: list[BatchPart] = []
 
     def samples_of(self, step: int) -> np.ndarray:
         """Return the indices of the global batch of a step, from 0."""
@@ -111,29 +109,27 @@ class DatasetBatches:
             if number < parts and (own := share(len(samples), number, parts)):
                 yield BatchPart(step, number, samples[own.start : own.stop].tolist())
 
-    def read(self, part: BatchPart, is_repeated: bool) -> Any:
-        """Return the batch of a part. Unless it `is_repeated`, it must be the one after the last."""
-        if not self._workers or is_repeated:
-            return self._reader[part]
+    def read(self, parts: list[BatchPart], is_repeated: bool) -> Iterator[Any]:
+        """Return the batches of this rank's `parts` of a step. Unless it `is_repeated`, that must be the next step."""
+        if not self._workers or not parts:
+            return map(self._reader.__getitem__, parts)
+        if is_repeated:  # by further workers, since the others have read ahead
+            self._repeated[:] = parts
+            if self._again is None:
+                self._again = _loader(self._reader, self._repeated, self._workers, persistent_workers=True)
+            return iter(self._again)
         if self._ahead is None:
-            end = (part.step // self.steps_an_epoch + 1) * self.steps_an_epoch
-            coming = (one for step in range(part.step, end) for one in self.parts_of(step))
-            loader = DataLoader(
-                self._reader,
-                batch_size=None,
-                sampler=coming,
-                num_workers=self._workers,
-                collate_fn=_unchanged,
-                worker_init_fn=shield_worker,
-            )
-            self._ahead = iter(loader)
-        return next(self._ahead)
+            end = (parts[0].step // self.steps_an_epoch + 1) * self.steps_an_epoch
+            coming = (one for step in range(parts[0].step, end) for one in self.parts_of(step))
+            self._ahead = iter(_loader(self._reader, coming, self._workers))
+        return self._ahead
 
     def close(self) -> None:
         """End the workers. Each epoch needs new ones, which see what the program has changed in its data set."""
-        if self._ahead is not None:
-            self._ahead._shutdown_workers()  # a traceback may still hold the iterator
-        self._ahead = None
+        for batches in (self._ahead, None if self._again is None else self._again._iterator):
+            if batches is not None:
+                batches._shutdown_workers()  # a traceback may still hold the iterator
+        self._ahead = self._again = None
 
 
 def _unchanged(batch: Any) -> Any:

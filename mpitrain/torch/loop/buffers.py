@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import Section, array_of
 from mpitrain.training.trainer.hardware import hash_of
@@ -24,7 +25,9 @@ class ForwardChanges:
     """Follows the tensors of some `objects` through the microbatches; none, unless the batch `is_cut`."""
 
     def __init__(self, objects: Objects, is_cut: bool):
-        self._averaged: list[tuple[Any, str]] = []  # a layer's table, and a name there: a forward may assign to it
+        # A tensor is known by its layer's table and its name there, since a forward may assign to it.
+        self._averaged: dict[tuple[torch.device, torch.dtype], list[tuple[Any, str]]] = {}
+        self._written: set[str] = set()
         self._constant: dict[str, tuple[Any, str]] = {}
         layers = {layer: path for path, layer in objects.layers() if is_cut}
         for layer, path in layers.items():
@@ -35,7 +38,7 @@ class ForwardChanges:
             for table in (layer._parameters, layer._buffers):
                 for name in (name for name, tensor in table.items() if tensor is not None):
                     if table is layer._buffers and AVERAGED.fullmatch(name):
-                        self._averaged.append((table, name))
+                        self._averaged.setdefault((table[name].device, table[name].dtype), []).append((table, name))
                     elif name not in layer._non_persistent_buffers_set:
                         self._constant[f"{path}.{name}"] = table, name
         plain = torch.nn.Module.get_extra_state
@@ -47,44 +50,74 @@ class ForwardChanges:
     def begin(self, world: World) -> int:
         """Note the state before the microbatches. Return the length of a move. Collective."""
         self._passes += 1
-        self._start = self._statistics() if self._averaged else np.empty(0)
+        self._joined = self._join_statistics()
+        self._start = _on_host(self._joined)
         if self._averaged and world.size > 1:  # a rank may have made a forward alone, as for a sample picture
-            self._write(world.bcast(self._start))
-        self._marks = self._mark_constants()
+            first = world.bcast(self._start.copy())
+            if first.tobytes() != self._start.tobytes():
+                self._start = first
+                self._write(first)
+        self._versions, self._hashes = self._version_constants(), self._hash_constants()
         return len(self._start)
 
     def take_move(self) -> np.ndarray:
         """Return by how much a microbatch has moved the statistics, and undo that."""
-        move = self._statistics() - self._start
-        self._write(self._start)
+        move = _on_host(self._join_statistics()) - self._start
+        self._spread()
         return move
 
     def check(self) -> None:
-        """Raise `UsageError` if the microbatches have changed anything else."""
-        for path, before, now in zip([*self._extra, *self._constant], self._marks, self._mark_constants(), strict=True):
-            if before != now:
+        """Raise `UsageError` if the microbatches have changed anything else.
+
+        A write may change nothing, as a `clamp_` within its bounds. So only the content decides. That of all tensors
+        is compared now and then, since a write to `.data` changes no version; that of written ones in each pass.
+        """
+        for path, now in self._hash_constants().items():
+            if self._hashes[path] != now:
                 raise UsageError(
                     f"state.steps: {path} has changed in a microbatch, expected that only of running statistics; "
                     f"change it after `for batch in step`, or compute with a copy; register a cache with "
                     f"persistent=False"
                 )
+        written = [path for path, now in self._version_constants().items() if self._versions[path] != now]
+        for path in [path for path in written if path not in self._hashes][:1]:
+            logger.warning(
+                "%s was written to in a microbatch; if that has changed it, the step depends on how the batch is cut. "
+                "From now on, a change is refused",
+                path,
+            )
+        self._written.update(written)
 
     def end(self, move: np.ndarray) -> None:
         """Move the statistics by the mean `move` of all microbatches."""
         self._write(self._start + move)
 
-    def _mark_constants(self) -> list[Any]:
-        tensors = [table[name] for table, name in self._constant.values()]
-        extra = [Section("", layer.get_extra_state()).hashes() for layer in self._extra.values()]
-        if self._passes.bit_count() == 1:  # now and then by content, since a write to `.data` changes no version
-            return [*extra, *(hash_of([array_of(one)]) for one in tensors)]
-        return [*extra, *((one._version, one.data_ptr()) for one in tensors)]
+    def _version_constants(self) -> dict[str, tuple[int, int]]:
+        return {path: (table[name]._version, table[name].data_ptr()) for path, (table, name) in self._constant.items()}
 
-    def _statistics(self) -> np.ndarray:
-        return np.concatenate([np.empty(0), *(array_of(table[name]).ravel() for table, name in self._averaged)])
+    def _hash_constants(self) -> dict[str, Any]:
+        paths = self._constant if self._passes.bit_count() == 1 else sorted(self._written)
+        places = {path: self._constant[path] for path in paths}
+        found: dict[str, Any] = {path: Section("", one.get_extra_state()).hashes() for path, one in self._extra.items()}
+        return found | {path: hash_of([array_of(table[name])]) for path, (table, name) in places.items()}
+
+    def _join_statistics(self) -> list[torch.Tensor]:
+        """Return a copy of the statistics: one vector for each device and type, since each transfer waits for a GPU."""
+        return [torch.cat([table[name].detach().ravel() for table, name in kind]) for kind in self._averaged.values()]
 
     def _write(self, vector: np.ndarray) -> None:
-        start = 0
-        for tensor in (table[name] for table, name in self._averaged):
-            values = torch.from_numpy(vector[start : (start := start + tensor.numel())].reshape(tensor.shape))
-            tensor.data.copy_(values if tensor.is_floating_point() else values.round())
+        parts = torch.from_numpy(vector).split([len(one) for one in self._joined]) if self._joined else ()
+        for joined, values in zip(self._joined, parts, strict=True):
+            joined.copy_((values if joined.is_floating_point() else values.round()).to(joined.dtype))
+        self._spread()
+
+    def _spread(self) -> None:
+        """Copy the joined vectors into the statistics."""
+        for joined, kind in zip(self._joined, self._averaged.values(), strict=True):
+            tensors = [table[name].data for table, name in kind]
+            for tensor, values in zip(tensors, joined.split([one.numel() for one in tensors]), strict=True):
+                tensor.copy_(values.view(tensor.shape))
+
+
+def _on_host(vectors: list[torch.Tensor]) -> np.ndarray:
+    return np.concatenate([np.empty(0), *(one.cpu().double().numpy() for one in vectors)])

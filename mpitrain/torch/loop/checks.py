@@ -7,18 +7,13 @@ import torch
 from mpitrain.engines.agreement import first_text
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.log import logger
+from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import differing
 from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.loop.checks import CHECK_MEMORY, end_over
 from mpitrain.training.loop.life import RunLife
 from mpitrain.training.trainer.hardware import vote_on
-
-
-def arithmetic(threads: int | None) -> str:
-    """Return what the bits of PyTorch's results depend on here, with so many threads."""
-    kernels = torch.backends.cpu.get_cpu_capability()
-    return f"PyTorch {torch.__version__} on {kernels} with {threads} thread{'s' * (threads != 1)}"
 
 
 class StateChecks:
@@ -71,7 +66,8 @@ class StateChecks:
     def _judge(self, step: int, name: str, sections: Mapping[str, Section], settings: list[str]) -> None:
         """End the run, unless different processors explain it. The objects named in `settings` have other ones."""
         self._life.writer.finish()
-        found = vote_on(self._world, arithmetic(torch.get_num_threads()), sections[f"state.{name}"].hashes()[1])
+        kind = str(Arithmetic.here(torch.get_num_threads()))
+        found = vote_on(self._world, kind, sections[f"state.{name}"].hashes()[1])
         if settings or (found is not None and step == 1):
             raise UsageError(
                 f"step {step}: {[*settings, name][0]} differs between the ranks, expected the same, so this state is "

@@ -22,6 +22,7 @@ from mpitrain.parallel import DataParallel, Strategy
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import NOTHING
 from mpitrain.torch.loop.values import as_real
+from mpitrain.training.loop.summary import count_bytes
 from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
@@ -29,10 +30,10 @@ Tensors = dict[str, torch.Tensor]
 
 
 class Allreduce(DataParallel):
-    """Plain data parallelism in one bucket. It has no use for a copy of the parameters."""
+    """Plain data parallelism in one bucket by default. It has no use for a copy of the parameters."""
 
-    def __init__(self, *given: Any, algorithm: str = "auto", **options: Any):
-        super().__init__(*given, algorithm=algorithm, bucket_bytes=sys.maxsize, **options)
+    def __init__(self, *given: Any, algorithm: str = "auto", bucket_bytes: int = sys.maxsize, **options: Any):
+        super().__init__(*given, algorithm=algorithm, bucket_bytes=bucket_bytes, **options)
 
     def hold(self, updating: Any, seed: int, dtype: Any, masters: Any = None, **options: Any) -> None:
         self.values = self.masters = np.empty(0, dtype)
@@ -106,6 +107,7 @@ class StrategyExchange:
 
     def __init__(self, world: World, making: Callable[..., Strategy], vectors: FlatVectors):
         self.vectors = vectors
+        self.parameters = vectors.parameters
         self.strategy = strategy = making(world, vectors.layout, UsersUpdate, seed=0, dtype=vectors.dtype)
         if strategy.part is not None or not strategy.keeps_gradients or strategy.own_pace:
             raise self._unfit("is sharded or asynchronous", "one in which all ranks take each step with a whole model")
@@ -160,6 +162,14 @@ class StrategyExchange:
         self.strategy.load_state({"values": self.strategy.masters, **state})
         if not self.strategy.alike:
             self._publish()
+
+    def summary(self, world: World) -> dict[str, Any]:
+        """Return the algorithms and the bytes of a step. Collective."""
+        return {"algorithm": self.strategy.algorithms, **count_bytes(world, [self.strategy])}
+
+    def close(self) -> None:
+        """Free the strategy's plans. Collective."""
+        self.strategy.close()
 
     def _unfit(self, fault: str, expected: str) -> UsageError:
         return UsageError(f"strategy {type(self.strategy).__name__} {fault}: a PyTorch loop expects {expected}")

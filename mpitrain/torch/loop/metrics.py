@@ -126,7 +126,6 @@ class LoopMetrics:
     def summary(self, passes: TorchPasses | None) -> dict[str, Any]:
         """Return the results and the times of the run. Collective."""
         world, totals, shares, seconds = self._world, self._all_totals(), self._shares.total, self._shares.step_seconds
-        strategy = None if passes is None else passes.exchange.strategy
         score = next((name for name in self._held_out if name != "test_loss"), "test_loss")
         return {
             "test_loss": None,
@@ -144,8 +143,7 @@ class LoopMetrics:
             "crowded": world.crowded,
             "mesh": f"data={world.size}",
             "engine": world.engine,
-            "algorithm": "" if strategy is None else strategy.algorithms,
-            **count_bytes(world, [] if strategy is None else [strategy]),
+            **({"algorithm": "", **count_bytes(world, [])} if passes is None else passes.exchange.summary(world)),
         }
 
     def close(self) -> None:

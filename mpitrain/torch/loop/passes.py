@@ -4,12 +4,14 @@
 
 That last sum is known only at the end. So each backward is weighted by its count in some unit, and the result is scaled
 once. The unit is this rank's first count, so that a single microbatch costs nothing; in a reproducible run it is the
-global batch, which is the same on any ranks.
+global batch, which is the same on any ranks. Where a weight would be so large that fp16 overflows, the unit is
+multiplied by a power of two, which changes no bit in other types.
 """
 
 import math
 import time
 from collections.abc import Callable, Collection, Generator
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
@@ -18,6 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpitrain.engines.agreement import first_rank
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -27,23 +30,31 @@ from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.batches import DatasetBatches
 from mpitrain.torch.loop.buffers import ForwardChanges
-from mpitrain.torch.loop.exchange import Allreduce, FlatVectors, StrategyExchange, Tensors
+from mpitrain.torch.loop.device_sum import DeviceExchange, backend_for
+from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors
 from mpitrain.torch.loop.objects import Objects, parameters_of
+from mpitrain.torch.loop.overlap import OverlappedExchange
+from mpitrain.torch.loop.sections import SavedSections
 from mpitrain.torch.loop.tree import GradientTree
-from mpitrain.torch.loop.values import as_real
+from mpitrain.torch.loop.values import Section, as_real
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
 
-LOSS_SUM, COUNT, SAMPLES, USES = range(4)
+LOSS_SUM, COUNT, SAMPLES, STALE, USES = range(5)
 """Places in the row of a microbatch. From the last on it has a flag for each parameter, then the statistics' moves."""
 
 
 @dataclass
 class OpenPass:
-    """A pass over this rank's microbatches. `row` is that of the present one, until its backward."""
+    """A pass over this rank's microbatches. `row` is that of the present one, until its backward.
+
+    `left` are gradients from before the pass that the program has yet to clear, each with its version.
+    """
 
     unit: float
+    left: dict[str, tuple[torch.Tensor, int]]
+    is_last: bool = False
     gradients: Tensors = field(default_factory=dict)
     row: np.ndarray | None = None
 
@@ -60,6 +71,7 @@ class TorchPasses:
         sums: Of the last one, over the ranks that have one model: the losses, the counts and the samples.
         lr: The learning rate at which an optimiser has stepped since the step began.
         times: The exchanges of the present step.
+        counts: For each pass of a step, the latest sum of its counts; only with a `GradScaler`.
         data_waits: From when to when it has waited for its batches.
     """
 
@@ -77,24 +89,28 @@ class TorchPasses:
         self._options = options
         self._parameters = objects.parameters()
         self._scalers = [one for one in objects.by_name.values() if isinstance(one, torch.amp.GradScaler)]
+        self._scalers = [one for one in self._scalers if one.is_enabled()]
         is_wide = any(as_real(one).dtype == torch.float64 for one in self._parameters.values())
         self._dtype = np.float64 if is_wide else np.float32
-        vectors = self._vectors(exchanged or self._learning())
-        microbatches = options.microbatches or 1
+        names = exchanged or self._learning()
+        self._microbatches = microbatches = options.microbatches or 1
         parts = options.parts or world.size * microbatches
         self._tree = None
         if options.reproducible:
-            name = algorithm_for(making, Mesh(world), vectors.layout)["algorithm"]
+            name = algorithm_for(making, Mesh(world), self._vectors(names).layout)["algorithm"]
             making = partial(making, algorithm=name)
             self._tree_of_rows = GradientTree(world, name, parts, torch.float64)
             self._tree = GradientTree(world, name, parts, torch.float64 if is_wide else torch.float32)
         self.batches = deal(parts, range(world.rank, parts, world.size) if self._tree is None else self._tree.own)
         self._making = making
-        self.exchange = StrategyExchange(world, making, vectors)
+        self._is_plain = (options.strategy, options.compress) == ("sync", None)
+        self.exchange = self._exchange_of(names)
         self.has_one_model = self.exchange.strategy.alike
-        self._is_plain = isinstance(self.exchange.strategy, Allreduce)
         self._together = world if self.has_one_model else SoloWorld()
-        self._changes = ForwardChanges(objects, is_cut=(parts if self.has_one_model else microbatches) > 1)
+        self._is_cut = (parts if self.has_one_model else microbatches) > 1
+        self._changes = ForwardChanges(objects, self._is_cut)
+        self.counts: dict[int, float] = {}
+        self._scales = [1.0 for _ in self._scalers]  # in the latest pass
         self._open: OpenPass | None = None
         self._given: set[int] = set()  # the identities of the last pass's gradients
         self._stepped: list[Any] = []  # the optimisers, since then
@@ -122,6 +138,22 @@ class TorchPasses:
     def _vectors(self, names: Collection[str]) -> FlatVectors:
         return FlatVectors({name: one for name, one in self._parameters.items() if name in names}, self._dtype)
 
+    def _exchange_of(self, names: Collection[str]) -> StrategyExchange:
+        """Make the fastest exchange that serves for the parameters with these `names`. Collective."""
+        world, vectors = self._world, self._vectors(names)
+        if not self._is_plain or self._tree is not None or world.size == 1:
+            return StrategyExchange(world, self._making, vectors)
+        learning = list(vectors.parameters.values())
+        if self._options.algorithm == "auto" and (backend := backend_for(world, learning)):
+            return DeviceExchange(self._making, vectors.parameters, learning[0].device, backend)
+        # Autograd calls a GPU's hooks in another thread, and virtual ranks cannot take turns within it.
+        is_fit = world.node_size < world.size and world.engine != "virtual" and all(one.is_cpu for one in learning)
+        if first_rank(world, not is_fit) is not None:
+            return StrategyExchange(world, self._making, vectors)
+        return OverlappedExchange(
+            world, self._making, FlatVectors(dict(reversed(vectors.parameters.items())), self._dtype)
+        )
+
     def begin_step(self, step: int) -> None:
         """Prepare for a step, from 0."""
         if step % self.batches.steps_an_epoch == 0:
@@ -145,19 +177,19 @@ class TorchPasses:
         """Yield this rank's microbatches, and then set `.grad`. Call `before_wait` where ranks meet. Collective."""
         if self._open is not None:
             self._refuse_unfinished()
-        self._drop_gradients()
-        tree = self._tree
-        self._open = own = OpenPass(0.0 if tree is None else len(self.batches.samples_of(self._step)))
+        tree, device = self._tree, self._objects.device
+        self._samples = len(self.batches.samples_of(self._step))
+        self._open = own = OpenPass(0.0 if tree is None else self._samples, self._drop_used_gradients())
         moves = USES + len(self._parameters)
         is_virtual = self._world.engine == "virtual"
-        with randomness.put_back() if is_virtual else randomness.set_aside():
+        with randomness.put_back(device) if is_virtual else randomness.set_aside(device):
             before_wait()
             rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
             began = time.perf_counter()
-            for part in self.batches.parts_of(self._step):
-                asked = self._world.now()
-                batch = self.batches.read(part, is_repeated=self.done > 0)
+            parts, asked = list(self.batches.parts_of(self._step)), self._world.now()
+            for part, batch in zip(parts, self.batches.read(parts, is_repeated=self.done > 0), strict=False):
                 self.data_waits.append((asked, self._world.now()))
+                own.is_last = part is parts[-1]
                 own.row = row = rows[part.number] = np.zeros(width)
                 row[SAMPLES] = len(part.samples)
                 randomness.seed(self._options.seed, "model", self._step, part.number, self.done)
@@ -167,6 +199,8 @@ class TorchPasses:
                 if tree is not None:
                     tree.add(part.number, own.gradients)
                     own.gradients = {}
+                asked = self._world.now()
+            self._drop_left_gradients(own, would_add=False)
             self._check_no_gradients()
             self._changes.check()
             if is_virtual:
@@ -186,15 +220,22 @@ class TorchPasses:
         own.row = None
         if count == 0:  # a mean over nothing is NaN
             return
+        self._drop_left_gradients(own, would_add=True)
         self._check_no_gradients()
         own.unit = own.unit or count
+        unit = own.unit * 2.0 ** max(0, math.frexp(self._expected_count(count, row[SAMPLES]) / own.unit)[1] - 1)
+        if self._tree is None:
+            _multiply(own.gradients, own.unit / unit)
+            own.unit = unit
         for name, gradient in own.gradients.items():
             self._parameters[name].grad = gradient
         if self._searched == self.done and self._world.rank == 0:
             self._searched += 1
             _warn_of_others(loss, set(self._parameters.values()))
         storages = set[int]()
-        loss.backward(None if count == own.unit else torch.full_like(loss, count / own.unit))
+        early = self.exchange if own.is_last and isinstance(self.exchange, OverlappedExchange) else None
+        with nullcontext() if early is None else early.sending(unit / self._samples):
+            loss.backward(None if count == unit else torch.full_like(loss, count / unit))
         for place, (name, parameter) in enumerate(self._parameters.items(), USES):
             if (gradient := parameter.grad) is not None:
                 if gradient.is_sparse:
@@ -204,13 +245,29 @@ class TorchPasses:
                 storages.add(storage)
                 parameter.grad = None
                 row[place] = 1
-        row[LOSS_SUM] = loss.item() * count / (self._scalers[0].get_scale() if self._scalers else 1)
+        _multiply(own.gradients, unit / own.unit)
+        row[LOSS_SUM] = loss.item() * count / (self._scales[0] if self._scales else 1)
         row[COUNT] = count
+
+    def _expected_count(self, count: float, samples: float) -> float:
+        """Return about how large the unit should be for a microbatch with this `count` and so many `samples`.
+
+        With a `GradScaler`, that is a rank's share of the latest sum of the counts. Each term of the loss then has the
+        weight that it has in DistributedDataParallel, or for a reproducible run in one process.
+        """
+        if not (self._scalers and self._is_cut):
+            return count if self._tree is None else 0.0
+        if self.done not in self.counts:
+            return (self._options.parts or self._microbatches) * max(count, samples)
+        return max(count, self.counts[self.done] / (self._together.size if self._tree is None else 1))
 
     def _end_pass(self, own: OpenPass, rows: dict[int, np.ndarray], width: int) -> None:
         """Sum the rows and the gradients over the ranks, and give the results to the model. Collective."""
         world, tree, arrived = self._together, self._tree, self._world.now()
-        local = sum(rows.values(), np.zeros(width))
+        local, early = sum(rows.values(), np.zeros(width)), None
+        if isinstance(self.exchange, OverlappedExchange):
+            early = self.exchange.finish(own.gradients, own.unit / self._samples)
+            local[STALE] = early is None
         if tree is None:
             total = world.allreduce(local.copy()) if world.size > 1 else local
         else:
@@ -221,22 +278,28 @@ class TorchPasses:
         factor = float(own.unit / ((local if exchange.strategy.of_own_samples else total)[COUNT] or 1))
         if tree is not None:  # scaled after the sum, where the ranks make no difference
             gradients = exchange.sum_gradients(tree.take_sum(exchange.vectors), 1.0, used, 0.0)
+        elif isinstance(exchange, OverlappedExchange):  # it divides by the samples, which are known early
+            if early is None or total[STALE] or not early.keys() >= set(used):
+                early = exchange.sum_gradients(gradients, own.unit / self._samples, used, 0.0)
+            gradients = {name: early[name].detach() for name in used}
+            factor = float(self._samples / (total[COUNT] or 1))
         elif self.has_one_model and (world.size > 1 or not self._is_plain):
             gradients, factor = exchange.sum_gradients(gradients, factor, used, local[LOSS_SUM]), 1.0
             loss_sum = loss_sum if self._is_plain else exchange.exchanged.loss_sum  # which may omit outliers
-        if factor != 1 and gradients:
-            torch._foreach_mul_(list(gradients.values()), factor)
+        _multiply(gradients, factor)
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient.to(self._parameters[name])
         self._given = {id(self._parameters[name].grad) for name in gradients}
         self._stepped = []
+        if self._scalers:
+            self.counts[self.done] = float(total[COUNT])
         self._changes.end(total[USES + len(self._parameters) :] / (total[SAMPLES] or 1))
         self.sums = float(loss_sum), float(total[COUNT]), int(total[SAMPLES])
         self.times = Exchanged(0.0, 0.0, self.times.seconds, arrived, self._world.now())
 
     def _include(self, used: list[str]) -> None:
         """Make the vectors longer if a parameter has begun to learn. Collective, if they are those of an allreduce."""
-        held = self.exchange.vectors.parameters
+        held = self.exchange.parameters
         if not (new := [name for name in used if name not in held]):
             return
         if not self._is_plain:
@@ -244,8 +307,8 @@ class TorchPasses:
                 f"state.steps: {new[0]} has a gradient, but was not trained at the start, which this strategy expects; "
                 f"keep it frozen, or omit strategy= and compress="
             )
-        self.exchange.strategy.close()
-        self.exchange = StrategyExchange(self._world, self._making, self._vectors({*held, *new, *self._learning()}))
+        self.exchange.close()
+        self.exchange = self._exchange_of({*held, *new, *self._learning()})
 
     def end_step(self) -> None:
         """Let replicas with models of their own exchange them. Raise if the step has had no whole pass. Collective."""
@@ -254,6 +317,22 @@ class TorchPasses:
         if not self.has_one_model:
             self.exchange.mix_models(self.sums[0])
             self.times = self.exchange.exchanged
+
+    def sections(self) -> dict[str, Section]:
+        """Return what a checkpoint keeps of the passes."""
+        found = {"strategy": self.exchange.state()} | ({"counts": self.counts} if self.counts else {})
+        return {key: Section(key, value) for key, value in found.items()}
+
+    def load(self, saved: SavedSections, reordered: str) -> None:
+        """Continue from a checkpoint. The strides of a parameter may be `reordered` since. Collective."""
+        if (state := saved.read("strategy")) and reordered:
+            raise UsageError(
+                f"{saved.folder}: {reordered} has another memory format than in the checkpoint, expected the same with "
+                f"strategy= or compress=, whose state is in that order; undo that change",
+                agreed=True,
+            )
+        self.exchange.load_state(state)
+        self.counts = saved.read("counts") if saved.has("counts") else {}
 
     def check_parameters(self) -> None:
         """Raise `UsageError` if the model has got a parameter since the loop began."""
@@ -267,25 +346,50 @@ class TorchPasses:
             f"a batch, use `continue` in it"
         )
 
-    def _drop_gradients(self) -> None:
-        """Set all `.grad` to None. Raise `UsageError` if an optimiser would miss one."""
+    def _drop_used_gradients(self) -> dict[str, tuple[torch.Tensor, int]]:
+        """Set those `.grad` to None that no optimiser would miss. Return the others, each with its version."""
+        before, self._scales = self._scales, [one.get_scale() for one in self._scalers]
         left = {name: one for name, one in self._parameters.items() if one.grad is not None}
         if not left:
-            return
-        optimised = {one for optimiser in self._objects.optimisers.values() for one in parameters_of(optimiser)}
-        updated = {one for optimiser in self._stepped for one in parameters_of(optimiser)}
-        for name, one in left.items():
-            if one in optimised and not (one in updated and id(one.grad) in self._given) and one.grad.any():
+            return {}
+        optimisers = self._objects.optimisers.values()
+        # A scaler that skips a step lowers its scale. Until its `update`, it knows which optimisers it was given.
+        has_overflowed = any(now < was for was, now in zip(before, self._scales, strict=True))
+        checked = {key for scaler in self._scalers for key in scaler._per_optimizer_states}
+        stepped = [*self._stepped, *(one for one in optimisers if has_overflowed or id(one) in checked)]
+        optimised = {one for optimiser in optimisers for one in parameters_of(optimiser)}
+        updated = {one for optimiser in stepped for one in parameters_of(optimiser)}
+        for one in left.values():
+            if one not in optimised or (one in updated and id(one.grad) in self._given):
+                one.grad = None
+        return {name: (one.grad, one.grad._version) for name, one in left.items() if one.grad is not None}
+
+    def _drop_left_gradients(self, own: OpenPass, would_add: bool) -> None:
+        """Set the other `.grad` to None. Raise `UsageError` if a plain loop's backward `would_add` to one now.
+
+        That is not known earlier, since `zero_grad()` may stand just before the backward.
+        """
+        for name, (gradient, version) in own.left.items():
+            parameter = self._parameters[name]
+            if parameter.grad is not gradient:
+                continue
+            if (would_add or gradient._version != version) and gradient.any():
                 raise UsageError(
                     f"step {self._step + 1}: {name} has a gradient that `for batch in step` would replace, expected "
                     f"zero_grad() before it; to accumulate gradients, use microbatches="
                 )
-            one.grad = None
+            parameter.grad = None
+        own.left = {}
 
     def _check_no_gradients(self) -> None:
         for name, one in self._parameters.items():
             if one.grad is not None:
                 raise UsageError(f"{name} has a gradient from loss.backward(), expected step.backward(loss) instead")
+
+
+def _multiply(gradients: Tensors, factor: float) -> None:
+    if factor != 1 and gradients:
+        torch._foreach_mul_(list(gradients.values()), factor)
 
 
 def _warn_of_others(loss: torch.Tensor, known: Collection[torch.Tensor]) -> None:

@@ -5,7 +5,7 @@ import hashlib
 import json
 import math
 import weakref
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from pathlib import Path
@@ -24,11 +24,18 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger, notes_hidden
 from mpitrain.torch.loop import randomness
-from mpitrain.torch.loop.checks import StateChecks, arithmetic
+from mpitrain.torch.loop.arithmetic import Arithmetic
+from mpitrain.torch.loop.checks import StateChecks
+from mpitrain.torch.loop.contents import is_loader
+from mpitrain.torch.loop.fingerprint import Fingerprint
+from mpitrain.torch.loop.first_values import follow_rank_0
+from mpitrain.torch.loop.frozen import FrozenWeights
+from mpitrain.torch.loop.loading import StoredObjects
 from mpitrain.torch.loop.metrics import LoopMetrics
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.sections import SavedSections, share_of
+from mpitrain.torch.loop.settings import RunSettings
 from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
@@ -69,30 +76,34 @@ class TorchRun:
         self.close = weakref.finalize(self, folder.files.close)
         self._saved: SavedSections | None = None
         self._changes: list[str] = []
+        self._settings = RunSettings(objects)
         with ExitStack() as if_refused:
             if_refused.callback(self.close)
             self._load()
             self._changes += folder.take_settings(world, settings)
             if_refused.pop_all()
         self.step = 0 if self._saved is None else self._saved.origin.step
-        self.notes: Mapping[str, Any] = {} if self._saved is None else self._saved.notes
+        self.notes: Mapping[str, Any] = {} if self._saved is None else self._stored.notes
         self.stored_options: Mapping[str, Any] = (
             {} if self._saved is None else self._saved.origin.description["options"]
         )
         self.metrics = LoopMetrics(world, self.files, self.notes)
-        self.data = self.wish = ""
+        self.data = Fingerprint()
+        self.wish = ""
         self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
         self._optimisers = weakref.WeakSet[Any]()  # that have stepped
         self._per_rank: list[str] = []
 
     def _load(self) -> None:
         if self.world.size > 1:
-            self.objects.follow_rank_0(self.world)
+            follow_rank_0(self.world, self.objects, self._settings.made)
         if (saved := self._folder.saved) is not None:
             if (caller := saved.origin.description.get("caller", "program")) != "torch":
                 self._allow([Change(f"a model of mpitrain, by {CALLERS[caller]}", CALLERS["torch"])])
             self._saved = SavedSections(self.world, saved, self.files.path)
-            self._changes = self.objects.resume(self._saved, self._folder)
+            self._stored = StoredObjects(self.objects, self._saved)
+            self._changes = self._stored.resume(self._folder)
+            self._settings.note_loaded(saved.origin.description)
 
     def _allow(self, changes: list[Change]) -> None:
         self._changes += agreed(self.world, lambda: self._folder.allowed(changes))
@@ -139,7 +150,7 @@ class TorchRun:
         self.steps_an_epoch = last if passes is None else passes.batches.steps_an_epoch
         self._averages = passes is not None and not passes.has_one_model
         self._stopped = self.notes["stopped"] if self.notes.get("last") == last else ""
-        self._generators = randomness.states()
+        self._generators = randomness.states(self.objects.device)
         signals = self._signals
         with ExitStack() as at_the_end:
             at_the_end.callback(self.close)
@@ -154,18 +165,17 @@ class TorchRun:
                 self._note_ended_before()
             if self._averages:
                 newest = SavedSections(self.world, newest_in(self.files.path, self.world), self.files.path)
-                self.objects.load(newest, self.objects.modules, joined=True)
+                StoredObjects(self.objects, newest).load(self.objects.modules, joined=True)
             if passes is not None:
-                passes.exchange.strategy.close()
-            randomness.restore(self._generators)
+                passes.exchange.close()
+            randomness.restore(self._generators, self.objects.device)
             self._folder.end_after_signal(self.world, signals, self.step, self._result)
 
     def _resume(self) -> None:
         """Load what the program could still have changed between `State` and its loop. Collective."""
         world, saved, switches = self.world, self._saved, self.objects.switches()
         self._at_start = {path: getattr(*switch) for path, switch in switches.items()}
-        self._arithmetic = arithmetic(self._options["threads"]) if self._options.get("reproducible") else ""
-        agreed(world, lambda: self.objects.sections(self.objects.by_name))
+        self._arithmetic = str(Arithmetic.here(self._options["threads"])) if self._options.get("reproducible") else ""
         if saved is None:
             return
         changed = (name for name, one in self.objects.hashes().items() if self._loaded.get(name) != one)
@@ -178,13 +188,16 @@ class TorchRun:
         for path in self.notes["switched"].keys() & switches.keys():
             owner, flag = switches[path]
             setattr(owner, flag, self.notes["switched"][path])
-        self._generators = saved.generators(self._generators)
+        self._generators = saved.generators(self._generators, self.objects.device)
+        reordered = first_text(world, self._stored.follow_memory_format())
         if self.passes is not None:
-            self.passes.exchange.load_state(saved.read("strategy"))
-        if self.data and saved.origin.data not in ("", self.data):
+            self.passes.load(saved, reordered)
+        if self.data.whole and saved.origin.data not in ("", *self.data):
             self._changes.append("the data have changed since")
-        if (was := saved.origin.instruction_set) != self._arithmetic and self.has_steps_left:
-            self.warn(f"{saved.folder}: computed by {was}, and continues by {self._arithmetic}: its bits will differ")
+        self.warn(*(f"{saved.folder}: {line}" for line in self._settings.warnings()))
+        was, now = saved.origin.instruction_set, self._arithmetic
+        if self.has_steps_left and (verb := Arithmetic.parse(now).differs_from(Arithmetic.parse(was))):
+            self.warn(f"{saved.folder}: computed by {was}, and continues by {now}: its bits {verb} differ")
 
     def _note_ended_before(self) -> None:
         how = f"was stopped at step {self.step}: {self._stopped}" if self._stopped else f"has ended at step {self.step}"
@@ -218,6 +231,7 @@ class TorchRun:
         at_the_end.callback(self.metrics.close)
         self._questions = Questions(world)
         self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
+        self._frozen = FrozenWeights(world, self.objects, self._folder)
         self._checks = StateChecks(self._life, self.objects, None if passes is None else passes.has_one_model)
         self.watched = at_the_end.enter_context(WatchedLoop("" if self._is_virtual else str(self.files.path)))
 
@@ -233,7 +247,7 @@ class TorchRun:
             if is_reproducible:  # else an evaluation, which the ranks share, would change what the next step draws
                 randomness.seed(self._options["seed"], "step", self.step)
             elif self._generators:
-                randomness.restore(self._generators)
+                randomness.restore(self._generators, self.objects.device)
                 self._generators = {}
             try:
                 yield
@@ -241,7 +255,7 @@ class TorchRun:
                 self._note_left()
                 raise
             if self._is_virtual:  # they share the generators
-                self._generators = self._generators or randomness.states()
+                self._generators = self._generators or randomness.states(self.objects.device)
             if self._after_step(begun, lr):
                 break
         self._questions.close()
@@ -275,7 +289,7 @@ class TorchRun:
             self._stopped = first_text(world, self.wish)
         self.metrics.add_step(self.step, begun, arrived, passes, lr)
         if self.step == life.first + 1:
-            self.confirmed_state()  # what cannot be stored is refused now
+            life.check_room(self.confirmed_state()[1])  # what cannot be stored is refused now
         elif passes is not None and passes.has_one_model and not math.isfinite(passes.sums[0]):
             self._checks.check_numbers(self.step)
         if life.hear(asked) or (ends_epoch and life.saves_epochs):
@@ -297,7 +311,7 @@ class TorchRun:
         line = f"has left the loop in step {self.step + 1}, which is not saved"
         self.watched.abandon(f"{line}, and other ranks wait in it; to end a run early, call state.stop()")
         self.files.is_interrupted = True  # perhaps by an error of the machine, which a generator does not see
-        randomness.restore(self._generators)
+        randomness.restore(self._generators, self.objects.device)
         self._folder.note_given_up(
             self.world, self.step, self.files.path if self.passes is None else self.passes.sums[0]
         )
@@ -352,7 +366,7 @@ class TorchRun:
     def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
         """Compare the replicas; return the origin of the state, and this rank's share of it. Collective."""
         world, objects, passes = self.world, self.objects, self.passes
-        self._generators = self._generators or randomness.states()  # before any `state_dict` can draw
+        self._generators = self._generators or randomness.states(objects.device)  # before any `state_dict` can draw
         self._checks.check_numbers(self.step)
         sections, groups = agreed(world, lambda: (objects.sections(objects.by_name), objects.groups()))
         agreed(world, objects.check_names)
@@ -360,7 +374,9 @@ class TorchRun:
             sections[f"generator.{name}"] = Section(f"generator.{name}", one)
         if passes is not None:
             agreed(world, passes.check_parameters)
-            sections["strategy"] = Section("strategy", passes.exchange.state())
+            sections |= passes.sections()
+        if (files := self._frozen.take_from(sections)) is not None:
+            self._life.writer.list_frozen(files)
         apart = self._checks.compare(self.step, sections)
         joinable = {*objects.trained(), *objects.modules} if self._averages or self._checks.compares else ()
         per_rank = [
@@ -371,7 +387,7 @@ class TorchRun:
         for name in (name for name in per_rank if name not in self._per_rank):
             self._per_rank.append(name)
             self._tell_ranks_needed(world.size)
-            if not isinstance(objects.by_name[name], Iterable | torch.nn.Module):
+            if not is_loader(objects.by_name[name]) and name not in objects.modules:
                 self.warn(f"{name} differs between the ranks, so a resume needs {world.size} ranks; update it on all")
         flags = {path: getattr(*switch) for path, switch in objects.switches().items()}
         notes = self.metrics.state() | {
@@ -381,11 +397,13 @@ class TorchRun:
             "groups": groups,
             "per_rank": per_rank,
             "averages": self._averages,
-            "exchanged": [] if passes is None else list(passes.exchange.vectors.parameters),
+            "exchanged": [] if passes is None else list(passes.exchange.parameters),
             "switched": {path: flag for path, flag in flags.items() if flag != self._at_start.get(path)},
         }
         state = share_of(world, sections, apart)
         if world.rank == 0:
             state["run"] = np.frombuffer(json.dumps(notes).encode(), np.uint8)
         description = {"caller": "torch", "options": self._options, "objects": objects.description}
-        return Origin(self.step, world.size, blas_threads(), description, None, self.data, "", self._arithmetic), state
+        description["settings"] = self._settings.first
+        origin = Origin(self.step, world.size, blas_threads(), description, None, self.data.whole, "", self._arithmetic)
+        return origin, state

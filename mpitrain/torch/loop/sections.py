@@ -35,6 +35,12 @@ def share_of(world: World, sections: Mapping[str, Section], per_rank: Collection
             share |= {f"{world.rank}:{key}": array for key, array in section.arrays.items()}
         else:
             common |= section.arrays
+    return share | divide(world, common)
+
+
+def divide(world: World, common: Mapping[str, np.ndarray]) -> dict[str, Any]:
+    """Return what this rank is to write of arrays that all ranks have. Collective."""
+    share = dict[str, Any]()
     number, count = portion_of(world, sum(array.nbytes for array in common.values()))
     for key, array in common.items():
         if number is not None and 1 < count <= array.size:
@@ -64,15 +70,20 @@ class SavedSections:
             return self._read_own(key, like)
         return value_of(from_rank_0(self.world, lambda: structure_of(self._saved, key)), self._broadcast, like)
 
-    def generators(self, present: Mapping[str, Any]) -> dict[str, Any]:
+    def has(self, key: str) -> bool:
+        """Return whether the checkpoint has a section."""
+        return key in self._saved.keys or EACH + key in self._saved.keys
+
+    def generators(self, present: Mapping[str, Any], device: Any) -> dict[str, Any]:
         """Return the states with which this rank's generators go on, given their `present` ones. Collective.
 
-        If the ranks draw different numbers, one that the stored run did not have gets a new seed.
+        If the ranks draw different numbers, one that the stored run did not have gets a new seed. The model is on a
+        `device`.
         """
         world, found = self.world, dict(present)
         apart = differing(world, {name: Section(name, one) for name, one in present.items()})[1]
         randomness.seed(Section("", found).hashes()[1], self.origin.step, world.rank)
-        for name, fresh in randomness.states().items():
+        for name, fresh in randomness.states(device).items():
             if (key := f"generator.{name}") in self._saved.keys:
                 stored = self.read(key)
                 found[name] = fresh if self.origin.ranks == 1 <= world.rank and name in apart else stored

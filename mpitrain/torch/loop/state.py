@@ -23,7 +23,7 @@ from mpitrain.torch.loop.assembly import assemble, check_whole
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
-from mpitrain.torch.loop.workers import shield_forked_workers
+from mpitrain.torch.loop.workers import shield_workers
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -141,7 +141,7 @@ class State:
         self._has_steps = self._has_begun = False
         self._loop: weakref.ref[Generator[Step, None, None]] | None = None
         output = Options(save_every=str(save_every), keep=keep, progress=progress, tensorboard=tensorboard)
-        shield_forked_workers()
+        shield_workers()
         key = id(world), os.path.abspath(path)
         if (earlier := _LATEST.pop(key, None)) is not None:
             earlier._close()
@@ -214,7 +214,7 @@ class State:
             compress=compress,
         )
         others = collate, drop_last, workers, seed, threads
-        with randomness.put_back():
+        with randomness.put_back(run.objects.device):
             if isinstance(dataset, Number):
                 check_whole("steps", dataset, 1)
                 if any(others) or options != Options(epochs=1, microbatches=1, reproducible=False):

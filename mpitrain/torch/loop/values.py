@@ -5,10 +5,11 @@ What JSON has stays as it is. All else becomes an object with a "type", such as
     {"type": "dict", "items": [[0, {"type": "tensor", "key": "state.optimiser/0"}]]}
 """
 
+import inspect
 import json
 import math
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 import numpy as np
@@ -31,6 +32,18 @@ Place = tuple[Any, ...]
 def is_distributed(tensor: object) -> bool:
     """Return whether something is a `DTensor`, without the import of that class, which is slow."""
     return isinstance(tensor, torch.Tensor) and hasattr(tensor, "placements")
+
+
+def is_dense(one: Any) -> bool:
+    """Return whether something is a tensor with strides that is neither sharded nor lazy."""
+    is_plain = isinstance(one, torch.Tensor) and not is_distributed(one) and not torch.nn.parameter.is_lazy(one)
+    return is_plain and one.layout == torch.strided
+
+
+def is_storable(one: Any) -> bool:
+    """Return whether something is a plain dense tensor of a type that a checkpoint can hold."""
+    is_plain = type(one) in (torch.Tensor, torch.nn.Parameter) and is_dense(one) and not one.is_meta
+    return is_plain and str(as_real(one).dtype).removeprefix("torch.") in KINDS
 
 
 def local_part(tensor: Any) -> torch.Tensor:
@@ -71,19 +84,39 @@ def _rows_of(tensor: Any) -> tuple[Cut, int, int] | None:
 class Section:
     """A `value` that is to be stored under a `key`. Raise `UsageError` for a part that cannot be.
 
+    If it `names_code`, it stores the name of a function or a class. The program must make the same at a resume.
+
     Attributes:
         arrays: Its JSON under that key, and its tensors below. They may be views of the value's memory.
         shards: What this rank is to write of its `DTensor`s.
+        sharded: The keys of these, also of those that only other ranks write.
     """
 
-    def __init__(self, key: str, value: Any):
+    def __init__(self, key: str, value: Any, names_code: bool = False):
         self._key = key
+        self._names_code = names_code
         self.arrays: dict[str, np.ndarray] = {}
         self.shards: dict[str, Piece] = {}
+        self.sharded: set[str] = set()
         self._tied: dict[tuple[Any, ...], Any] = {}
-        text = json.dumps(self._node(value, ())).encode()
+        self._structure = self._node(value, ())
+        self._encode()
+
+    def _encode(self) -> None:
+        text = json.dumps(self._structure).encode()
         # Few lengths, since a manifest has an index for each kind of file.
-        self.arrays[key] = np.frombuffer(text.ljust(1 << len(text).bit_length()), np.uint8)
+        self.arrays[self._key] = np.frombuffer(text.ljust(1 << len(text).bit_length()), np.uint8)
+
+    def refer_to(self, moved: Mapping[str, str]) -> None:
+        """Omit some tensors of a module's state, which are stored elsewhere: `moved` has their other keys."""
+        if moved.keys().isdisjoint({*self.arrays, *self.sharded}):
+            return
+        for _, node in self._structure["items"]:
+            if isinstance(node, dict) and (key := node.get("key", "")) in moved:
+                node["key"] = moved[key]
+                self.arrays.pop(key, None)
+                self.shards.pop(key, None)
+        self._encode()
 
     def hashes(self) -> tuple[int, int]:
         """Return a hash of the plain values, and one of all but the shards."""
@@ -105,6 +138,8 @@ class Section:
             return {"type": kind.__name__, "items": pairs}
         if kind is range:
             return {"type": "range", "items": [value.start, value.stop, value.step]}
+        if self._names_code and (name := _name_of_code(value)):
+            return {"type": "code", "text": name}
         if kind not in (list, deque, *COLLECTIONS.values()):
             self._refuse(place, f"of type {getattr(value, 'dtype', kind.__name__)}")
         ordered = sorted(value, key=repr) if kind in (set, frozenset) else value
@@ -124,6 +159,7 @@ class Section:
         node |= {"complex": True} if local.is_complex() else {}
         if is_distributed(tensor) and not all(one.is_replicate() for one in tensor.placements):
             self._add_shard(node["key"], tensor, array_of(local), place)
+            self.sharded.add(node["key"])
             return node | {"sharded": True}
         node |= {} if local.is_contiguous() else {"strides": torch.empty_like(local, device="meta").stride()}
         memory = local.data_ptr(), local.shape, local.stride(), local.dtype, local.is_conj()
@@ -161,6 +197,13 @@ class Section:
         raise UsageError(f"State: {where} is {found}, expected {expected or plain}")
 
 
+def _name_of_code(value: Any) -> str:
+    """Return the name of a function, of a class, or of a layer without a state; "" for any other value."""
+    if isinstance(value, torch.nn.Module) and not value.state_dict():
+        return f"{type(value).__name__}()"
+    return value.__name__ if inspect.isroutine(value) or inspect.isclass(value) else ""
+
+
 def _is_stored(dtype: np.dtype) -> bool:
     return dtype.name in KINDS and dtype.isnative and dtype.kind != "c"
 
@@ -170,7 +213,7 @@ def value_of(node: Any, read: Callable[[Any], Any], like: Callable[[Place], Any]
 
     Args:
         read: Returns the array of a node, which may be lazy.
-        like: Returns the tensor whose shards the one at a place is to follow, if there is one.
+        like: Returns what the program has at a place, if that is known. A tensor follows its shards and its device.
     """
     if isinstance(node, list):
         return [value_of(one, read, like, (*place, number)) for number, one in enumerate(node)]
@@ -185,6 +228,13 @@ def value_of(node: Any, read: Callable[[Any], Any], like: Callable[[Place], Any]
             return getattr(torch, node["text"].removeprefix("torch."))
         case "float" | "device" | "bytes":
             return {"float": float, "device": torch.device, "bytes": bytes.fromhex}[kind](node["text"])
+        case "code":
+            if (now := _name_of_code(like(place))) != node["text"]:
+                where = "".join(f"[{one!r}]" for one in place)
+                raise UsageError(
+                    f"State: state_dict(){where} was {node['text']}, found {now or None}; undo that change"
+                )
+            return like(place)
         case "range":
             return range(*node["items"])
     if kind in MAPPINGS:
@@ -204,7 +254,12 @@ def _tensor_of(node: Any, array: LazyArray | np.ndarray, like: Any) -> torch.Ten
     if follows:
         local = values.to(like.device, copy=True)
         return type(like).from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
-    device = node["device"] if getattr(torch, node["device"]).is_available() else "cpu"
+    if node["device"] == "cpu":
+        device = "cpu"
+    elif isinstance(like, torch.Tensor | torch.device):
+        device = like if isinstance(like, torch.device) else like.device
+    else:
+        device = node["device"] if torch.get_device_module(node["device"]).is_available() else "cpu"
     # Fused optimisers expect the strides of the parameter. And bits may depend on PyTorch's alignment of memory.
     strides = node.get("strides", values.stride())
     return torch.empty_strided(values.shape, strides, dtype=values.dtype, device=device).copy_(values)

@@ -24,13 +24,15 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
+from mpitrain.log import logger
 from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.recovery import Recovery, Saveable
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Signals
 from mpitrain.training.loop.start import OpenFolder
-from mpitrain.training.store.checkpoint import FrozenFiles, Writer
+from mpitrain.training.store.checkpoint import FrozenFiles, Writer, nbytes_of
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.summary_file import merge_summaries
+from mpitrain.training.trainer.capacity import lack_for_snapshots
 from mpitrain.world import World
 
 JUST_NOW = 1.0
@@ -130,6 +132,13 @@ class RunLife:
         """Take note that the first step is about to begin."""
         if self._recovery is not None:
             self._recovery.start()
+
+    def check_room(self, state: Mapping[str, Any]) -> None:
+        """Take no snapshots, with a warning, if those of this rank's `state` would not fit into memory. Collective."""
+        if self._recovery is not None and (lack := lack_for_snapshots(self.world, nbytes_of(state))):
+            self._recovery.takes_snapshots = False
+            if self.world.rank == 0:
+                logger.warning("%s; so none is taken, and a failure costs the steps since the last checkpoint", lack)
 
     def ask(self) -> Asked:
         """Return what this rank asks of all others."""

@@ -96,6 +96,7 @@ class Recovery:
         self._attempt = attempt
         self.world, self._first, self._name = run.world, run.step, name_of(run.files)
         self._writer = SnapshotWriter(run.world, attempt, run.files, manifests)
+        self.takes_snapshots = True
         self.outage = DiskOutage(run.world, run.files)
         if run.world.rank == 0:
             run.files.begin_backlog()
@@ -131,7 +132,7 @@ class Recovery:
 
     def asks_to_meet(self) -> bool:
         """Return True, once until the ranks have met, if a snapshot is to begin or may be complete."""
-        if self.world.rank != 0 or self._has_asked:
+        if self.world.rank != 0 or self._has_asked or not self.takes_snapshots:
             return False
         self._has_asked = not self._writer.is_waiting if self._writer.is_taking else self.world.now() >= self._due
         return self._has_asked
@@ -146,7 +147,7 @@ class Recovery:
             own = [self.world.rank == 0 and self.world.now() >= self._due, writer.is_waiting]
             is_due, is_waiting = self.world.allreduce(np.array(own, int), "max").tolist()
             finishes = writer.is_taking and not is_waiting
-            if not writer.is_taking and is_due and may_begin:
+            if not writer.is_taking and is_due and may_begin and self.takes_snapshots:
                 self._begin()
                 finishes = at_once
             if finishes:
@@ -156,7 +157,7 @@ class Recovery:
         """Complete a snapshot of the present step, unless one was begun there. Collective."""
         if self._writer.is_taking:
             self._finish()
-        if self._step != self._run.step:
+        if self._step != self._run.step and self.takes_snapshots:
             self._begin()
             self._finish()
 

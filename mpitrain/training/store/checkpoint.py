@@ -271,6 +271,10 @@ class Writer:
         self._writing: tuple[Origin, Future[tuple[Written, str]]] | None = None
         self._told = True
 
+    def list_frozen(self, frozen: FrozenFiles) -> None:
+        """Take `frozen` files that were not known at first. Call it before the first checkpoint or snapshot."""
+        self._frozen = self.manifests.frozen = frozen
+
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
         """Start to write what this rank has. Afterwards the state may change. Collective.
 
@@ -291,7 +295,7 @@ class Writer:
             return self.failed(error)
         state = self.manifests.without_frozen(state)
         taken = threading.Event()
-        if _nbytes(state) <= COPIED:
+        if nbytes_of(state) <= COPIED:
             state = {name: self._copied(name, value) for name, value in state.items()}
             taken.set()
         writing = self._thread.submit(self._write_and_check, path, state, taken.set)
@@ -437,7 +441,8 @@ def _make(path: Path) -> None:
         raise cannot_write(path, error) from None
 
 
-def _nbytes(state: Mapping[str, Any]) -> int:
+def nbytes_of(state: Mapping[str, Any]) -> int:
+    """Return the bytes of the arrays in a rank's state."""
     return sum(np.asarray(value.array if isinstance(value, Piece) else value).nbytes for value in state.values())
 
 

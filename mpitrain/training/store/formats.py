@@ -16,6 +16,8 @@
     13   the same, or the state of a PyTorch loop (torch_state.py), whose metrics may lack the loss; in the schema the
          role of each axis, and the scale of a forecast's changes
     14   the same, with a mark among the statistics for each recurrent layer that an earlier release has trained
+    15   the same; a PyTorch loop has its frozen weights in frozen/, no wrappers in its names, its first settings in the
+         description, and the processor with a checksum in its instruction set
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
 were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass
@@ -31,7 +33,7 @@ from mpitrain.errors import UsageError
 
 Manifest = dict[str, Any]
 
-FORMAT = 14
+FORMAT = 15
 """The format that this version writes, and the newest that it reads."""
 
 

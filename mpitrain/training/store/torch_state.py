@@ -6,7 +6,8 @@ A *section* is the state of one object, or a part of that. It is stored once if 
     state.optimiser/state/0/exp_avg     one of these; the shards of FSDP2 are `Piece`s of it
     state.model, buffers.model          a module's parameters, and the rest of its state
     3:state.loader, 3:state.loader/...  the same of rank 3, if the ranks differ
-    generator.torch, strategy, run      what the loop adds; the last is plain JSON
+    frozen/state.model/0.weight         a parameter that has not changed, in the run's frozen/; the JSON has that key
+    generator.torch, strategy, counts   what the loop adds; and `run`, which is plain JSON
 """
 
 import json
@@ -23,6 +24,9 @@ from mpitrain.tensor_files import safetensors
 from mpitrain.training.store.checkpoint import Checkpoint, read, run_notes
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState, required
+
+FROZEN = "frozen/"
+"""Begins the key of a parameter that is written only once."""
 
 
 def is_of_torch(run: Path) -> bool:
@@ -84,6 +88,7 @@ class TorchWeights:
         for module in modules:
             for section in (f"state.{module}", f"buffers.{module}"):
                 for name, node in structure_of(saved, section)["items"]:
+                    name = name.replace("._orig_mod.", ".").removeprefix("_orig_mod.")  # before format 15
                     self._add(name if len(modules) == 1 else f"{module}.{name}", node)
 
     def _add(self, name: str, node: Any) -> None:

@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.allowance import Limit, memory_limits
 from mpitrain.device import Device
-from mpitrain.engines.agreement import from_rank_0, gathered_values, text_of
+from mpitrain.engines.agreement import first_rank, from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
@@ -28,7 +28,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED, SharedWeights
-from mpitrain.parallel.footprint import footprint, snapshot_bytes, state_numbers, unwrapped
+from mpitrain.parallel.footprint import footprint, snapshot_bytes, snapshots_on_a_node, state_numbers, unwrapped
 from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh, sharding_sides, shown
@@ -180,6 +180,19 @@ def check_memory(
         gc.collect()  # an earlier trainer may be left in a cycle
         if text := refusal():
             raise UsageError(text, agreed=True)
+
+
+def lack_for_snapshots(world: World, nbytes: int) -> str:
+    """Return why snapshots of so many bytes of this rank do not fit into memory; "" if they do. Collective."""
+    if (attempt := current_attempt()) is None or first_rank(world, nbytes >= CHECKED_FROM) is None:
+        return ""
+    kept = snapshots_on_a_node(world.node_size < world.size) * nbytes // min(2, attempt.number)
+    every = gathered_values(world, (limits(), kept))
+    short = shortage([Account([Limit(*one) for one in found], {"": Need(0, 0, own)}) for found, own in every])
+    if short is None:
+        return text_of(world, "")
+    free = f"{format_size(max(0, short.limit.free))} are free {short.limit.what}"
+    return text_of(world, f"the snapshots of --survive need {format_size(short.needed)}, and {free}")
 
 
 def _refusal(accounts: Sequence[Account], parameters: int, kept: int = 0) -> str:
