@@ -486,7 +486,7 @@ def test_a_resume_says_what_has_changed(caplog):
     loop(reproducible=True, epochs=2)
     assert json.loads(Path("run/summary.json").read_text())["instruction_set"].endswith("2 threads")
     loop(reproducible=True, epochs=3, threads=1, data=-POINTS, kind=lambda some, lr: torch.optim.Adam(some, 0.1))
-    for line in ("with 1 thread: its bits will differ", "the data have changed", "lr=0.05 in optimiser has changed"):
+    for line in ("with 1 thread: its bits will differ", "the data have changed", "has changed from 0.05 to 0.1"):
         assert caplog.text.count(line) == 1
 
 

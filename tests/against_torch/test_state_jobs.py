@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +22,8 @@ from suites import FULL
 pytestmark = pytest.mark.torch
 
 ROOT = Path(__file__).parents[2]
-LOOPS, OWN_EXCHANGE = (ROOT / "tests/support" / name for name in ("torch_loops.py", "torch_own_exchange.py"))
+SUPPORT = ROOT / "tests/support"
+LOOPS, OWN_EXCHANGE = (SUPPORT / name for name in ("torch_loops.py", "torch_own_exchange.py"))
 
 
 @pytest.fixture(autouse=True)
@@ -124,6 +126,130 @@ def test_the_shards_of_fsdp2_resume_on_other_ranks():
     found = load_file("run/weights.safetensors")
     for name, expected in load_file("whole/weights.safetensors").items():
         np.testing.assert_allclose(found[name], expected, atol=1e-10, rtol=0)
+
+
+@pytest.mark.parametrize(("way", "ranks"), [("ddp", 2), ("fsdp", 2), ("fsdp", 3), *[("ddp", 3)] * FULL])
+def test_random_programs_with_their_own_exchange_resume_as_with_torch_save(way, ranks):
+    said = run(ranks, SUPPORT / "torch_resumes.py", way, *range(40 if FULL else 8)).stderr
+    assert "mpitrain:" not in said, said
+
+
+FROZEN_SHARDS = """
+import sys, torch, torch.distributed as dist, mpitrain.torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("mpitrain")
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(601, 601).requires_grad_(False), torch.nn.Linear(601, 1)).double()
+if dist.get_world_size() > 1:
+    fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+optimiser = torch.optim.SGD(model.parameters(), 0.001)
+for step in mpitrain.torch.State(sys.argv[1], model=model, optimiser=optimiser).steps(int(sys.argv[2])):
+    optimiser.zero_grad()
+    model(torch.ones(601).double()).square().sum().backward()
+    optimiser.step()
+"""
+
+
+def test_frozen_shards_are_written_once():
+    Path("frozen.py").write_text(FROZEN_SHARDS)
+    for ranks, folder, steps in (0, "whole", 6), (3, "run", 2), (2, "run", 4), (0, "run", 6):
+        run(ranks, "frozen.py", folder, steps)
+    assert len([*Path("run/frozen").iterdir()]) == 3
+    assert max(file.stat().st_size for file in Path("run/checkpoints").rglob("*.safetensors")) < 50_000
+    found = load_file("run/weights.safetensors")
+    for name, expected in load_file("whole/weights.safetensors").items():
+        np.testing.assert_allclose(found[name], expected, atol=1e-12, rtol=0)
+
+
+@pytest.mark.parametrize("ranks", [2, 3, *[5] * FULL])
+def test_gradients_that_travel_during_the_backward_change_only_the_rounding(ranks, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", "1")
+    run(ranks, SUPPORT / "torch_overlap.py")
+    assert json.loads(Path("thawing1/summary.json").read_text())["resumed_at"] == 3
+
+
+def test_gradients_are_summed_on_their_device_and_a_resume_uses_no_other(tmp_path):
+    torch_folder = Path(find_spec("torch").origin).parent
+    flags = f"-std=c++20 -shared -fPIC -I{torch_folder}/include -L{torch_folder}/lib -o device.so".split()
+    subprocess.run(["g++", *flags, SUPPORT / "counting_device.cpp", "-lc10", "-ltorch_cpu"], check=True)
+    counts = json.loads(run(2, SUPPORT / "torch_on_device.py", tmp_path / "device.so").stdout.splitlines()[-1])
+    assert counts["copies"] <= 10 and counts["models_copied"] < 0.3 and counts["sums"] == 1, counts
+    assert counts["on_device_0"] == 0 and counts["named"]["sums"] == 0 and counts["named"]["models_copied"] > 2, counts
+    assert json.loads(Path("run/summary.json").read_text())["algorithm"] == "direct of torch.distributed"
+
+
+WORKERS = """
+import multiprocessing, os, pathlib, sys, time, torch, mpitrain.torch
+
+
+def signal_family(pid):
+    children = " ".join(file.read_text() for file in pathlib.Path(f"/proc/{pid}").glob("task/*/children")).split()
+    os.kill(pid, int(sys.argv[3]))
+    return 1 + sum(signal_family(int(one)) for one in children)
+
+
+class Signalling:
+    def __len__(self):
+        return 99
+
+    def __getitem__(self, index):
+        if os.path.exists("now") and torch.utils.data.get_worker_info():
+            os.remove("now")
+            assert signal_family(multiprocessing.parent_process().pid) > 1
+            time.sleep(0.5)
+        return torch.ones(1)
+
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method(sys.argv[1])
+    state = mpitrain.torch.State("run", model=torch.nn.Linear(1, 1))
+    other = multiprocessing.Process(target=time.sleep, args=(999,))
+    other.start()
+    other.terminate()
+    other.join()
+    if sys.argv[2] == "ours":
+        for step in state.steps(Signalling(), global_batch=1, workers=1):
+            if step.number == 1:
+                open("now", "w")
+            list(step)
+    else:
+        for step in state.steps(9):
+            batches = iter(torch.utils.data.DataLoader(Signalling(), num_workers=1))
+            assert signal_family(os.getpid()) > 1  # while the worker starts
+            assert len(list(batches)) == 99
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.parametrize(("loader", "number", "code"), [("ours", signal.SIGTERM, 143), ("own", signal.SIGUSR1, 75)])
+def test_workers_outlive_a_signal_to_all_processes(method, loader, number, code):
+    Path("workers.py").write_text(WORKERS)
+    command = [sys.executable, "workers.py", method, loader, str(int(number))]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == code and "saved at step" in done.stderr, done.stderr
+    assert "Traceback" not in done.stderr and "Warning" not in done.stderr, done.stderr
+
+
+LARGE = """
+import sys, time, torch, mpitrain.torch
+from mpitrain.allowance import Limit
+from mpitrain.training.trainer import capacity
+
+capacity.limits = lambda: [Limit("host", "on this host", int(sys.argv[1]), True)]
+model = torch.nn.Sequential(torch.nn.Linear(1000, 1000).requires_grad_(False), torch.nn.Linear(1000, 1000))
+state = mpitrain.torch.State("run", model=model)
+for step in state.steps(40):
+    time.sleep(0.1)
+"""
+
+
+def test_snapshots_that_do_not_fit_into_memory_are_not_taken():
+    Path("large.py").write_text(LARGE)
+    said = run(1, "--survive", "large.py", 7_000_000).stderr
+    assert re.search(r"the snapshots of --survive need 7\.\d+ MiB, and 6\.\d+ MiB are free on this host; so none", said)
+    assert json.loads(Path("run/summary.json").read_text())["snapshot_seconds"] is None
 
 
 LEAVING = """

@@ -86,7 +86,7 @@ class StoredObjects:
             else:
                 state = self._saved.read(f"state.{name}", self._like(name), joined)
             agreed(self._saved.world, partial(call, name, one.load_state_dict, state))
-            if type(one).load_state_dict is torch.optim.Optimizer.load_state_dict:
+            if getattr(type(one), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
                 _undo_casts(one, state["state"])
 
     def _module_state(self, name: str, joined: bool) -> dict[str, Any]:

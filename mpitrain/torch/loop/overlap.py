@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import cast
 
+import numpy as np
 import torch
 
 from mpitrain.parallel import Strategy
@@ -59,7 +60,8 @@ class OverlappedExchange(StrategyExchange):
         if name not in self._packed and (gradient := parameter.grad) is not None and not gradient.is_sparse:
             pack({name: self._gradients[name]}, {name: gradient}, factor)
             self._packed[name] = gradient, gradient._version
-            self._send_packed()
+            with np.errstate(over="ignore", invalid="ignore"):
+                self._send_packed()
 
     def _send_packed(self) -> None:
         while self._unsent and self._unsent[-1] in self._packed:

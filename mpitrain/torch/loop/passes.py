@@ -206,7 +206,8 @@ class TorchPasses:
             if is_virtual:
                 self._world.compute(time.perf_counter() - began)
             before_wait()
-            self._end_pass(own, rows, width)
+            with np.errstate(over="ignore", invalid="ignore"):  # as in PyTorch; a `GradScaler` expects both
+                self._end_pass(own, rows, width)
         self._open = None
         self.done += 1
 

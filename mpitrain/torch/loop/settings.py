@@ -126,8 +126,8 @@ class RunSettings:
                 yield self._warning(constants, self._replay(optimiser, scheduler))
             else:  # what the scheduler computes follows from its constants and its functions
                 lost += [path for path in own if path.startswith(f"{optimiser}.") and not path.endswith("['lr']")]
-        for name in self._objects.by_name:
-            if own := [path for path in lost if path.startswith(f"{name}.")]:
+        for name in self._objects.by_name:  # `_last_lr` only repeats the optimiser's rates
+            if own := [path for path in lost if path.startswith(f"{name}.") and not path.endswith("._last_lr")]:
                 once = "" if all(self._loaded.get(path) == self.first[path] for path in own) else " for one start"
                 line = "; ".join(f"{path} = {self.made[path]}" for path in own)
                 yield self._warning(own, f"write after State{once}: {line}")
