@@ -3,11 +3,11 @@
     python benchmarks/torch_loop.py --model mlp --batch 256     beside a plain loop
     mpirun -n 2 python benchmarks/torch_loop.py --model gpt     beside DistributedDataParallel over gloo
     python benchmarks/torch_loop.py --reproducible              beside as many microbatches without
+    python benchmarks/hosts/hosts.py --hosts 2 --rate 1gbit --mtu 9000 -- benchmarks/torch_loop.py --model gpt50
 
 All loops read and collate their samples. Ours also writes its metrics.
 """
 
-import os
 import tempfile
 import time
 from collections.abc import Iterator
@@ -18,20 +18,28 @@ from typing import Any, Literal
 import cyclopts
 import torch
 import torch.distributed as dist
+from gloo_group import join
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 from torch_backend import network
 from torch_models import GPT
 
 from mpitrain.torch import State
+from mpitrain.torch.engine import WORLD
 
 STEPS = 4  # in a turn
 PARTS = 8
+WIDTHS = {"gpt": 256, "gpt50": 512, "gpt80": 640}  # with 13, 51 and 80 MB of gradients
 
 
 def training(name: str) -> tuple[nn.Module, torch.optim.Optimizer]:
-    model = GPT(256, layers=4, width=256, heads=4, sequence=64) if name == "gpt" else network(name)
-    return model, (torch.optim.AdamW if name == "gpt" else torch.optim.SGD)(model.parameters(), lr=1e-4)
+    if name not in WIDTHS:
+        model = network(name)
+        return model, torch.optim.SGD(model.parameters(), lr=1e-4)
+    model = GPT(256, layers=4, width=WIDTHS[name], heads=WIDTHS[name] // 64, sequence=64)
+    for table in (model.embed, model.positions):  # as in GPT-2
+        nn.init.normal_(table.weight, std=0.02)
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-4)
 
 
 def loss_of(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -61,16 +69,19 @@ def ours(name: str, dataset: Any, batch: int, **options: Any) -> Iterator[None]:
 
 
 def main(
-    *, model: Literal["mlp", "cnn", "gpt"] = "mlp", batch: int = 0, turns: int = 40, reproducible: bool = False
+    *,
+    model: Literal["mlp", "cnn", "gpt", "gpt50", "gpt80"] = "mlp",
+    batch: int = 0,
+    turns: int = 40,
+    reproducible: bool = False,
 ) -> None:
     """Measure, and print medians. `batch`: of a rank; by default 8 sequences or 64 images."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    dist.init_process_group("gloo")
-    batch, ranks = batch or (8 if model == "gpt" else 64), dist.get_world_size()
+    join(WORLD)
+    batch, ranks = batch or (8 if model in WIDTHS else 64), dist.get_world_size()
     count = (turns + 1) * STEPS * batch * ranks
-    if model == "gpt":
+    if model in WIDTHS:
         dataset = TensorDataset(*torch.randint(256, (2, count, 64)))
     else:
         dataset = TensorDataset(torch.randn(count, 1, 28, 28), torch.randint(10, (count,)))

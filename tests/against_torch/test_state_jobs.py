@@ -147,14 +147,14 @@ if dist.get_world_size() > 1:
 optimiser = torch.optim.SGD(model.parameters(), 0.001)
 for step in mpitrain.torch.State(sys.argv[1], model=model, optimiser=optimiser).steps(int(sys.argv[2])):
     optimiser.zero_grad()
-    model(torch.ones(601).double()).square().sum().backward()
+    model(torch.ones(1, 601).double()).square().sum().backward()
     optimiser.step()
 """
 
 
 def test_frozen_shards_are_written_once():
     Path("frozen.py").write_text(FROZEN_SHARDS)
-    for ranks, folder, steps in (0, "whole", 6), (3, "run", 2), (2, "run", 4), (0, "run", 6):
+    for ranks, folder, steps in (0, "whole", 6), (3, "run", 2), (2, "run", 4), (0, "run", 5), (2, "run", 6):
         run(ranks, "frozen.py", folder, steps)
     assert len([*Path("run/frozen").iterdir()]) == 3
     assert max(file.stat().st_size for file in Path("run/checkpoints").rglob("*.safetensors")) < 50_000

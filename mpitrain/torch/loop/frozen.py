@@ -9,13 +9,15 @@ from itertools import compress
 from typing import Any
 
 import numpy as np
+import torch
 
 from mpitrain.parallel.pieces import Piece
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import divide
-from mpitrain.torch.loop.values import Section
+from mpitrain.torch.loop.values import Section, is_dense
 from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.store.checkpoint import FrozenFiles
+from mpitrain.training.store.saved_state import EACH
 from mpitrain.training.store.torch_state import FROZEN
 from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
@@ -35,11 +37,12 @@ class FrozenWeights:
         stored = () if folder.saved is None or folder.is_branching else folder.saved.state.keys
         self._has_files = any(key.startswith(FROZEN) for key in stored)
         if self._has_files:
-            names = [name for name in names if FROZEN + _key_of(name) in stored and _key_of(name) not in stored]
-            names = [name for name in names if f"*:{_key_of(name)}" not in stored]
+            changed = {_frozen_key(key.removeprefix(EACH)) for key in stored if not key.startswith(FROZEN)}
+            unchanged = set(stored) - changed
+            names = [name for name in names if _frozen_key(_key_of(name, parameters[name])) in unchanged]
         elif sum(parameters[name].nbytes for name in names) < LEAST_BYTES:
             names = []
-        self._hashes = {_key_of(name): one for name, one in objects.hashes(names).items()}
+        self._hashes = {_key_of(name, parameters[name]): one for name, one in objects.hashes(names).items()}
         self._is_first = True
 
     def take_from(self, sections: Mapping[str, Section]) -> FrozenFiles | None:
@@ -56,8 +59,8 @@ class FrozenWeights:
             rows.append((key not in sharded if own is None else hash_of([own]) != before, common, -common))
         changed, highest, minus_lowest = self._world.allreduce(np.array(rows, np.int64), "max").T
         self._hashes = dict(compress(self._hashes.items(), (changed == 0) & (highest == -minus_lowest)))
-        moved = {key: FROZEN + key for key in self._hashes}
-        for section in (one for key, one in sections.items() if key.startswith("state.")):
+        moved = {key: _frozen_key(key) for key in self._hashes}
+        for section in sections.values():
             section.refer_to(moved)
         if not self._is_first or not moved:
             return None
@@ -68,7 +71,12 @@ class FrozenWeights:
         return FrozenFiles(self._world, self._folder.files, set(moved.values()), state, saved)
 
 
-def _key_of(path: str) -> str:
-    """Return the key of a parameter in a checkpoint."""
+def _key_of(path: str, parameter: torch.Tensor) -> str:
+    """Return the key of a parameter in a checkpoint. `Objects.sections` has sharded ones among the buffers."""
     module, _, name = path.partition(".")
-    return f"state.{module}/{name}"
+    return f"{'state' if is_dense(parameter) else 'buffers'}.{module}/{name}"
+
+
+def _frozen_key(key: str) -> str:
+    """Return the key in the frozen files for one of a checkpoint. It is the same with and without shards."""
+    return f"{FROZEN}state.{key.partition('.')[2]}"
