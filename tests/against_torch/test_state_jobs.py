@@ -322,11 +322,22 @@ def test_the_breakpoint_of_torch_distributed_stops_the_rank_that_it_names():
     assert done.stdout.count("ended") == 2
 
 
-def test_the_loop_of_the_guide_outlives_a_rank():
+def hashes_of_the_guide(name):
+    """Run a program of the guide by the commands that follow it."""
     page = (ROOT / "docs/pytorch.md").read_text("utf-8")
-    program, commands = re.search(r"`loop.py`:\s+```python\n(.*?)```\s+```\n(.*?)```", page, re.DOTALL).groups()
-    Path("loop.py").write_text(program)
+    program, commands = re.search(rf"`{name}`:\s+```python\n(.*?)```\s+```\n(.*?)```", page, re.DOTALL).groups()
+    Path(name).write_text(program)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(["bash", "-ec", commands], env=environment, capture_output=True, text=True, timeout=LIMIT)
-    alone, killed = re.findall(r"SHA-256 of its weights: (\w+)", done.stdout + done.stderr)
-    assert done.returncode == 0 and alone == killed and Path("runs/once").exists()
+    assert done.returncode == 0, done.stderr
+    return re.findall(r"SHA-256 of its weights: (\w+)", done.stdout + done.stderr)
+
+
+def test_the_guides_loop_for_ddp_goes_through_epochs_and_resumes():
+    whole, part, resumed = hashes_of_the_guide("ddp.py")
+    assert whole == resumed != part
+
+
+def test_the_loop_of_the_guide_outlives_a_rank():
+    alone, killed = hashes_of_the_guide("loop.py")
+    assert alone == killed and Path("runs/once").exists()

@@ -373,6 +373,34 @@ def test_uneven_counts_overflow_no_earlier_than_in_one_process(options):
     assert run("run", 2.0**16) == (pytest.approx(run("small", 1.0)[0], abs=1e-6), 2.0**22)
 
 
+def test_the_guides_ways_for_a_fixed_order_and_two_denominators():
+    def terms(model, x):
+        squares = model(x).square()
+        return [(squares[mask].mean(), mask.sum()) for mask in (x > 0, x < -0.5)]
+
+    def run(world):
+        torch.manual_seed(0)
+        model, points = nn.Linear(4, 4, bias=False).double(), POINTS.double()
+        optimiser = torch.optim.SGD(model.parameters(), 0.1)
+        for x in () if world else points.split(5)[:2]:
+            optimiser.zero_grad()
+            sum(loss for loss, _ in terms(model, x)).backward()
+            optimiser.step()
+        state = world and State("run", world=world, model=model, optimiser=optimiser)
+        for step in state.steps(range(12), global_batch=5, drop_last=True) if world else ():
+            own, gradients = points[(step.number - 1) * 5 :][:5][world.rank :: world.size], []
+            for term in range(2):
+                optimiser.zero_grad()
+                for _ in step:
+                    step.backward(*terms(model, own)[term])
+                gradients.append(model.weight.grad.clone())
+            model.weight.grad += gradients[0]
+            optimiser.step()
+        return model.state_dict()
+
+    assert_same(on(3, run)[-1], run(None), 1e-12)
+
+
 # Names, layouts and files
 
 
