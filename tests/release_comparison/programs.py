@@ -13,6 +13,7 @@ from sides import ON_EACH_SIDE, Side
 
 COMBINATIONS = 24
 LAYOUTS = 40
+SCATTERED = 16
 
 OTHER_FRAMEWORKS = re.compile(r"^(import|from) (jax|keras|optuna|peft|tensorflow|torch|transformers)\b", re.MULTILINE)
 """The environment of the tests has none of these."""
@@ -183,6 +184,15 @@ def layouts(release):
         yield fixed(name, "import layout_run", f"layout_run.read({layout}, {options})")
 
 
+def scattered(release):
+    """Yield programs for one field in random pieces, formats and orders of axes, with and without a lead."""
+    writer = (ON_EACH_SIDE.parents[1] / "support/labelled_fields.py").read_text(encoding="utf-8")
+    for seed in range(SCATTERED):
+        options = {"target": "u,t", "lead": 2} if seed % 2 else {"inputs": "t", "target": "u"}
+        name = f"scattered-{seed:02}-{'lead' if seed % 2 else 'maps'}"
+        yield fixed(name, writer, "import layout_run", f"layout_run.read_scattered(write_randomly, {seed}, {options})")
+
+
 def short_programs(release):
     """Yield the functions of masks.py, subclasses.py and callbacks.py."""
     for module in ("masks", "subclasses", "callbacks"):
@@ -191,4 +201,4 @@ def short_programs(release):
             yield fixed(f"{module}-{function}", f"import {module}", f"{module}.{function}()")
 
 
-KINDS = (examples, pages, commands, combinations, layouts, short_programs)
+KINDS = (examples, pages, commands, combinations, layouts, scattered, short_programs)

@@ -126,3 +126,14 @@ def read(layout, options):
     path = str(*paths) if len(paths) == 1 else "fields"
     train_by_command(path, options)  # first, since other shapes end the program
     train_by_program(path, options)
+
+
+def read_scattered(write_randomly, seed, options):
+    """Let that function write the files of a seed, and train on them in both ways."""
+    if not is_stored():
+        _, names = write_randomly(Path("fields"), np.random.default_rng(seed))
+        Path("axes.txt").write_text(f"{names['level']}=channel")
+    if "lead" in options:
+        options = options | {"axes": Path("axes.txt").read_text()}
+    train_by_command("fields", options)
+    train_by_program("fields", options)
