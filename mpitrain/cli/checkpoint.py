@@ -111,10 +111,12 @@ def _size(path: Path) -> str:
 def _export_state_dict(run: Path, output: Path) -> int:
     check_outputs({"--output": output}, inputs=())
     weights = TorchWeights(newest_in(run))
-    if weights.omitted or not weights.kinds:
+    if weights.lacks_tensors or not weights.kinds:
         found = f"safetensors cannot hold {weights.omitted[0]}" if weights.omitted else "it has no module"
         raise UsageError(f"{run}: {found}, expected a model of tensors; load the run by mpitrain.torch.State")
     write_asked("--output", output, weights.content())
+    if weights.omitted:
+        logger.warning("%s lacks %s, which only the checkpoints can hold", output, listed(weights.omitted))
     print(f"{output}: {len(weights.kinds)} tensors, {format_size(output.stat().st_size)}")
     return 0
 

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -193,7 +194,7 @@ def test_the_lines_of_the_warning_follow_a_new_schedule(name, caplog):
     (line,) = warnings(caplog)
     if name != "cycle":  # whose old schedule has no further step
         scheduled("run", schedule, rate, 12, until=7)
-        assert warnings(caplog) == [line.replace("checkpoints/5", "checkpoints/6")]
+        assert warnings(caplog)[0] == line
     lines = re.search(r"before State: (.*)\n  and after State: (.*)", line).groups()
     found = scheduled("run", schedule, rate, 12, *lines, until=9)
     found += scheduled("run", schedule, rate, 12, *lines, until=10)
@@ -240,13 +241,67 @@ def test_a_schedule_that_is_a_function_is_followed_without_a_warning(caplog):
     assert scheduled("run", schedule, 0.1, 8)[2:] == scheduled("new", schedule, 0.1, 8)[10:] and not warnings(caplog)
 
 
+class Table:
+    """A schedule that is computed ahead, as DINO's, and that can be iterated."""
+
+    def __init__(self, optimiser, steps):
+        self.optimiser, self.rates, self.done = optimiser, np.linspace(0.1, 0.01, steps + 1), 0
+
+    def __iter__(self):
+        return iter(self.rates)
+
+    def step(self):
+        self.done += 1
+        self.optimiser.param_groups[0]["lr"] = self.rates[min(self.done, len(self.rates) - 1)].item()
+
+    def state_dict(self):
+        return {"rates": self.rates, "done": self.done}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_a_schedule_in_an_array_gets_a_warning_and_its_lines(caplog):
+    scheduled("run", Table, 0.1, 4)
+    scheduled("run", Table, 0.1, 9, until=5)
+    lines = re.search(r"before State: (.*)\n  and after State: (.*)", *warnings(caplog)).groups()
+    assert scheduled("run", Table, 0.1, 9, *lines)[2:] == scheduled("new", Table, 0.1, 9)[12:] and not warnings(caplog)
+
+
+def test_a_new_key_of_a_group_and_a_rate_of_0_get_warnings(caplog):
+    def schedule(optimiser, steps):
+        return rates.LambdaLR(optimiser, lambda step: 1 - step / steps)
+
+    scheduled("run", schedule, 0.1, 4)
+    assert scheduled("run", schedule, 0.1, 8, "optimiser.param_groups[1]['scale'] = 0.5")[0] == 0
+    lost, idle = warnings(caplog)
+    assert lost.endswith("after State: optimiser.param_groups[1]['scale'] = 0.5") and "has the rate 0" in idle
+
+
+def test_the_lines_for_a_schedule_keep_what_an_optimiser_counts_in_its_groups(caplog):
+    def schedule(optimiser, steps):
+        optimiser.param_groups[0]["k"] = 0
+        optimiser.register_step_post_hook(lambda one, *_: one.param_groups[0].update(k=one.param_groups[0]["k"] + 1))
+        return rates.CosineAnnealingLR(optimiser, steps)
+
+    scheduled("run", schedule, 0.1, 6, until=2)
+    scheduled("run", schedule, 0.1, 9, until=3)
+    before, after = re.search(r"before State: (.*)\n  and after State: (.*)", *warnings(caplog)).groups()
+    scheduled("run", schedule, 0.1, 9, before, f"{after}; assert optimiser.param_groups[0]['k'] == 3")
+
+
+class Lazy:
+    def __array__(self, *_, **__):
+        raise AssertionError("it would read a whole file")
+
+
 @dataclass(slots=True)
 class Graphs:
     stores: list
 
 
 BATCHES = {
-    "object": lambda x: Graphs([{"x": x, "read_at": os.times().elapsed}]),
+    "object": lambda x: Graphs([{"x": x, "read_at": os.times().elapsed}, Lazy(), x.to("meta")]),
     "beside_labels": lambda x: (Graphs([x.numpy()]), 1),
     "sparse": lambda x: x.to_sparse(),
     "picture": lambda x: [Image.fromarray(x.numpy())],
@@ -334,14 +389,16 @@ def test_a_clamp_is_refused_only_when_it_changes_a_parameter(caplog):
 def test_copies_of_an_unseeded_model_follow_it_and_other_tensors_do_not():
     def start(world):
         torch.manual_seed(world.rank)
-        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)).bfloat16()
+        model = nn.Sequential(nn.Linear(4, 4), nn.Sequential(nn.Sequential(nn.Sequential(nn.Linear(4, 4))))).bfloat16()
         average, noise = Average(model), Average(nn.Linear(4, 4).bfloat16())
         average.shadows = [one.float() for one in average.shadows]
+        average.whole = deepcopy(model)
         if world.rank < 2:  # not on every rank
             noise.shadows[0].copy_(model[0].weight.detach())
         before = [one.clone() for one in noise.shadows]
         State("run", world=world, model=model, average=average, noise=noise)
         assert all(map(torch.equal, before, noise.shadows))
+        assert_same(average.whole.state_dict(), model.state_dict())
         assert all(
             torch.equal(one.float(), copy) for one, copy in zip(model.parameters(), average.shadows, strict=True)
         )
@@ -453,10 +510,11 @@ class Described(nn.Linear):
         return super().load_state_dict(state)
 
 
-def test_functions_in_a_modules_state_are_known_by_their_names():
+def test_functions_in_a_modules_state_are_known_by_their_names(here):
     train(Described(nn.functional.gelu))
     train(model := Described(nn.functional.gelu), epochs=2)
     assert model.loaded == model.arguments
+    assert here("checkpoint", "export", "run")[0] == 0 and set(load_file("weights.safetensors")) == {"weight", "bias"}
     with pytest.raises(UsageError, match=r"\['_metadata'\]\['activation'\] was gelu, found relu"):
         train(Described(nn.functional.relu), epochs=3)
 
@@ -510,6 +568,40 @@ def test_frozen_weights_are_written_once_and_may_change(thaws, here):
     shutil.rmtree("run")
     assert here("checkpoint", "export", "branch")[0] == 0
     assert_same(load_file("weights.safetensors"), expected)
+
+
+CHANGES = {
+    "swap": lambda model: model[1].weight[0, :4].copy_(model[1].weight[0, [2, 3, 0, 1]]),
+    "alias": lambda model: setattr(model[2].weight, "data", model[1].weight.data),
+    "purge": lambda model: model[1].weight.add_(0.01),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_any_change_of_a_frozen_weight_is_stored(name):
+    def run(epochs):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 400), *(nn.Linear(400, 400).requires_grad_(False) for _ in range(2)))
+
+        def change(step):
+            for file in Path("run/frozen").iterdir() if (name, step.number) == ("purge", 3) else ():
+                file.unlink()
+            if step.number == 4:
+                CHANGES[name](model)
+
+        return train(model, after=change, epochs=epochs)
+
+    for epochs in (2, 3):
+        expected = run(epochs)
+        assert_same(load_file("run/weights.safetensors"), expected)
+
+
+def test_a_new_run_gives_the_frozen_files_that_were_lost():
+    partly_frozen(None, "run", 1)
+    shutil.rmtree("run/frozen")
+    expected = partly_frozen(None, "new", 2)
+    shutil.copytree("new/frozen", "run/frozen")
+    assert_same(partly_frozen(None, "run", 2), expected)
 
 
 def test_replicas_with_their_own_models_share_the_frozen_files():

@@ -38,6 +38,17 @@ def by_sample(model, x, step):
     return torch.cat([layer(x[mask]) for layer, mask in ((model[0], ~chosen), (model[3], chosen)) if mask.any()])
 
 
+def masked(model, x, step):
+    """A hook changes a gradient that has been sent, and leaves its version as it is."""
+
+    def mask(_):
+        model[2].weight.grad.data[:2] = 0
+
+    hidden = model[0](x)
+    hidden.register_hook(mask)
+    return model[2](model[1](hidden))
+
+
 def thawing(model, x, step):
     return model(x)
 
@@ -64,7 +75,7 @@ def train(forward, folder, world, epochs=2, **options):
     return torch.cat([one.ravel() for one in (*model.state_dict().values(), model[0].bias.grad)])
 
 
-for case in plain, recomputed, sometimes, by_sample, thawing:
+for case in plain, recomputed, sometimes, by_sample, masked, thawing:
     expected = train(case, f"alone/{case.__name__}{WORLD.rank}", SoloWorld())
     for microbatches in (1, 2) if WORLD.size == 2 else (1,):
         run, name = partial(train, case, world=None, microbatches=microbatches), f"{case.__name__}{microbatches}"

@@ -137,6 +137,8 @@ class Training:
             "average": Average(self.plain),
             "loader": loader_of(program.loader, self.points) if is_own else None,
         }
+        if program.zero_grad == "last":  # then State cannot ask it where its tensors are
+            self.others["average"].loader = self.others["loader"]
 
     def step(self, number, batches, backward):
         place, scheduler = self.program.zero_grad, self.others["scheduler"]

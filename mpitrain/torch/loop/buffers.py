@@ -13,8 +13,7 @@ import torch
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.torch.loop.objects import Objects
-from mpitrain.torch.loop.values import Section, array_of
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.torch.loop.values import Section, array_of, crc_of
 from mpitrain.world import World
 
 AVERAGED = re.compile(r"running_(mean|var)|num_batches_tracked|(weight)?_[uv]")
@@ -99,7 +98,7 @@ class ForwardChanges:
         paths = self._constant if self._passes.bit_count() == 1 else sorted(self._written)
         places = {path: self._constant[path] for path in paths}
         found: dict[str, Any] = {path: Section("", one.get_extra_state()).hashes() for path, one in self._extra.items()}
-        return found | {path: hash_of([array_of(table[name])]) for path, (table, name) in places.items()}
+        return found | {path: crc_of(array_of(table[name])) for path, (table, name) in places.items()}
 
     def _join_statistics(self) -> list[torch.Tensor]:
         """Return a copy of the statistics: one vector for each device and type, since each transfer waits for a GPU."""

@@ -17,7 +17,8 @@ CLOSED = torch.Tensor, np.ndarray, Dataset, type, ModuleType
 
 def is_loader(one: object) -> bool:
     """Return whether an object gives batches and has a state, as torchdata's loaders and samplers do."""
-    return isinstance(one, Iterable) and hasattr(type(one), "state_dict") and not isinstance(one, torch.nn.Module)
+    is_other = isinstance(one, torch.nn.Module | dict | list) or hasattr(type(one), "step")
+    return isinstance(one, Iterable) and hasattr(type(one), "state_dict") and not is_other
 
 
 def contents(value: Any, path: str = "", stop: Callable[[Any], bool] = lambda one: False) -> Iterator[tuple[str, Any]]:
@@ -28,7 +29,7 @@ def contents(value: Any, path: str = "", stop: Callable[[Any], bool] = lambda on
     seen = set[int]()
 
     def visit(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
-        is_closed = isinstance(value, CLOSED) or is_loader(value) or stop(value)
+        is_closed = isinstance(value, CLOSED) or (depth and is_loader(value)) or stop(value)
         if is_closed or depth == DEEPEST or not (parts := _parts_of(value)):
             yield path, value
         elif id(value) not in seen:
@@ -41,6 +42,8 @@ def contents(value: Any, path: str = "", stop: Callable[[Any], bool] = lambda on
 
 def _parts_of(value: Any) -> list[tuple[str, Any]]:
     """Return the items or the attributes of an object, each with what follows the object's name in Python."""
+    if isinstance(value, torch.nn.Module):
+        return [(f".{name}", one) for name, one in (*value.named_parameters(), *value.named_buffers())]
     if isinstance(value, dict | list | tuple | deque):
         if len(value) > LONGEST:
             return []

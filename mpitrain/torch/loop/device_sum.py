@@ -15,7 +15,7 @@ from mpitrain.torch.loop.values import as_real
 from mpitrain.world import World
 
 BUCKET_BYTES = 32 << 20
-"""Smaller gradients are joined up to this size, which is all the memory that the sum adds."""
+"""Smaller gradients are joined up to this size. The sum needs a copy of a bucket; of half types, one in float32."""
 
 ON_THE_HOST = "gloo", "mpitrain"
 """Backends that are no better than our own way through the host."""
@@ -36,7 +36,7 @@ def backend_for(world: World, parameters: Collection[torch.Tensor]) -> str:
 
 
 class DeviceExchange(StrategyExchange):
-    """The allreduce of a `backend` for some `parameters`, on a `device`. Its strategy is idle, and has no vectors."""
+    """Sums the gradients of some `parameters` on their `device`, by torch.distributed. It uses no strategy of ours."""
 
     def __init__(self, making: Callable[..., Strategy], parameters: Tensors, device: torch.device, backend: str):
         super().__init__(SoloWorld(), making, FlatVectors({"": torch.zeros(1, device="cpu")}, np.float32))
@@ -46,7 +46,9 @@ class DeviceExchange(StrategyExchange):
 
     @torch.no_grad()
     def sum_gradients(self, own: Tensors, factor: float, used: Collection[str], loss_sum: float) -> Tensors:
-        sums = {name: own[name] if name in own else torch.zeros_like(self.parameters[name]) for name in used}
+        sums = {
+            name: own[name].resolve_conj() if name in own else torch.zeros_like(self.parameters[name]) for name in used
+        }
         for bucket in _buckets([as_real(one) for one in sums.values()]):
             dtype = torch.promote_types(bucket[0].dtype, torch.float32)
             parts = [one.to(self._device).reshape(-1) for one in bucket]

@@ -1,6 +1,7 @@
 """Know a data set by two of its samples, so that a resume on another split gets a warning."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,7 +17,7 @@ class Fingerprint(NamedTuple):
 
     Attributes:
         whole: Of their numbers and texts, and of the arrays inside other objects; "" if they have none of these.
-        without_objects: What formats before 15 have stored.
+        without_objects: Of their numbers and texts alone, as formats before 15 have stored it.
     """
 
     whole: str = ""
@@ -46,16 +47,20 @@ def _plain_array(value: Any) -> np.ndarray | None:
     return np.asarray(value) if is_plain else None
 
 
-def _is_array(value: Any) -> bool:
-    return any(hasattr(type(value), name) for name in ("__array__", "__array_interface__"))
+def _is_picture(value: Any) -> bool:
+    return hasattr(type(value), "__array_interface__")
 
 
 def _arrays_inside(value: Any) -> Iterator[np.ndarray]:
-    """Yield the tensors, arrays and pictures in an object. Its other attributes may be times or addresses."""
-    for _, one in contents(value, stop=_is_array):
-        if isinstance(one, torch.Tensor) and one.is_nested:
-            yield from map(array_of, one.unbind())
-        elif isinstance(one, torch.Tensor):
-            yield array_of(one if one.layout == torch.strided else one.to_sparse_coo().coalesce().values())
-        elif _is_array(one) and not (array := np.asarray(one)).dtype.hasobject:
-            yield array
+    """Yield the tensors, arrays and pictures in an object. Its other attributes may be times or addresses.
+
+    Nothing is asked for its `__array__`, which may read a whole file.
+    """
+    for _, one in contents(value, stop=_is_picture):
+        with suppress(TypeError, ValueError, RuntimeError, KeyError, OSError):  # it has no values that NumPy can hold
+            if isinstance(one, torch.Tensor) and one.is_nested:
+                yield from map(array_of, one.unbind())
+            elif isinstance(one, torch.Tensor):
+                yield array_of(one if one.layout == torch.strided else one.to_sparse_coo().coalesce().values())
+            elif _is_picture(one) and not (array := np.asarray(one)).dtype.hasobject:
+                yield array

@@ -14,9 +14,8 @@ from mpitrain.log import logger
 from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.settings import Settings
-from mpitrain.torch.loop.values import array_of, is_dense, is_storable, tensor_of
+from mpitrain.torch.loop.values import array_of, crc_of, is_dense, is_storable, tensor_of
 from mpitrain.training.description.changes import Change
-from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 
@@ -90,4 +89,4 @@ def _copies_on_all_ranks(
 def _key(tensor: torch.Tensor, dtype: torch.dtype) -> tuple[object, ...]:
     """Return what a tensor has in common with its copy in a `dtype`, which may differ only in precision."""
     values = tensor.detach().to(dtype) if tensor.is_floating_point() and dtype.is_floating_point else tensor
-    return values.shape, values.dtype, hash_of([array_of(values)])
+    return values.shape, values.dtype, crc_of(array_of(values))

@@ -4,7 +4,7 @@ A program may thaw or overwrite a weight at any time. So each is compared before
 is in the checkpoints from then on. The frozen files stay as they are: earlier checkpoints and snapshots need them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import compress
 from typing import Any
 
@@ -14,12 +14,10 @@ import torch
 from mpitrain.parallel.pieces import Piece
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import divide
-from mpitrain.torch.loop.values import Section, is_dense
+from mpitrain.torch.loop.values import Section, crc_of, is_dense
 from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.store.checkpoint import FrozenFiles
-from mpitrain.training.store.saved_state import EACH
 from mpitrain.training.store.torch_state import FROZEN
-from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 LEAST_BYTES = 1 << 20
@@ -27,9 +25,15 @@ LEAST_BYTES = 1 << 20
 
 
 class FrozenWeights:
-    """The parameters of some `objects` that no optimiser changes. Make it when the loop begins."""
+    """The parameters of some `objects` that no optimiser changes. Make it when the loop begins.
 
-    def __init__(self, world: World, objects: Objects, folder: OpenFolder):
+    The stored run has found those with some keys `unchanged`.
+
+    Attributes:
+        keys: The keys in the frozen files that the last state has referred to.
+    """
+
+    def __init__(self, world: World, objects: Objects, folder: OpenFolder, unchanged: Collection[str]):
         self._world = world
         self._folder = folder
         optimised, parameters = objects.optimised(), objects.parameters()
@@ -37,16 +41,18 @@ class FrozenWeights:
         stored = () if folder.saved is None or folder.is_branching else folder.saved.state.keys
         self._has_files = any(key.startswith(FROZEN) for key in stored)
         if self._has_files:
-            changed = {_frozen_key(key.removeprefix(EACH)) for key in stored if not key.startswith(FROZEN)}
-            unchanged = set(stored) - changed
             names = [name for name in names if _frozen_key(_key_of(name, parameters[name])) in unchanged]
         elif sum(parameters[name].nbytes for name in names) < LEAST_BYTES:
             names = []
         self._hashes = {_key_of(name, parameters[name]): one for name, one in objects.hashes(names).items()}
-        self._is_first = True
+        self._files: _LiveFiles | None = None
+        self.keys: list[str] = []
 
     def take_from(self, sections: Mapping[str, Section]) -> FrozenFiles | None:
         """Remove the unchanged weights from some `sections`. Return their files the first time. Collective."""
+        if self._files is not None:
+            self._hashes = {key: one for key, one in self._hashes.items() if _frozen_key(key) in self._files.names}
+        self.keys = []
         if not self._hashes:
             return None
         arrays = {key: one for section in sections.values() for key, one in section.arrays.items()}
@@ -56,19 +62,42 @@ class FrozenWeights:
         for key, before in self._hashes.items():
             common = 0 if key in sharded else before  # a shard is compared only by the rank that writes it
             own = shards[key].array if key in shards else arrays.get(key)
-            rows.append((key not in sharded if own is None else hash_of([own]) != before, common, -common))
+            rows.append((key not in sharded if own is None else crc_of(own) != before, common, -common))
         changed, highest, minus_lowest = self._world.allreduce(np.array(rows, np.int64), "max").T
         self._hashes = dict(compress(self._hashes.items(), (changed == 0) & (highest == -minus_lowest)))
         moved = {key: _frozen_key(key) for key in self._hashes}
         for section in sections.values():
             section.refer_to(moved)
-        if not self._is_first or not moved:
+        self.keys = list(moved.values())
+        if self._files is not None or not moved:
             return None
-        self._is_first = False
         state: dict[str, Any | Piece] = {new: shards[key] for key, new in moved.items() if key in shards}
         state |= divide(self._world, {new: arrays[key] for key, new in moved.items() if key in arrays})
         saved = self._folder.saved if self._has_files else None
-        return FrozenFiles(self._world, self._folder.files, set(moved.values()), state, saved)
+        self._files = _LiveFiles(self._world, self._folder.files, set(moved.values()), state, saved)
+        return self._files
+
+
+class _LiveFiles(FrozenFiles):
+    """Frozen files whose `state` is the memory of parameters, which the program may change at any time."""
+
+    def __init__(self, *arguments: Any):
+        super().__init__(*arguments)
+        self._first = self._checksums()
+
+    def _checksums(self) -> dict[str, int]:
+        return {key: crc_of(one.array if isinstance(one, Piece) else one) for key, one in self.state.items()}
+
+    def mend(self) -> None:
+        """Write the files again, without the weights that have changed since. Collective."""
+        now, names = self._checksums(), sorted(self.names)
+        changed = self.world.allreduce(
+            np.array([now.get(key) != self._first.get(key) for key in names] or [False], int), "max"
+        )
+        self.names = set(compress(names, changed == 0))
+        self.state = {key: one for key, one in self.state.items() if key in self.names}
+        self._first = {key: now[key] for key in self.state}
+        super().mend()
 
 
 def _key_of(path: str, parameter: torch.Tensor) -> str:

@@ -12,7 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.torch.loop.contents import contents, is_loader
 from mpitrain.torch.loop.objects import Objects, call, parameters_of
 from mpitrain.torch.loop.sections import SavedSections
-from mpitrain.torch.loop.values import Place, is_dense, is_distributed
+from mpitrain.torch.loop.values import Place, Placements, is_dense, is_distributed
 from mpitrain.torch.loop.wrappers import plain_path
 from mpitrain.training.loop.start import OpenFolder
 
@@ -111,7 +111,7 @@ class StoredObjects:
         return state
 
     def _like(self, name: str) -> Any:
-        """Return the function `like` of `value_of` for an object that is no module."""
+        """Return what tells `value_of` the device and the shards for each tensor of an object that is no module."""
         objects, one = self._objects, self._objects.by_name[name]
         if name in objects.optimisers:
             parameters = objects.parameters()
@@ -123,7 +123,11 @@ class StoredObjects:
             is_placed = any(
                 isinstance(part, torch.Tensor) and (is_distributed(part) or not part.is_cpu) for part in held
             )
-            present = one.state_dict() if is_placed and not any(map(is_loader, held)) else {}
+            if not is_placed or is_loader(one) or any(map(is_loader, held)):
+                tensors = (*objects.parameters().values(), *held)
+                placements = Placements({tuple(it.shape): it for it in tensors if is_distributed(it)}, objects.device)
+                return lambda place: placements
+            present = one.state_dict()
         return lambda place: objects.device if (found := _on_way(present, place)) is None else found
 
     def follow_memory_format(self) -> str:

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from mpitrain.errors import UsageError
 from mpitrain.launch.machine_faults import cause_of
 from mpitrain.torch.loop.contents import contents, is_loader
-from mpitrain.torch.loop.values import Section, array_of, is_dense, local_part
+from mpitrain.torch.loop.values import Section, array_of, crc_of, is_dense, local_part
 from mpitrain.torch.loop.wrappers import layers_of, plain_path, plain_state, unwrapped
 from mpitrain.training.description.changes import Change, component_changes
 from mpitrain.training.trainer.hardware import hash_of
@@ -64,7 +64,8 @@ class Objects:
         schedulers = {name: one for name, one in self.schedulers.items() if isinstance(one, LRScheduler)}
         found = {}
         for name, one in self.optimisers.items():
-            own = [key for key, scheduler in schedulers.items() if scheduler.optimizer.param_groups is one.param_groups]
+            held = {key: getattr(scheduler, "optimizer", None) for key, scheduler in schedulers.items()}
+            own = [key for key, other in held.items() if getattr(other, "param_groups", None) is one.param_groups]
             if len(own) == 1 and "initial_lr" in one.param_groups[0]:
                 found[name] = own[0]
         return found
@@ -129,7 +130,7 @@ class Objects:
         """Return a hash of this rank's part of each parameter, or of those with some `paths`."""
         parameters = self.parameters()
         return {
-            path: hash_of([array_of(local_part(parameters[path]))]) for path in (parameters if paths is None else paths)
+            path: crc_of(array_of(local_part(parameters[path]))) for path in (parameters if paths is None else paths)
         }
 
     def switches(self) -> dict[str, tuple[Any, str]]:

@@ -15,6 +15,8 @@ import torch
 
 from mpitrain.parallel import Strategy
 from mpitrain.torch.loop.exchange import Allreduce, FlatVectors, StrategyExchange, Tensors, pack
+from mpitrain.torch.loop.values import array_of
+from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 BUCKET_BYTES = 1 << 20
@@ -32,7 +34,7 @@ class OverlappedExchange(StrategyExchange):
         self._begin_pass()
 
     def _begin_pass(self) -> None:
-        self._packed: dict[str, tuple[torch.Tensor, int] | None] = {}  # each gradient, and its version then
+        self._packed: dict[str, tuple[torch.Tensor, int] | None] = {}  # each gradient, and its hash then
         self._unsent = list(self.vectors.parameters)[::-1]
         self._is_stale = False
 
@@ -52,14 +54,14 @@ class OverlappedExchange(StrategyExchange):
         self._is_stale = False
         for name, packed in self._packed.items():
             gradient = parameters[name].grad
-            if gradient is not (packed and packed[0]) or (packed and packed[0]._version != packed[1]):
+            if gradient is not (packed and packed[0]) or (packed and hash_of([array_of(packed[0])]) != packed[1]):
                 self._is_stale = True
                 self._late |= set() if packed is None else {name}
 
     def _take(self, name: str, factor: float, parameter: torch.Tensor) -> None:
         if name not in self._packed and (gradient := parameter.grad) is not None and not gradient.is_sparse:
             pack({name: self._gradients[name]}, {name: gradient}, factor)
-            self._packed[name] = gradient, gradient._version
+            self._packed[name] = gradient, hash_of([array_of(gradient)])  # a write to `.data` changes no version
             with np.errstate(over="ignore", invalid="ignore"):
                 self._send_packed()
 

@@ -48,6 +48,9 @@ from mpitrain.training.store.run_folder import RunFolder, write_whole
 from mpitrain.training.store.torch_state import TorchWeights
 from mpitrain.world import World
 
+IDLE = 1e-15
+"""A smaller learning rate is 0, but for the rounding of a schedule."""
+
 
 class TorchRun:
     """The run of some `objects` in the folder `path`, whose state it loads. Collective to make.
@@ -93,6 +96,7 @@ class TorchRun:
         self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
         self._optimisers = weakref.WeakSet[Any]()  # that have stepped
         self._per_rank: list[str] = []
+        self._may_be_idle = set(objects.optimisers if self.step else ())
 
     def _load(self) -> None:
         if self.world.size > 1:
@@ -231,7 +235,7 @@ class TorchRun:
         at_the_end.callback(self.metrics.close)
         self._questions = Questions(world)
         self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
-        self._frozen = FrozenWeights(world, self.objects, self._folder)
+        self._frozen = FrozenWeights(world, self.objects, self._folder, set(self.notes.get("frozen", ())))
         self._checks = StateChecks(self._life, self.objects, None if passes is None else passes.has_one_model)
         self.watched = at_the_end.enter_context(WatchedLoop("" if self._is_virtual else str(self.files.path)))
 
@@ -303,6 +307,16 @@ class TorchRun:
             self._optimisers.add(optimiser)
             self.warn(*filter(None, [self.objects.omission(optimiser)]))
         is_kept = any(one.param_groups is optimiser.param_groups for one in self.objects.optimisers.values())
+        for name in [name for name in self._may_be_idle if self.objects.optimisers[name] is optimiser]:
+            if all(
+                isinstance(rate := group.get("lr"), int | float) and abs(rate) < IDLE
+                for group in optimiser.param_groups
+            ):
+                self._may_be_idle.remove(name)
+                self.warn(
+                    f"step {self.step + 1}: {name} has the rate 0 after a resume; if its schedule is now longer, it "
+                    f"still has the rate of the old end: set that after State"
+                )
         if is_kept and self.passes is not None:
             self.passes.note_optimiser_step(optimiser)
 
@@ -395,6 +409,7 @@ class TorchRun:
             "stopped": self._stopped,
             "modules": list(objects.modules),
             "groups": groups,
+            "frozen": self._frozen.keys,
             "per_rank": per_rank,
             "averages": self._averages,
             "exchanged": [] if passes is None else list(passes.exchange.parameters),

@@ -8,9 +8,11 @@ What JSON has stays as it is. All else becomes an object with a "type", such as
 import inspect
 import json
 import math
+import zlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import Any, NoReturn
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
@@ -54,6 +56,11 @@ def local_part(tensor: Any) -> torch.Tensor:
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor; a complex one as a view of pairs."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+def crc_of(array: np.ndarray) -> int:
+    """Return the checksum of a contiguous array. Unlike the faster `hash_of`, it sees numbers that change places."""
+    return zlib.crc32(array.reshape(-1).view(np.uint8).data)
 
 
 def array_of(tensor: torch.Tensor) -> np.ndarray:
@@ -201,11 +208,24 @@ def _name_of_code(value: Any) -> str:
     """Return the name of a function, of a class, or of a layer without a state; "" for any other value."""
     if isinstance(value, torch.nn.Module) and not value.state_dict():
         return f"{type(value).__name__}()"
+    if isinstance(value, partial) and (name := _name_of_code(value.func)):
+        return f"partial({name})"
     return value.__name__ if inspect.isroutine(value) or inspect.isclass(value) else ""
 
 
 def _is_stored(dtype: np.dtype) -> bool:
     return dtype.name in KINDS and dtype.isnative and dtype.kind != "c"
+
+
+class Placements(NamedTuple):
+    """Where an object's tensors go if it cannot be asked: as its `sharded` one of that shape, or to a `device`."""
+
+    sharded: Mapping[tuple[int, ...], torch.Tensor]
+    device: torch.device | None
+
+    def with_shape(self, shape: tuple[int, ...], node: Mapping[str, Any]) -> Any:
+        """Return what a stored tensor is to be like."""
+        return self.sharded.get(shape, self.device) if node.get("sharded") else self.device
 
 
 def value_of(node: Any, read: Callable[[Any], Any], like: Callable[[Place], Any], place: Place = ()) -> Any:
@@ -247,7 +267,9 @@ def value_of(node: Any, read: Callable[[Any], Any], like: Callable[[Place], Any]
 def _tensor_of(node: Any, array: LazyArray | np.ndarray, like: Any) -> torch.Tensor:
     """Return a new tensor. If `like` is a `DTensor` of its shape, only this rank's shard of the `array` is read."""
     is_complex, box = bool(node.get("complex")), [slice(None)] * len(array.shape)
-    follows = is_distributed(like) and tuple(like.shape) == array.shape[: len(box) - is_complex]
+    shape = array.shape[: len(box) - is_complex]
+    like = like.with_shape(shape, node) if isinstance(like, Placements) else like
+    follows = is_distributed(like) and tuple(like.shape) == shape
     if follows and (rows := _rows_of(like)) is not None:
         box[rows[0].axis] = slice(rows[0].start, rows[0].stop)
     values = tensor_of(np.asarray(array[tuple(box)]), is_complex)

@@ -115,7 +115,7 @@ def _add_mask_rule(manifest: Manifest) -> Manifest:
     return {"old_padding": UNREVERSED_MASK if containers - {"Sequential"} else ""} | manifest | {"format": 14}
 
 
-def _add_first_settings(manifest: Manifest) -> Manifest:
+def _raise_number_to_15(manifest: Manifest) -> Manifest:
     """Change only the number: only the program's objects tell a PyTorch loop's wrappers. See torch/loop/loading.py."""
     return manifest | {"format": 15}
 
@@ -133,7 +133,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     11: _add_index,
     12: _add_padding_rule,
     13: _add_mask_rule,
-    14: _add_first_settings,
+    14: _raise_number_to_15,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

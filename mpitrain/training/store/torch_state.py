@@ -72,9 +72,10 @@ def mean_array(saved: SavedState, key: str, ranks: Sequence[int]) -> np.ndarray:
 
 
 class TorchWeights:
-    """The `state_dict` of the model in a checkpoint. `omitted` names what safetensors cannot hold.
+    """The `state_dict` of the model in a checkpoint.
 
-    That is the module called "model", or the only one. Else it is that of a `ModuleDict` of all.
+    That is the module called "model", or the only one. Else it is that of a `ModuleDict` of all. `omitted` names what
+    safetensors cannot hold; it `lacks_tensors` if that is more than plain values.
     """
 
     def __init__(self, checkpoint: Checkpoint):
@@ -84,6 +85,7 @@ class TorchWeights:
         self._keys: dict[str, str] = {}
         self.kinds: dict[str, tuple[np.dtype, tuple[int, ...]]] = {}
         self.omitted: list[str] = []
+        self.lacks_tensors = False
         modules = ["model"] if "model" in notes["modules"] else notes["modules"]
         for module in modules:
             for section in (f"state.{module}", f"buffers.{module}"):
@@ -93,9 +95,11 @@ class TorchWeights:
 
     def _add(self, name: str, node: Any) -> None:
         if not isinstance(node, dict) or node["type"] != "tensor":
+            self.lacks_tensors |= '"key":' in json.dumps(node)
             return self.omitted.append(name)
         array = lazy_array(self._saved, node["key"])
         if node.get("complex") and array.dtype != np.float32:
+            self.lacks_tensors = True
             return self.omitted.append(name)
         self._keys[name] = node["key"]
         self.kinds[name] = (np.dtype("c8"), array.shape[:-1]) if node.get("complex") else (array.dtype, array.shape)
