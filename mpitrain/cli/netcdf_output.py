@@ -87,6 +87,10 @@ def _write(
         scales[axis].make_scale(axis if own else f"{ONLY_A_DIMENSION.decode()}.{length:10}")
     for name, one in labels.items():
         create(name, one.axes, one.attributes, data=_storable(one.values))
+    scalars, written = _names_of_scalars(variables), dict[str, str]()
+    for variable, names in zip(variables, scalars, strict=True):
+        for name, one in zip(names, variable.scalars.values(), strict=True):
+            written[name] = written.get(name) or create(name, (), one.attributes, data=_storable(one.values)).name[1:]
     arrays, start = list[Any](), 0
     for block in blocks:
         for number, (variable, values) in enumerate(zip(variables, block, strict=True)):
@@ -94,17 +98,27 @@ def _write(
             axes = [*grid.axes[:place], *variable.channels, *grid.axes[place:]]
             if number == len(arrays):
                 named = [name for name, one in labels.items() if name in grid.coordinates and {*one.axes} <= {*axes}]
+                named += [written[name] for name in scalars[number]]
                 attributes = {
                     **variable.attributes,
                     **grid.shared,
                     **({"coordinates": " ".join(named)} if named else {}),
                 }
+                attributes |= {"_FillValue": values.dtype.type("nan")} if values.dtype.kind == "f" else {}
                 arrays.append(
                     create(variable.name, axes, attributes, shape=[lengths[axis] for axis in axes], dtype=values.dtype)
                 )
             values = np.moveaxis(values, -1, place).reshape(len(values), *arrays[number].shape[1:])
             arrays[number][start : start + len(values)] = values
         start += len(block[0])
+
+
+def _names_of_scalars(variables: Sequence[OutputArray]) -> list[list[str]]:
+    """Return the names of each variable's scalar coordinates. One that differs among them is such as level_t."""
+    meanings: dict[str, set[str]] = {}
+    for name, one in (pair for variable in variables for pair in variable.scalars.items()):
+        meanings.setdefault(name, set()).add(f"{one.values} {one.attributes.get('units')}")
+    return [[name + f"_{one.name}" * (len(meanings[name]) > 1) for name in one.scalars] for one in variables]
 
 
 def _set_attributes(holder: Any, attributes: Mapping[str, Any]) -> None:

@@ -189,6 +189,7 @@ def _write_netcdf(path: Path, answers: Answers, samples: Any, blocks: Blocks, sh
     schema, names = answers.schema, answers.names()
     forecast, grid = schema.forecast, samples.report.grid() if samples.report.grid else Grid(())
     grid = grid if grid.axes else Grid(("sample", *AXES[len(shape) - 1]))
+    target = next(iter(grid.arrays), OutputArray(""))
     if forecast is not None:
         arrays = list(grid.arrays)
         arrays += [
@@ -199,13 +200,14 @@ def _write_netcdf(path: Path, answers: Answers, samples: Any, blocks: Blocks, sh
         flags = {"flag_values": np.arange(len(schema.classes), dtype=np.int32), "flag_meanings": meanings}
         arrays = [OutputArray(names[0], flags), *map(OutputArray, names[1:])]
     else:
-        target = next(iter(grid.arrays), OutputArray(""))
         arrays = [OutputArray(name, _of_spread(target)) for name in names]
         for place, entry in enumerate(
             schema._target_names if len(schema._target_names) == len(schema.target_mean) else ()
         ):
             own = {"long_name": entry} if entry != names[place] else {}
             arrays[place] = OutputArray(names[place], {**target.attributes, **own})
+    if forecast is None:
+        arrays = [one._replace(scalars=target.scalars) for one in arrays]
     ends = np.cumsum([math.prod(one.channels.values()) for one in arrays])[:-1]
 
     def variables(outputs: np.ndarray) -> list[np.ndarray]:

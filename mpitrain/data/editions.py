@@ -17,6 +17,9 @@ from typing import Any, Literal, NamedTuple
 EDITION = 3
 """Today's."""
 
+FIELD_RULES = 1
+"""A schema with this has told the parts of its files as tables do, and has found their times by type; 0.6.0 did not."""
+
 
 class Rules(NamedTuple):
     """What readers do, where that has changed. The defaults are today's."""

@@ -11,7 +11,6 @@ from mpitrain.data.loading.folders import HDF5_ENDINGS, ending, is_pattern, is_z
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
 from mpitrain.data.readers import image_files, sounds
-from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY
 from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
@@ -54,7 +53,7 @@ KINDS_OF_FILES = {
 """Which files of a folder a reader may take, as `BY_ENDING` names them; "text" stands for all other endings."""
 
 OTHERS = {
-    b"GRIB": f"GRIB, expected NetCDF; in a program, read it with {FROM_XARRAY}",
+    b"GRIB": "GRIB, expected NetCDF; pip install cfgrib, and convert it by xarray.open_dataset(FILE).to_netcdf(NEW)",
     b"\xd0\xcf\x11\xe0": "an old Excel file, or one with a password, expected xlsx or CSV; save it as such",
     b"MATLAB 5.0": "a MATLAB file before version 7.3, expected HDF5; save it with -v7.3",
     b"ARROW1": "an Arrow file, expected Parquet or CSV; save it as such",

@@ -215,7 +215,7 @@ def test_files_with_another_scalar_depth_are_simulations_with_a_warning(tmp_path
     [
         (lambda v: v.isel(member=[1, 0, 2]), "expected the same"),
         (lambda v: v.assign_coords(member=[7, 8, 9]), "expected the same"),
-        (lambda v: v.assign_coords(lon=v.lon - 180), "interpolate to one grid"),
+        (lambda v: v.assign_coords(lon=v.lon - 180), "bring it to that grid"),
         (lambda v: v.isel(lon=[1, 0, 2, 3, 4, 5]), "the labels of lon are in another order"),
     ],
     ids=["order", "members", "grid", "unsorted"],
@@ -403,7 +403,7 @@ def test_axes_of_another_kind_than_the_runs_are_refused(tmp_path):
     section = waves().rename(lat="depth")
     section.depth.attrs["units"] = "m"
     assert refused(load, saved(tmp_path / "b.nc", section), schema=schema).endswith(
-        "the axis depth in m, expected one like lat in degrees_north of the run; interpolate the data to such an axis"
+        "the axis depth in m, expected one like lat in degrees_north of the run; give data on such an axis"
     )
 
 

@@ -93,7 +93,7 @@ def test_a_name_wins_over_a_folder_of_that_name(tmp_path, monkeypatch):
     [
         (b"", "empty, expected data"),
         (pickle.dumps(bytes(100)), "a pickle, which is never read"),
-        (b"GRIB\0" + bytes(100), "GRIB, expected NetCDF; in a program, read it with mpitrain.data.from_xarray("),
+        (b"GRIB\0" + bytes(100), "GRIB, expected NetCDF; pip install cfgrib, and convert it by xarray.open_dataset("),
         (b"PK\3\4" + bytes(100), "a zip archive, expected a .npz or xlsx file; unpack it"),
         (bytes(range(256)), "an unknown format, expected a table, arrays, text or tokens"),
     ],

@@ -144,9 +144,8 @@ def test_files_of_one_step_and_files_of_one_variable(tmp_path):
     assert pairs_of(tmp_path / "by_*", inputs=["u", "bed"]) == [[-step, 7, step + 1] for step in range(11)]
     (tmp_path / "by_u_5.nc").unlink()
     assert refusal(tmp_path / "by_*", inputs="u", target="h", lead=1) == (
-        "DIR/by_*: the forcing u has 5 steps in 1 simulation, and lacks some for the sample at the time 152 days since "
-        "2000-01-01 00:00:00, expected it at the inputs of each prediction; give it for more times, or a lower "
-        "--rollout"
+        "DIR/by_*: the forcing u has 5 steps in 1 simulation, and lacks some for the sample at the time 2000-06-01, "
+        "expected it at the inputs of each prediction; give it for more times, or a lower --rollout"
     )
     assert refusal(tmp_path / "by_*", target="h,u", lead=1) == (
         "DIR/by_*: u has 5 steps in 1 simulation, expected 12 in 1 as h has; give both for the same times"
@@ -292,18 +291,17 @@ def test_without_a_lead_files_are_one_set_of_samples(tmp_path):
         (
             {"grid": (3, 5)},
             "DIR/b.h5: h of shape 9 x 3 x 5 (time, y, x), expected the grid of the other fields, 3 x 4 (y, x); "
-            "leave it out, or interpolate it to that grid and use mpitrain.data.from_xarray("
-            "xarray.open_mfdataset(FILES), ...)",
+            "leave it out, or bring it to that grid, as xarray's reindex_like does",
         ),
         (
             {"x": [1, 2, 3, 4]},
-            "DIR/b.h5: x runs from 1 over 3 to 4, expected 0 over 2 to 3 as in DIR/a.h5; interpolate to one grid",
+            "DIR/b.h5: x runs from 1 over 3 to 4, expected 0 over 2 to 3 as in DIR/a.h5; bring it to that grid, as "
+            "xarray's reindex_like does",
         ),
         (
             {"units": "days since 2000-01-01"},
             "DIR/b.h5: times in 'days since 2000-01-01', expected units that can be converted to 's' of DIR/a.h5; "
-            "give only files of one kind, or convert them and use mpitrain.data.from_xarray("
-            "xarray.open_mfdataset(FILES), ...)",
+            "give only files of one kind, or save them with one kind of time, as xarray's convert_calendar does",
         ),
     ],
 )
@@ -361,7 +359,8 @@ def test_wrong_options_are_refused(tmp_path, options, text):
 def test_uneven_steps_and_other_steps_than_the_runs_are_refused(tmp_path):
     write(tmp_path / "uneven.h5", np.cumsum(np.linspace(1, 3, 9)))
     assert refusal(tmp_path / "uneven.h5", target="h", lead=1) == (
-        "DIR/uneven.h5: uneven steps, of 1.25 to 3 s, expected one length; interpolate them, as xarray's interp does"
+        "DIR/uneven.h5: uneven steps, of 1.25 s to 3 seconds, expected one length; bring them to even times, as "
+        "xarray's resample and reindex do"
     )
     write(tmp_path / "run.h5", 6 * np.arange(9), units="hours since 2000-01-01")
     schema = load(tmp_path / "run.h5", target="h", lead=1).schema

@@ -68,6 +68,11 @@ ACCEPTED = {
             f"fresh: {TRAINING}",
             "An LSTM with a reversed input skipped real positions, since its mask was not reversed.",
         ),
+        Accepted(
+            "layout-time-(named|third)-.*",
+            f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions)",
+            "A file era_test.nc beside era_train.nc, and a folder beside train/ and test/, were trained on.",
+        ),
     ),
 }
 """By the old release, and by the first release that differs from it."""

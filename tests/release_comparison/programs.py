@@ -5,6 +5,7 @@ import re
 import shlex
 from collections.abc import Callable
 from functools import cache, partial
+from itertools import product
 from typing import NamedTuple
 
 import field_layouts
@@ -181,6 +182,10 @@ def layouts(release):
         name = f"layout-{seed:02}-{field_layouts.name_of(layout, options)}"
         if release.version == (0, 6, 0):
             options |= field_layouts.axes_for_0_6_0(layout, options)
+        yield fixed(name, "import layout_run", f"layout_run.read({layout}, {options})")
+    for files, options in product(("named", "third"), ({"target": "u", "lead": 1}, {"inputs": "u", "target": "v"})):
+        layout = {"first": "time", "files": files, "grid": "oblong", "axis": "flat", "format": "nc", "holes": False}
+        name = f"layout-{field_layouts.name_of(layout, options)}"
         yield fixed(name, "import layout_run", f"layout_run.read({layout}, {options})")
 
 

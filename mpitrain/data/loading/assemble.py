@@ -230,7 +230,8 @@ def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) ->
     if found.schema.per_position:  # a sample has no one class; and stretches of a few would give more than a tenth
         counts, found = (), found._replace(recorded=count >= BLOCKS * 10)
     if not counts and found.recorded:
-        return Split.blocks(count), "the last tenth of each of ten stretches"
+        blocks = Split.blocks(count)
+        return blocks, f"the last {blocks.held:,} of every {blocks.period:,}"
     tenth = request.rules.holds_out_every_tenth if counts else "never"
     if tenth == "always" or (tenth == "if fair" and request.once(lambda: tenth_is_fair(labels, counts))):
         return Split.every_tenth(count), "every tenth"

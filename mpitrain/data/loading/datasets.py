@@ -28,6 +28,8 @@ class _Array:
         self._variable, self.attrs = variable, attributes
         self.shape, self.dtype = variable.shape, variable.dtype
         self.chunks = variable.chunks and tuple(max(sizes) for sizes in variable.chunks)
+        if not self.chunks and not variable._in_memory and (stored := variable.encoding.get("preferred_chunks")):
+            self.chunks = tuple(stored.get(axis, 1) for axis in variable.dims)
         self.maxshape = tuple(None if axis in unlimited else size for axis, size in variable.sizes.items())
 
     def __getitem__(self, index: Any) -> np.ndarray:

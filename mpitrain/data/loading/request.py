@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from mpitrain.data.editions import Rules
+from mpitrain.data.editions import EDITION, FIELD_RULES, Rules
 from mpitrain.data.loading.cache import Cache, Draft, Entry
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
@@ -82,6 +82,11 @@ class Request:
     def team(self) -> Team:
         """The team that prepares the data."""
         return self.cache.team
+
+    @property
+    def field_rules(self) -> int:
+        """`FIELD_RULES`, or 0 for a run or an edition that is older."""
+        return FIELD_RULES * (self.rules.edition == EDITION) if self.schema is None else self.schema._field_rules
 
     @property
     def kinds(self) -> tuple[SampleKind, ...]:

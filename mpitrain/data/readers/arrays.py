@@ -40,9 +40,9 @@ from mpitrain.data.loading.stores import Store
 from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
-from mpitrain.data.readers.named_axes import KIND_OF_SPACE, MOST_COLOURS, NamedAxes
+from mpitrain.data.readers.named_axes import FEW_CHANNELS, KIND_OF_SPACE, NamedAxes
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
-from mpitrain.data.readers.simulations.axis_roles import names_of_axes
+from mpitrain.data.readers.simulations.axis_roles import MOST_COLOURS, names_of_axes
 from mpitrain.data.readers.simulations.file_sets import open_store
 from mpitrain.data.readers.simulations.joined_files import JoinedFiles, OneFile
 from mpitrain.data.readers.tables.cells import (
@@ -73,7 +73,6 @@ MASKS = ("masks", "mask")
 ANY_PART = re.compile("|".join(PARTS | MORE_PARTS), re.IGNORECASE)
 AT_AN_END = (r"(?P<before>)(?P<part>{})(?:_set)?[-_/.](?P<after>.+)", r"(?P<before>.+)[-_/.](?P<part>{})(?P<after>)")
 BETWEEN_GROUPS = r"(?P<before>.+/)(?P<part>{})/(?P<after>.+)"
-FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
 NO_LABEL = ("unknown", "unlabeled", "unlabelled")  # beside the words for a missing cell of a table
 
 
@@ -124,16 +123,17 @@ def read_files(request: Request) -> Labelled:
 def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
     store = files.store
     inputs, target, names = _chosen(request, store)
-    store.check(chosen := [name for part in names for name in part.values()])
-    if isinstance(files, OneFile) and not files.has_samples_first(chosen):
+    if not files.survey(names, inputs):
         return _samples(request, JoinedFiles(request))
+    _note_unused(request, store, names, files.referred)
+    main = files.main
     opened = [
         {base: without_times(request, name, store.arrays[name]()) for base, name in part.items()} for part in names
     ]
     named = [_named_axes(request, files, part, rows, inputs) for part, rows in zip(names, opened, strict=True)]
-    space = named[0] and named[0].space(KINDS.get(inputs[0].rpartition("/")[2].lower()))
+    space = named[0] and named[0].space(KINDS.get(main.rpartition("/")[2].lower()))
     space = space if all(named) else None
-    order = tuple(store.axes(names[0][inputs[0]])[1:])
+    order = tuple(store.axes(names[0][main])[1:])
     if space is None:
         axes = {part[base]: tuple(store.axes(part[base])[1:]) for part in names for base in inputs}
         order = _same_axes(request, axes)
@@ -167,9 +167,9 @@ def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
                 f"{request.path}: {part[inputs[0]]} of shape {shaped.shape}, expected {(-1, *expected_shape)}"
             )
     assert kind is not None
-    name, sides = names[0][inputs[0]], parts[0].inputs.shape[1:-1]
+    name, sides = names[0][main], parts[0].inputs.shape[1:-1]
     if space is None:
-        after_channels = opened[0][inputs[0]].shape[1 : 1 + len(sides)] != sides
+        after_channels = opened[0][main].shape[1 : 1 + len(sides)] != sides
         of_space = list(store.axes(name)[1 + after_channels :][: len(sides)])
     else:
         of_space = [axis.name for axis in space]
@@ -181,6 +181,8 @@ def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
         Schema(kind=kind, inputs=tuple(inputs), axes=order if all(order) else (), field_axes=roles),
         False,
     )
+    if roles is not None or isinstance(files, JoinedFiles):
+        schema = replace(schema, _field_rules=request.field_rules)
     if target is not None:
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
         parts, classes, per_position, has_gaps = _with_targets(request, target, by_name, parts)
@@ -209,7 +211,7 @@ def _named_axes(
     request: Request, files: OneFile | JoinedFiles, part: dict[str, str], rows: dict[str, Rows], inputs: list[str]
 ) -> NamedAxes | None:
     """Return the axes of the arrays of one part; None unless the inputs' have names, or roles by their numbers."""
-    labels, sides = files.labels(part[inputs[0]]), {}
+    labels, sides = files.labels(part[files.main]), {}
     if labels is None:
         return None
     for base, name in part.items():
@@ -221,8 +223,7 @@ def _named_axes(
         )
         if len(sides[base]) != len(axes) - 1 or (base in inputs and not is_known):
             return None
-    units = {base: unit for base, name in part.items() if (unit := files.unit(name))}
-    return NamedAxes(request, *labels, sides, inputs, units)
+    return NamedAxes(request, *labels, sides, inputs, files.main, {base: files.arrays(part[base]) for base in part})
 
 
 # Which arrays are used.
@@ -279,12 +280,16 @@ def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list
                 f"{request.path}: no {' and no '.join(missing)} of the part {part}, expected them together with "
                 f"{listed(sorted(names))}"
             )
-    chosen = [{base: by_part[part][base] for base in wanted} for part in used]
+    return inputs, target[0] if labelled else None, [{base: by_part[part][base] for base in wanted} for part in used]
+
+
+def _note_unused(request: Request, store: Store, chosen: list[dict[str, str]], referred: Collection[str]) -> None:
+    """Name the arrays that are neither `chosen`, nor coordinates, nor `referred` to by the chosen ones."""
     taken = {store.objects.get(name, name) for part in chosen for name in part.values()}
-    unused = [name for name in names if store.objects.get(name, name) not in taken and name not in store.coordinates]
-    if labelled and unused:
+    unused = [name for name in sorted(store.arrays) if store.objects.get(name, name) not in taken]
+    unused = [name for name in unused if name not in store.coordinates and name.rpartition("/")[2] not in referred]
+    if request.purpose != "predict" and unused:
         request.note(f"{counted(len(unused), 'array')} not used: {listed(unused)}")
-    return inputs, target[0] if labelled else None, chosen
 
 
 def _named(

@@ -26,12 +26,13 @@ class Coordinate(NamedTuple):
 
 
 class OutputArray(NamedTuple):
-    """An array of predictions: its name, its attributes, and its channel axes, which may stand `before_space`."""
+    """An array of predictions, with its channel axes, which may stand `before_space`, and its scalar coordinates."""
 
     name: str
     attributes: Mapping[str, Any] = {}
     channels: Mapping[str, int] = {}
     before_space: bool = False
+    scalars: Mapping[str, Coordinate] = {}
 
 
 class Grid(NamedTuple):
@@ -44,6 +45,7 @@ class Grid(NamedTuple):
         arrays: For a forecast, the arrays that hold its targets, in order.
         shared: The attributes that all predictions get.
         attributes: Those of the file.
+        levels: The names of the scalar coordinates that say on which level the inputs are.
     """
 
     axes: Sequence[str]
@@ -52,6 +54,7 @@ class Grid(NamedTuple):
     arrays: Sequence[OutputArray] = ()
     shared: Mapping[str, Any] = {}
     attributes: Mapping[str, Any] = {}
+    levels: Sequence[str] = ()
 
 
 class Report(NamedTuple):

@@ -98,6 +98,7 @@ class Schema:
     forecast: Forecast | None = None
     field_axes: FieldAxes | None = None
     missing_with: tuple[int | None, ...] = ()
+    _field_rules: int = field(default=0, repr=False)  # see `editions.FIELD_RULES`
 
     @property
     def _missing_with(self) -> tuple[int | None, ...]:
@@ -112,6 +113,13 @@ class Schema:
         has_input = np.array([channel is not None for channel in channels])
         missing = np.isnan(inputs[..., [channel or 0 for channel in channels]]) & has_input
         return np.where(missing[..., np.newaxis, :] if outputs.ndim > inputs.ndim else missing, fill, outputs)
+
+    @property
+    def _may_be_pixels(self) -> bool:
+        """Whether the inputs are images of which no unit, coordinate or time says that they are a quantity."""
+        axes = self.field_axes or FieldAxes()
+        has_labels = axes.units or any(axis.role == "time" or axis.unit or axis.checksums for axis in axes.axes)
+        return self.kind == "images" and self.forecast is None and not has_labels
 
     @property
     def _target_names(self) -> tuple[str, ...]:

@@ -268,7 +268,7 @@ def _statistics(schema: Schema) -> Statistics:
 
 def _pixel_factor(before: Schema, now: Schema) -> float:
     """Return what turns the run's pixels of 0 to 255 into these of 0 to 1, or the other way; else 1."""
-    if not (now.kind == before.kind == "images" and now.value_range and before.value_range):
+    if not (now._may_be_pixels and before._may_be_pixels and now.value_range and before.value_range):
         return 1
     (was_low, was_high), (low, high) = before.value_range, now.value_range
     if min(low, was_low) < 0 or max(high, was_high) > 255:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from mpitrain.data.catalogue import reader_of
+from mpitrain.data.catalogue import notes_of, reader_of
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -83,6 +83,8 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) 
     samples, shown = _samples_of_run(trainer, saved) if other_data else (today, trainer.shown)
     if _meaning(schema_in(samples)) != _meaning(schema_in(today)):
         say("the run goes on with its data as it has read them so far; a new run reads them otherwise")
+    for note in (note for note in notes_of(samples) if note not in notes_of(today)):
+        say(note)
     weights, is_resized = agreed(world, stored.stand_ins), False
     for learner in trainer._learners.values():
         changed = agreed(world, partial(adapt_network, learner.model, weights))

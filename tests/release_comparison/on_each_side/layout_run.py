@@ -21,7 +21,8 @@ LABELS = {
     "variable": (["salt", "heat"], {}),
 }
 AXES = {"levels": {"level": 4}, "members": {"member": 2}, "channels": {"variable": 2}, "flat": {}}
-FOLDERS = {"valid": ("train", "valid"), "test": ("train", "test"), "valid+test": ("train", "valid", "test")}
+FOLDERS = {"third": ("train", "test", "out_of_sample")}
+FOLDERS |= {"valid": ("train", "valid"), "test": ("train", "test"), "valid+test": ("train", "valid", "test")}
 
 
 def fields(layout, number, start=0):
@@ -49,6 +50,8 @@ def files(layout):
             return {f"part{number}": fields(layout, 0, number * STEPS) for number in range(3)}
         case "simulations":
             return {f"wave{number}": fields(layout, number) for number in range(3)}
+        case "named":
+            return {f"era_{name}": fields(layout, 0, at * STEPS) for at, name in enumerate(("train", "test"))}
         case "variables":
             return {name: fields(layout, 0)[[name]] for name in ("u", "v")}
         case "depths":

@@ -6,7 +6,7 @@ the axis. Only an axis of which none of them says anything gets its role from it
 
 import re
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from mpitrain.data.loading.request import Request
@@ -36,7 +36,10 @@ KINDS_OF_UNITS = {
 FILE = "file"
 """In `--axes file=time`: each file is one step."""
 
-FROM_XARRAY = "mpitrain.data.from_xarray(xarray.open_mfdataset(FILES), ...)"
+TIMES = "time", "period", "duration"
+"""The values of `plain_role` that are a time."""
+
+MOST_COLOURS = 4
 
 
 def names_of_axes(axes: Sequence[str]) -> list[str]:
@@ -71,6 +74,15 @@ def check_stated(request: Request, axes: Sequence[str]) -> None:
     for axis, role in stated_roles(request.options.axes).items():
         if axis not in axes and (axis, role) != (FILE, "time"):
             raise UsageError(f"--axes {axis}={role}: expected one of the axes of {request.path}: {listed(axes, 30)}")
+
+
+def check_versions(request: Request, name: str, sizes: Mapping[str, int]) -> None:
+    """Raise `UsageError` if a variable has ERA5's axis of final and preliminary values, each with gaps."""
+    if sizes.get("expver", 1) > 1 and "expver" not in known_roles(request) and request.field_rules:
+        raise UsageError(
+            f"{request.path}: {name} has final and preliminary values along expver, expected one field; merge them in "
+            f"xarray, by a.sel(expver=1).combine_first(a.sel(expver=5)); or add --axes expver=channel"
+        )
 
 
 def plain_role(file: File, axis: str) -> str:
@@ -117,6 +129,7 @@ def roles_of_axes(
     array, known = file.arrays[name], known_roles(request)
     axes = names_of_axes(array.axes)
     sizes, run = dict(zip(axes, array.shape, strict=True)), request.schema and request.schema.field_axes
+    check_versions(request, name, sizes)
     fields = [axis.name for axis in (*run.with_role("space"), *run.channel_axes(name))] if run else []
     if run and not any(array.axes) and len(axes) == len(fields):  # one state
         return dict(zip(axes, (known[axis] for axis in sorted(fields)), strict=True))
@@ -125,7 +138,7 @@ def roles_of_axes(
     roles = {axis: known.get(axis) or plain_role(file, axis) for axis in axes}
     renamed = {one.direction for one in (run.with_role("channel") if run else ()) if one.name not in axes} - {""}
     roles |= {axis: "channel" for axis in axes if axis not in known and direction_of(file, axis) in renamed}
-    times = [axis for axis in axes if roles[axis] in ("time", "period")]
+    times = [axis for axis in axes if roles[axis] in TIMES]
     time = next((axis for axis in times if known.get(axis) == "time"), None)
     time = time or next((axis for axis in times if axis == file.time_axis), next(iter(times), None))
     if other := next((axis for axis in times if axis != time and sizes[axis] > 1), None):
@@ -222,6 +235,26 @@ def roles_as_released(request: Request, path: Path, file: File, name: str) -> di
     return {axis: {member: "member", time: "time"}.get(place, "space") for place, axis in enumerate(axes)}
 
 
+def channels_by_place(sides: Mapping[str, int]) -> str:
+    """Return the axis that gives the channels of an image or a volume with these `sides`, if it has no labels."""
+    (first, *_, last), lengths = sides, list(sides.values())
+    return first if lengths[-1] > MOST_COLOURS and lengths[0] < min(lengths[1:]) else last
+
+
+def step_axes(request: Request, file: File, array: FileArray) -> list[str]:
+    """Return the time of an array without --lead, or else what numbers its samples; nothing if it has only space."""
+    known, axes = known_roles(request), names_of_axes(array.axes)
+    roles = {axis: known.get(axis) or plain_role(file, axis) for axis in axes}
+    found = [axis for axis in axes if roles[axis] == "time"] + [axis for axis in axes if roles[axis] == "member"]
+    return (found or [axis for axis in axes[:1] if roles[axis] not in ("space", "channel")])[:1]
+
+
+def lacks_steps(array: FileArray, main: FileArray, steps: Collection[str]) -> bool:
+    """Return whether an input is a constant: it has only axes of the `main` one, and not its axis of `steps`."""
+    is_named = all(array.axes) and all(main.axes) and bool(steps)
+    return is_named and {*steps}.isdisjoint(array.axes) and array.axes[0] in main.axes
+
+
 def sample_axes(request: Request, file: File, arrays: Sequence[FileArray], is_alone: bool = True) -> list[str]:
     """Return the axes that number the samples of some arrays without --lead: that of the steps, then any members.
 
@@ -238,6 +271,11 @@ def sample_axes(request: Request, file: File, arrays: Sequence[FileArray], is_al
         found = [axis for axis in shared if roles[axis] in ("time", "member")]
         is_map = sum(role == "space" for role in roles.values()) > 1 and (file.time_axis is None or not is_alone)
         found = found or [FILE] * (is_map or axes[0] in known)
+    sides = {axis: size for axis, size in zip(axes, arrays[0].shape, strict=True) if axis not in found}
+    is_volume = len(sides) == 4 and direction_of(file, channels_by_place(sides)) not in ("X", "Y")
+    if request.schema is None and len(sides) > 3 and not is_volume and known.keys().isdisjoint(sides):
+        has_channels = len(sides) == 4 and any(roles[axis] in ("channel", "text") for axis in sides)
+        found += [axis for axis in shared if roles[axis] in (*TIMES, "member") and not has_channels]
     found = sorted(dict.fromkeys(found), key=lambda axis: axis != FILE and roles[axis] != "time")
     is_first = all(names_of_axes(array.axes)[:1] == found for array in arrays)
     return [] if is_first else found
@@ -280,8 +318,7 @@ def matched_axes(request: Request, run: Sequence[Axis], own: Sequence[Axis]) -> 
         if turns_away or (all(kinds) and kinds[0] != kinds[1]):
             found, expected = (f"{one.name}{f' in {one.unit}' * bool(one.unit)}" for one in (partner, axis))
             raise UsageError(
-                f"{request.path}: the axis {found}, expected one like {expected} of the run; interpolate the data to "
-                f"such an axis"
+                f"{request.path}: the axis {found}, expected one like {expected} of the run; give data on such an axis"
             )
     return [partners[axis] for axis in run]
 

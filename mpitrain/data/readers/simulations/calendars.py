@@ -1,12 +1,14 @@
 """The units of a time coordinate, such as "hours since 1979-01-01", in the calendars of the CF conventions (4.4).
 
 Times stay numbers. Two files are compared by converting the numbers of one to the units of the other. So ranks need no
-library for it. Only to count on in months, and to write dates as text, cftime is imported.
+library for it. Only to count on in months, and to write dates as text, cftime is imported. The survey restates what
+only xarray can decode, and the dates that are written as digits.
 """
 
 import re
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -38,13 +40,18 @@ DATE = re.compile(
     r"\s*(?:z|utc|gmt)?(?:([+-])(\d\d?):?(\d\d)?)?",
     re.ASCII,
 )
+DIGITS = re.compile(r"(?:\w+ as )?(?:%Y|yyyy)(?:%m|mm)(%d|dd)?(%H|hh)?(?:\.%?\w+)?", re.IGNORECASE)
+"""The units of dates such as 20200131.5, as CDO and ICON write them. They are no numbers to count with."""
+
+SINCE_1970 = "seconds since 1970-01-01"
 
 
 class Clock(NamedTuple):
-    """What the numbers of a time coordinate mean: its attributes `units` and `calendar`."""
+    """What the numbers of a time coordinate mean: its attributes. By `dtype`, xarray knows durations."""
 
     units: str = ""
     calendar: str = ""
+    dtype: str = ""
 
     @property
     def unit(self) -> str:
@@ -88,6 +95,28 @@ class Clock(NamedTuple):
             if round(count) and abs(count - round(count)) < 1e-4:
                 return float(round(count)), unit
         return float(f"{time:.6g}"), self.unit
+
+    def text(self, time: float) -> str:
+        """Return a time for a message: as a date if it is one, else with its units."""
+        with suppress(UsageError):
+            if self.has_dates:
+                return str(self.dates(np.array([time]))[0].isoformat(" ")).removesuffix(" 00:00:00")
+        return f"{time:.10g} {self.units}".rstrip()
+
+    def of_digits(self, times: np.ndarray) -> np.ndarray:
+        """Return times in the units `DIGITS` as seconds since 1970. Raise `ValueError` for one that is no date."""
+        cftime, found = library("cftime", f"times in {self.units}: to count their dates"), DIGITS.fullmatch(self.units)
+        assert found
+        pairs = 1 + bool(found[1]) + bool(found[2])  # of digits after the year
+        seconds = np.full(len(times), np.nan)
+        for at in np.flatnonzero(np.isfinite(times)):
+            whole, fraction = divmod(float(times[at]), 1)
+            parts = [int(whole) // 100**pairs, *(int(whole) // 100**place % 100 for place in range(pairs)[::-1])]
+            with warnings.catch_warnings(action="ignore"):  # of the year 0
+                date = cftime.datetime(*parts, *[1] * (pairs == 1), calendar=self._calendar)
+                length = (date.daysinmonth * DAY, DAY, 3600)[pairs - 1]
+                seconds[at] = cftime.date2num(date, SINCE_1970, self._calendar) + round(fraction * length)
+        return seconds
 
     def months_in(self, step: Any) -> Any:
         """Return how many months a difference of dates may be, given that these vary in length; else 0."""

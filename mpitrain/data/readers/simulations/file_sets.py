@@ -19,11 +19,12 @@ from mpitrain.data.loading.cf_conventions import Coding, attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.datasets import is_netcdf3, open_dataset, open_netcdf3
 from mpitrain.data.loading.extras import install_command, library
-from mpitrain.data.loading.folders import HELD, ending, parts_of_stores, stores_in
+from mpitrain.data.loading.folders import ending, stores_in
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.readers.npy_files import check_members, open_npz
 from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.parts import parts_of
 from mpitrain.data.samples.report import PREDICTED_BY
 from mpitrain.data.wording import folded, listed
 
@@ -45,6 +46,7 @@ class FileArray(NamedTuple):
         members: For each axis of an ensemble, how many members lie between two of its entries.
         turned: The axes that are read from their end.
         tiles: If it is joined from several files: the number of each, where its part begins, and that part.
+        levels: The name, the value and the unit of each of its vertical coordinates that has a single value.
     """
 
     axes: Sequence[str]
@@ -55,6 +57,7 @@ class FileArray(NamedTuple):
     members: Mapping[str, int] = {}
     turned: Sequence[str] = ()
     tiles: Sequence[tuple[int, Mapping[str, int], Any]] = ()
+    levels: Sequence[Sequence[Any]] = ()
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -85,13 +88,14 @@ class Label(NamedTuple):
     """What the coordinates of a file say of one axis, or of a scalar coordinate.
 
     Attributes:
-        role: time, period (the lead time of a forecast), space, member or text; empty if they do not say.
+        role: time, period (the lead time of a forecast), duration, space, member or text; empty if they do not say.
         direction: X, Y or Z for space, if they say so.
         unit: That of the axis's own coordinate.
         rises: Whether that rises, unless it is unsorted; without one, whether the latitudes or longitudes do.
         entries: Its values, unless they are very many.
         is_unlimited: The axis can grow, as that of the records of NetCDF.
         positive: That attribute of levels: "up", "down" or empty.
+        has_places: Latitudes or longitudes lie along just this axis, as along stations or the cells of a mesh.
     """
 
     role: str = ""
@@ -101,6 +105,7 @@ class Label(NamedTuple):
     entries: Sequence[Any] = ()
     is_unlimited: bool = False
     positive: str = ""
+    has_places: bool = False
 
 
 class File(NamedTuple):
@@ -115,6 +120,7 @@ class File(NamedTuple):
         grid: For each other axis with a coordinate, its `outline`.
         labels: For each axis and scalar coordinate, what xarray has found.
         region: The lowest and the highest latitudes and longitudes, if these are fixed fields and not axes.
+        referred: The names of the arrays that label the variables: coordinates, bounds and projections.
         is_converted: Its times were converted from other units.
     """
 
@@ -126,6 +132,7 @@ class File(NamedTuple):
     grid: dict[str, list[float]]
     labels: Mapping[str, Label] = {}
     region: Sequence[float] = ()
+    referred: Sequence[str] = ()
     is_converted: bool = False
 
     def label(self, axis: str) -> Label:
@@ -157,6 +164,7 @@ class FileSet:
     Attributes:
         paths: The files.
         names: For each, the names of its variables, and whether they have axes.
+        parts: For each, what it is for.
         by_labels: Whether the axes get their roles from their labels. Else they are read as in 0.5.0.
     """
 
@@ -181,7 +189,11 @@ class FileSet:
             shown = listed((path.name for path, ours in zip(paths, is_ours, strict=True) if ours), 3)
             request.note(f"{shown}: written by mpitrain predict" + ", and not used" * (not all(is_ours)))
         kept = [number for number, ours in enumerate(is_ours) if all(is_ours) or not ours]
-        self.paths, self.names = [paths[number] for number in kept], [looks[number][0] for number in kept]
+        paths, names = [paths[number] for number in kept], [looks[number][0] for number in kept]
+        parts = parts_of(request, paths, names, holds_one_part=self.by_labels)
+        self.paths = [paths[number] for number in parts]
+        self.names = [names[number] for number in parts]
+        self.parts = list(parts.values())
 
     def open(self, path: Path, checked: Collection[str] = ()) -> Store:
         """Open one of the files, without the other ranks, and check its arrays whose folded names are `checked`."""
@@ -189,15 +201,6 @@ class FileSet:
         if checked:
             store.check([name for name in store.arrays if folded(name) in checked])
         return store
-
-    def omit_later_parts(self) -> None:
-        """Omit the files of all held-out parts but the first, such as test beside valid."""
-        parts = parts_of_stores(self.request.path, self.paths)
-        held = [part for part in HELD if part in parts]
-        if "train" in parts and len(held) > 1:
-            self.request.note(f"the part {listed(held[1:])} is not used: score it with `mpitrain eval`")
-            kept = [number for number, part in enumerate(parts) if part not in held[1:]]
-            self.paths, self.names = [self.paths[number] for number in kept], [self.names[number] for number in kept]
 
     def note_doubts(self, number: int, name: str) -> None:
         """Note what is in doubt about the missing values of a variable in one file. Collective."""
@@ -262,7 +265,7 @@ def values_of(store: Store, name: str) -> np.ndarray:
 def attributes_of(store: Store, name: str) -> dict[str, str]:
     """Return the attributes that say what an array is."""
     attributes = getattr(store.raw(name)[0], "attrs", {})
-    keys = ("units", "calendar", "axis", "standard_name", "long_name", "positive")
+    keys = ("units", "calendar", "axis", "standard_name", "long_name", "positive", "dtype")
     return {key: attribute_text(attributes[key]) for key in keys if key in attributes}
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.data.readers.simulations.file_sets import FileSet
-from mpitrain.data.readers.simulations.output_labels import Labelling, attributes_of_target
+from mpitrain.data.readers.simulations.output_labels import Labelling, output_array, with_arrays
 from mpitrain.data.readers.simulations.timeline import Stride, times_after
 from mpitrain.data.readers.simulations.variables import Simulations
 from mpitrain.data.samples.axes import Axis, FieldAxes
@@ -67,9 +67,10 @@ class ForecastLabels(NamedTuple):
             units = {"units": forecast.step_unit} if forecast.step_unit else {}
             own["lead"] = Coordinate(["lead"], ahead * forecast.lead * forecast.step, units)
         own |= self._of_simulations(grid, places) if several else {}
-        arrays, of_channels = self._arrays(space)
+        grid = grid._replace(coordinates={key: one for key, one in grid.coordinates.items() if key not in own})
+        arrays, of_channels = self._arrays(grid, space)
         coordinates = own | {key: one for key, one in {**grid.coordinates, **of_channels}.items() if key not in own}
-        return grid._replace(coordinates=coordinates, arrays=arrays)
+        return with_arrays(grid._replace(coordinates=coordinates), arrays)
 
     def _labelling(self, name: str) -> Labelling:
         files = self.file_set
@@ -91,7 +92,7 @@ class ForecastLabels(NamedTuple):
             found["member"] = Coordinate(["sample"], places[:, 1])
         return found
 
-    def _arrays(self, space: Sequence[str]) -> tuple[list[OutputArray], dict[str, Coordinate]]:
+    def _arrays(self, grid: Grid, space: Sequence[str]) -> tuple[list[OutputArray], dict[str, Coordinate]]:
         """Return the arrays that hold the targets, and the coordinates of their channel axes."""
         files, units = self.file_set, dict(self.forecast.targets)
         arrays, coordinates = [], dict[str, Coordinate]()
@@ -101,7 +102,8 @@ class ForecastLabels(NamedTuple):
                 files.open(path) for path, own in zip(files.paths, files.names, strict=True) if source.name in own
             )
             unit = units[self.run_axes.entries(target)[0]]
-            attributes = attributes_of_target(having, source.name) | ({"units": unit} if unit else {})
+            output = output_array(grid, having, source.name, target, self.run_axes, target in self.sources)
+            attributes = {**output.attributes, **({"units": unit} if unit else {})}
             names, before_space = [axis.name for axis in channels], False
             if source.entries:
                 labelling = self._labelling(source.name)
@@ -115,7 +117,7 @@ class ForecastLabels(NamedTuple):
             else:
                 coordinates = {axis.name: _coordinate_of(axis) for axis in channels} | coordinates
             sizes = {name: len(axis.entries) for name, axis in zip(names, channels, strict=True)}
-            arrays.append(OutputArray(target, attributes, sizes, before_space))
+            arrays.append(OutputArray(target, attributes, sizes, before_space, output.scalars))
         return arrays, coordinates
 
 

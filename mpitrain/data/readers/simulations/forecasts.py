@@ -11,14 +11,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, MOST_LANES
 from mpitrain.data.loading.fitting import compare_ranges
-from mpitrain.data.loading.folders import parts_of_stores
+from mpitrain.data.loading.folders import HELD
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles, scales
 from mpitrain.data.readers.simulations.calendars import Clock
@@ -30,13 +29,15 @@ from mpitrain.data.readers.simulations.timeline import (
     Timeline,
     has_half_days,
     months_of,
+    note_shared_dates,
     steps_at,
     stretches,
     times_after,
     tolerance_of,
     usual_step,
 )
-from mpitrain.data.readers.simulations.variables import Simulations, simulations_in, surveyed
+from mpitrain.data.readers.simulations.units import units_differ
+from mpitrain.data.readers.simulations.variables import Simulations, note_other_levels, simulations_in, surveyed
 from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.fields import Forecasts
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
@@ -52,8 +53,6 @@ FEWEST_SIMULATIONS = 5
 def read_forecasts(request: Request) -> Forecasts:
     """Read the files of simulations, for `--lead`."""
     file_set, run = FileSet(request), request.schema and request.schema.forecast
-    if request.purpose == "train" and file_set.by_labels:
-        file_set.omit_later_parts()
     files, inputs, targets = _named(file_set)
     found = _simulations(file_set, files, inputs, targets)
     forecast, stride, sources = _forecast(request, found, inputs, targets)
@@ -68,9 +67,12 @@ def read_forecasts(request: Request) -> Forecasts:
     request.format = f"{counted(len(paths), 'file')} with " * (request.dataset is None) + request.format
     train, test, how = starts, starts, "all"
     if request.purpose == "train" and run and run.rollout != forecast.rollout:
-        train, test, how = _split_as_run(request, paths, timeline, stride.time, starts, span, run)
+        train, test, how = _split_as_run(
+            request, _held_steps(file_set, found), timeline, stride.time, starts, span, run
+        )
     elif request.purpose == "train":
-        train, test, how = _split(request, paths, timeline, starts, span)
+        train, test, how = _split(request, _held_steps(file_set, found), timeline, starts, span)
+        note_shared_dates(request, timeline.clock, timeline.times[train + span], timeline.times[test + span])
     if request.schema is None:
         schema = _measured(file_set, windows, forecast, train, span)
     else:
@@ -127,7 +129,8 @@ def _named(file_set: FileSet) -> tuple[list[File], list[str], list[str]]:
     inputs, targets = (
         resolved(option, some, every, f"the variables of {request.path}") for option, some in given.items()
     )
-    if unused := [name for name in names if name not in found and name.lower() not in axis_roles.TIME_NAMES]:
+    labels = {name.lower() for file in files for name in file.referred}.union(axis_roles.TIME_NAMES)
+    if unused := [name for name in names if name not in found and name.rpartition("/")[2].lower() not in labels]:
         request.note(f"not used: {listed(unused)}")
     return files, inputs, targets
 
@@ -159,7 +162,7 @@ def _forecast(
     if fixed := [name for name in targets if name in found.constants]:
         raise UsageError(f"--target {fixed[0]}: it has no time, expected a variable that changes; give it to --inputs")
     if not varying:
-        raise UsageError(f"--inputs {' '.join(inputs)}: none has time, expected a variable that changes, too")
+        raise UsageError(f"--inputs {' '.join(inputs)}: none has time, expected a variable that changes, too; add one")
     step = usual_step(found.timeline)
     if request.schema is not None and (run := request.schema.forecast) is not None:
         sources = _sources(request, found, "inputs with time", varying, run.varying)
@@ -199,11 +202,12 @@ def _sources(request: Request, found: Simulations, what: str, names: Sequence[st
     axes, arrays, sources = request.schema.field_axes or FieldAxes(), _arrays_of_run(request, run), {}
     if len(names) != len(arrays):
         has, wanted = (listed(some) or "none" for some in (names, arrays))
-        raise UsageError(f"{request.path}: the {what} are {has}, expected {wanted} as in the run")
+        raise UsageError(f"{request.path}: the {what} are {has}, expected {wanted} as in the run; name as many")
     for array, name in zip(arrays, in_order_of(arrays, names), strict=True):
         unit, expected = _unit(found, name), dict(run)[axes.entries(array)[0]]
-        if unit != expected and unit and expected:
+        if units_differ(unit, expected):
             raise UsageError(f"{request.path}: {name} in {unit!r}, expected {expected!r} as in the run; convert it")
+        note_other_levels(request, name, array, found.variables[name].arrays.values())
         theirs, ours = axes.channel_axes(array), found.axes.channel_axes(name)
         if len(ours) != len(theirs) or (len(ours) > 1 and axis_roles.matched_axes(request, theirs, ours) != ours):
             has, wanted = (listed(axis.name for axis in some) or "none" for some in (ours, theirs))
@@ -304,8 +308,8 @@ class _Windows(NamedTuple):
                 raise UsageError(
                     f"{request.path}: the forcing {name} has {counted(len(own.times), 'step')} in "
                     f"{counted(len(own.bounds) - 1, 'simulation')}, and lacks some for the sample at the time "
-                    f"{timeline.times[starts[is_there.argmin()]]:.10g} {timeline.clock.units}".rstrip()
-                    + ", expected it at the inputs of each prediction; give it for more times, or a lower --rollout"
+                    f"{timeline.clock.text(timeline.times[starts[is_there.argmin()]])}, expected it at the inputs of "
+                    f"each prediction; give it for more times, or a lower --rollout"
                 )
             if not is_there.all():
                 request.note(
@@ -347,13 +351,19 @@ def _starts(request: Request, timeline: Timeline, step: float, span: int) -> np.
             2 * len(gaps) > len(timeline.times) - simulations
             and (abs(apart / step - np.rint(apart / step)) > 0.1).any()
         ):
+            ends = (duration_text(*timeline.clock.duration(end([*apart, step]))) for end in (min, max))
             raise UsageError(
-                f"{request.path}: uneven steps, of {min(apart.min(), step):.6g} to {max(apart.max(), step):.6g}"
-                f"{f' {timeline.clock.unit}'.rstrip()}, expected one length; interpolate them, as xarray's interp does"
+                f"{request.path}: uneven steps, of {' to '.join(ends)}, expected one length; bring them to even times, "
+                f"as xarray's resample and reindex do"
             )
-        first = f"the first after the time {timeline.times[gaps[0] - 1]:.10g} {timeline.clock.units}".strip()
+        first = f"the first after the time {timeline.clock.text(timeline.times[gaps[0] - 1])}"
         request.note(f"{counted(len(gaps), 'gap')} where a step is not {usual}, {first}: no sample spans one")
     starts = np.concatenate([np.arange(start, max(start, stop - span)) for start, stop in pairwise(bounds.tolist())])
+    if not len(starts) and timeline.clock.units == "steps" and 1 < simulations == len(timeline.times):
+        raise UsageError(
+            f"{request.path}: each file has one step, and no time that can be read, expected {span + 1:,} steps in a "
+            f"row; if the files follow each other in the order of their names, add --axes {axis_roles.FILE}=time"
+        )
     if not len(starts):
         raise UsageError(
             f"{request.path}: at most {counted(int(np.diff(bounds).max()), 'step')} in a row, expected {span + 1:,} "
@@ -362,15 +372,34 @@ def _starts(request: Request, timeline: Timeline, step: float, span: int) -> np.
     return starts
 
 
+def _held_steps(file_set: FileSet, found: Simulations) -> np.ndarray:
+    """Return whether each step has a variable from a file that is held out; none if no file is to be trained on."""
+    parts = [one.part for one in file_set.parts]
+    is_held = np.isin(parts, HELD) & ("train" in parts)
+    alike = (one for one in found.timelines.values() if np.array_equal(one.times, found.timeline.times, True))
+    return np.any(
+        [is_held[one.places[:, 0]] for one in (alike if file_set.request.field_rules else [found.timeline])], 0
+    )
+
+
 def _split(
-    request: Request, paths: Sequence[Path], timeline: Timeline, starts: np.ndarray, span: int
+    request: Request, held_steps: np.ndarray, timeline: Timeline, starts: np.ndarray, span: int
 ) -> tuple[np.ndarray, np.ndarray, str]:
     """Return the starts of the samples to train on and of those held out, and how they were chosen in words."""
-    parts = np.array([part != "train" for part in parts_of_stores(request.path, paths)])
-    held = np.cumsum([0, *parts[timeline.places[:, 0]]])
+    held = np.cumsum([0, *held_steps])
     held = held[starts + span + 1] - held[starts]  # steps of each sample
     if (held == 0).any() and (held > span).any():
         return starts[held == 0], starts[held > span], "as the files are named"
+    if held.all() and request.field_rules:
+        raise UsageError(
+            f"{request.path}: the files to train on have fewer than {span + 1:,} steps in a row, expected so many for "
+            f"one sample; give more steps, or a lower --lead, --history or --rollout"
+        )
+    if held.any() and request.field_rules:
+        request.note(f"the held-out files have fewer than {span + 1:,} steps in a row, and are not used")
+        starts = starts[held == 0]
+    elif held.any():
+        request.note("the run keeps its split, and may train on the held-out files: scores on these are too good")
     own = [some for some in np.split(starts, np.searchsorted(starts, timeline.bounds[1:-1])) if len(some)]
     if short := len(timeline.bounds) - 1 - len(own):
         request.note(f"{counted(short, 'simulation')} left out, without {span + 1:,} even steps in a row")
@@ -392,7 +421,7 @@ def _split(
 
 def _split_as_run(
     request: Request,
-    paths: Sequence[Path],
+    held_steps: np.ndarray,
     timeline: Timeline,
     step: float,
     starts: np.ndarray,
@@ -401,7 +430,7 @@ def _split_as_run(
 ) -> tuple[np.ndarray, np.ndarray, str]:
     """Return what `_split` does for another rollout than the run's: what the run has trained on is not held out."""
     own_span = (run.history - 1 + run.rollout) * run.lead
-    trained, _, how = _split(request, paths, timeline, _starts(request, timeline, step, own_span), own_span)
+    trained, _, how = _split(request, held_steps, timeline, _starts(request, timeline, step, own_span), own_span)
     seen = np.cumsum([0, *np.isin(np.arange(len(timeline.times)), _steps_of(trained, own_span, 1))])
     is_new = seen[starts + span + 1] == seen[starts]
     if not is_new.any():
@@ -458,6 +487,7 @@ def _measured(file_set: FileSet, windows: _Windows, forecast: Forecast, train: n
         per_position=True,
         forecast=forecast,
         field_axes=found.axes if file_set.by_labels else None,
+        _field_rules=request.field_rules,
     )
     what = ["changes", what, schema.inputs]
     return scales.with_changes(request, what, schema, partial(windows.of, starts=train, labelled=True))

@@ -1,27 +1,31 @@
 """The files of a request without --lead as one store, with their labels. Its arrays have their samples first.
 
 The order is that of the time coordinate if there is one, else that of the files' names. Files that are named for a
-part, such as train.h5 and test.h5, give arrays such as train/x and test/x.
+part, such as train.h5 and test.h5, give arrays such as train/x and test/x. An input without time is repeated for each
+sample, as in a forecast.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
+from math import prod
 from typing import Any
 
 import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, SMALLEST
-from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store
 from mpitrain.data.readers.simulations.axis_roles import (
     FILE,
-    FROM_XARRAY,
     check_stated,
+    direction_of,
     known_time_axis,
+    lacks_steps,
     names_of_axes,
     sample_axes,
+    step_axes,
 )
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import (
@@ -33,47 +37,71 @@ from mpitrain.data.readers.simulations.file_sets import (
     bytes_of,
     reads_labels,
 )
-from mpitrain.data.readers.simulations.output_labels import Labelling, attributes_of_target
+from mpitrain.data.readers.simulations.output_labels import Labelling, output_array, with_arrays
 from mpitrain.data.readers.simulations.steps import Steps, copied
 from mpitrain.data.readers.simulations.survey import survey
-from mpitrain.data.readers.simulations.timeline import Timeline, check_times, joined
-from mpitrain.data.readers.simulations.variables import check_alike, like_reference, surveyed, with_members
+from mpitrain.data.readers.simulations.timeline import Timeline, check_times, joined, note_shared_dates, steps_at
+from mpitrain.data.readers.simulations.variables import (
+    check_alike,
+    like_reference,
+    places_of_constant,
+    surveyed,
+    with_members,
+)
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.protocols import Rows
-from mpitrain.data.samples.report import Grid, OutputArray
+from mpitrain.data.samples.report import Grid
 from mpitrain.errors import UsageError
+
+Parts = Sequence[Mapping[str, str]]
+"""For each part, the full names of its inputs and then of its target, by their names without the part."""
 
 
 class OneFile:
-    """The `store` of one file, which is read as it is stored."""
+    """The `store` of one file, which is read as it is stored.
+
+    Attributes:
+        main: After `survey`, the input whose labels count: the first field that changes.
+        referred: The arrays that only label others.
+    """
 
     def __init__(self, request: Request, store: Store):
         self.request, self.store = request, store
+        self.referred: Collection[str] = ()
         self._file: File | None = None
 
-    def has_samples_first(self, names: Sequence[str]) -> bool:
-        """Read the labels of some arrays. Return whether their first axes, and only those, number the samples."""
+    def survey(self, parts: Parts, inputs: Sequence[str]) -> bool:
+        """Check some arrays, and read their labels. Return whether their first axes, and only those, are samples."""
         request, store = self.request, self.store
+        self.main = inputs[0]
+        store.check(names := [name for part in parts for name in part.values()])
         has_names = any(axis for name in names for axis in store.axes(name))
         in_run = request.schema is not None and request.schema.field_axes is not None
-        if (has_names or request.options.axes or in_run) and reads_labels(request, has_names):
-            if has_names:
-                self._file = survey(request, [request.path], lambda *_: store, names, True, known_time_axis(request))[0]
-            else:  # all ranks open these arrays together, so no task of a survey may
-                shapes = {name: store.arrays[name]().shape for name in names}
-                unnamed = {name: FileArray([""] * len(shape), shape, shape, "", "") for name, shape in shapes.items()}
-                self._file = File(unnamed, "", [], Clock(), 0, {})
-            arrays = [self._file.arrays[name] for name in names]
-            check_stated(request, list(dict.fromkeys(axis for one in arrays for axis in names_of_axes(one.axes))))
-            return not all(one.axes for one in arrays) or not sample_axes(request, self._file, arrays)
-        return True
+        if not ((has_names or request.options.axes or in_run) and reads_labels(request, has_names)):
+            return True
+        if has_names:
+            file = survey(request, [request.path], lambda *_: store, names, True, known_time_axis(request))[0]
+        else:  # all ranks open these arrays together, so no task of a survey may
+            shapes = {name: store.arrays[name]().shape for name in names}
+            unnamed = {name: FileArray([""] * len(shape), shape, shape, "", "") for name, shape in shapes.items()}
+            file = File(unnamed, "", [], Clock(), 0, {})
+        self._file, self.referred = file, file.referred
+        arrays = [file.arrays[name] for name in names]
+        check_stated(request, list(dict.fromkeys(axis for one in arrays for axis in names_of_axes(one.axes))))
+        if not all(one.axes for one in arrays):
+            return True
+        self.main, constants = _main_and_constants(request, {base: (file, parts[0][base]) for base in inputs})
+        main, lacking = file.arrays[parts[0][self.main]], [file.arrays[parts[0][base]] for base in constants]
+        axes = sample_axes(request, file, [main, *(one for one in arrays if one not in lacking)])
+        return not axes and all(main.axes[0] in one.axes for one in lacking)
 
     def labels(self, name: str) -> tuple[File, list[str]] | None:
         """Return the file and the axis of an array's samples; None if the file is read as in 0.5.0."""
         return self._file and (self._file, names_of_axes(self._file.arrays[name].axes)[:1])
 
-    def unit(self, name: str) -> str:
-        """Return the unit of an array whose labels are read."""
-        return self._file.arrays[name].unit if self._file else ""
+    def arrays(self, name: str) -> list[FileArray]:
+        """Return an array whose labels are read, as each of its files has it."""
+        return [self._file.arrays[name]] if self._file else []
 
     def grid(self, name: str, space: Sequence[str], target: str) -> Grid:
         """Return the labels of the predictions of `target` for the samples of an array, along these axes of `space`."""
@@ -82,28 +110,22 @@ class OneFile:
         labelling = Labelling(lambda file: self.store, name, {0: FileArray([TIME, *others], shape, shape, "", "")})
         grid = labelling.grid(places, [axis], space, (), with_times=True)
         coordinates = {axis if key == TIME else key: one for key, one in grid.coordinates.items()}
-        return grid._replace(
-            coordinates=coordinates, arrays=[OutputArray(target, attributes_of_target([self.store], target))]
-        )
+        return _with_target(self.request, grid._replace(coordinates=coordinates), [self.store], target)
 
 
 class JoinedFiles:
-    """The `store` of a request's files, joined along their samples. Its `check` surveys them. Collective."""
+    """The `store` of a request's files, joined along their samples. It is used as a `OneFile` is. Collective."""
 
     def __init__(self, request: Request):
         self.request, self.file_set = request, FileSet(request)
         self.paths, self.opened = self.file_set.paths, OpenFiles(self.file_set)
-        parts = parts_of_stores(request.path, self.paths)
-        self.sources: dict[str, tuple[str, list[int]]] = {}  # for each array: its name in the files, and their numbers
-        for number, (part, names) in enumerate(zip(parts, self.file_set.names, strict=True)):
-            for name in (name for name, has_axes in names.items() if has_axes):
-                self.sources.setdefault(f"{part}/" * (len(set(parts)) > 1) + name, (name, []))[1].append(number)
-        self._parts = parts
+        self.sources = _sources_of(self.file_set)
+        self._constants: dict[str, str] = {}  # for each, the main input of its part
         self._files: list[File] = []
         self._samples: dict[str, list[str]] = {}  # the axes that number the samples of each array
         self._timelines: dict[str, Timeline] = {}
         self._arrays: dict[str, dict[int, FileArray]] = {}  # with the axis `TIME`
-        self.store = Store({name: partial(self._rows, name) for name in self.sources}, self._check, self._axes)
+        self.store = Store({name: partial(self._rows, name) for name in self.sources}, axes=self._axes)
 
     def labels(self, name: str) -> tuple[File, list[str]] | None:
         """Return the first file of an array and the axes of its samples; None if the files are read as in 0.5.0."""
@@ -124,26 +146,38 @@ class JoinedFiles:
         if has_times and np.size(coordinates.get(step_axis, ((), ()))[1]) != len(timeline.times):  # in different units
             coordinates[step_axis] = timeline.coordinate([axis], timeline.times)
         having = (files.open(path) for path, names in zip(self.paths, files.names, strict=True) if target in names)
-        return grid._replace(
-            coordinates=coordinates, arrays=[OutputArray(target, attributes_of_target(having, target))]
-        )
+        return _with_target(self.request, grid._replace(coordinates=coordinates), having, target)
 
-    def unit(self, name: str) -> str:
-        """Return the unit of an array."""
-        return next(iter(self._arrays[name].values())).unit
+    def arrays(self, name: str) -> list[FileArray]:
+        """Return an array as each of its files has it."""
+        return list(self._arrays[name].values())
 
-    def _check(self, names: Sequence[str]) -> None:
+    def survey(self, parts: Parts, inputs: Sequence[str]) -> bool:
+        """Check some arrays, read their labels, and find their samples. Return True."""
+        request, names = self.request, [name for part in parts for name in part.values()]
         files = self._files = surveyed(self.file_set, {self.sources[name][0] for name in names})
+        self.referred = {name for file in files for name in file.referred}
         for name in names:
             own, numbers = self.sources[name]
             self.sources[name] = own, [number for number in numbers if own in files[number].arrays]
-        reference = files[self.sources[names[0]][1][0]]
-        chosen = [files[numbers[0]].arrays[own] for own, numbers in map(self.sources.__getitem__, names)]
-        is_alone = len(self.sources[names[0]][1]) == 1
-        axes = sample_axes(self.request, reference, chosen, is_alone) if self.file_set.by_labels else []
-        files[:] = like_reference(files, reference, axes[:1] or [array.axes[0] for array in chosen])
-        for name, array in zip(names, chosen, strict=True):
-            self._samples[name] = axes or names_of_axes(array.axes)[:1]
+        self.main, constants, single = inputs[0], list[str](), list[str]()
+        if self.file_set.by_labels:
+            self.main, constants, single = self._kinds({base: self.sources[parts[0][base]] for base in inputs})
+        own, numbers = self.sources[parts[0][self.main]]
+        varying = [
+            self.sources[name] for part in parts for base, name in part.items() if base not in constants + single
+        ]
+        chosen = [files[numbers[0]].arrays[own] for own, numbers in [(own, numbers), *varying]]
+        axes = sample_axes(request, files[numbers[0]], chosen, len(numbers) == 1) if self.file_set.by_labels else []
+        files[:] = like_reference(files, files[numbers[0]], axes[:1] or [array.axes[0] for array in chosen])
+        steps = (axes or chosen[0].axes)[0]  # the time may be a channel
+        for part, base in product(parts, constants + single):
+            own, numbers = self.sources[part[base]]
+            if base in single or steps not in files[numbers[0]].arrays[own].axes:
+                self._constants[part[base]] = part[self.main]
+        for name in names:
+            own, numbers = self.sources[self._constants.get(name, name)]
+            self._samples[name] = axes or names_of_axes(files[numbers[0]].arrays[own].axes)[:1]
             self._arrays[name] = {number: self._as_steps(name, number) for number in self.sources[name][1]}
         files = [file._replace(arrays={}) for file in files]
         for name in names:
@@ -152,23 +186,46 @@ class JoinedFiles:
                 file = files[number]
                 steps_along = file.time_axis == (axes[0] if axes else self._files[number].arrays[own].axes[0])
                 is_one_step = file.time_axis is None and TIME not in array.axes
-                has_times = is_one_step or (steps_along and len(file.times) == array.sizes[TIME])
+                has_times = name in self._constants or is_one_step
+                has_times = has_times or (steps_along and len(file.times) == array.sizes[TIME])
                 files[number] = file._replace(arrays=file.arrays | {own: array}, times=file.times if has_times else [])
-        first_of_part: dict[str, str] = {}
-        for name in names:  # the inputs decide, so that their targets stay with them
-            own, numbers = self.sources[name]
-            first = first_of_part.setdefault(self._parts[numbers[0]], name)
-            check_alike(self.file_set, files, own, numbers, self.sources[first][1][0], self._axes(name)[1:])
-            self._timelines[name] = self._timeline(name, first, files)
+        for part in parts:  # the main input decides, so that its targets stay with it
+            for name in dict.fromkeys([first := part[self.main], *part.values()]):
+                own, numbers = self.sources[name]
+                check_alike(self.file_set, files, own, numbers, self.sources[first][1][0], self._axes(name)[1:])
+                self._timelines[name] = self._timeline(name, first, files)
+        if request.purpose == "train":
+            trained, *held = (self._timelines[part[self.main]] for part in parts)
+            times = np.sort(trained.times)
+            note_shared_dates(request, trained.clock, times, held[0].times if held else times[1:][np.diff(times) == 0])
+        return True
+
+    def _kinds(self, inputs: Mapping[str, tuple[str, list[int]]]) -> tuple[str, list[str], list[str]]:
+        """Return the main input, those without time, and those with a single step, as ERA5's constants have."""
+        first = {base: (self._files[numbers[0]], own) for base, (own, numbers) in inputs.items()}
+        steps = {axis for file, own in first.values() for axis in step_axes(self.request, file, file.arrays[own])}
+        counts = {
+            base: len(inputs[base][1]) * prod(file.arrays[own].sizes.get(axis, 1) for axis in steps)
+            for base, (file, own) in first.items()
+            if all(file.arrays[own].axes)
+        }
+        single = [base for base, count in counts.items() if count == 1 < max(counts.values())]
+        main, constants = _main_and_constants(self.request, {base: first[base] for base in first if base not in single})
+        return main, constants, single
 
     def _timeline(self, name: str, first: str, files: Sequence[File]) -> Timeline:
         """Return the samples of an array. Raise `UsageError` unless they are those of the `first` one of its part."""
         (own, numbers), (other, expected) = self.sources[name], self.sources[first]
+        if name in self._constants:
+            main, ensemble = self._timelines[first], len(self._samples[first]) - 1
+            return main._replace(
+                places=places_of_constant(self.request, self.opened, own, self._arrays[name], main.places, ensemble)
+            )
         if name != first and numbers == expected:
             counts = [[_count(array) for array in self._arrays[one].values()] for one in (name, first)]
             for number, count, wanted in zip(numbers, *counts, strict=True):
                 if count != wanted and len(numbers) > 1:
-                    raise UsageError(f"{self.paths[number]}: {own}: {count} of them, expected {wanted}")
+                    raise UsageError(f"{self.paths[number]}: {own}: {count} of them, expected {wanted}; give as many")
             if counts[0] == counts[1]:
                 return self._timelines[first]
         elif name != first and set(numbers) & set(expected):
@@ -179,6 +236,9 @@ class JoinedFiles:
                 f"of one kind"
             )
         timeline = joined(self.file_set, files, self.opened, own, numbers)
+        parts = [{self.file_set.parts[number].part for number in some} for some in (numbers, expected)]
+        if parts[0] != parts[1]:  # it is beside the parts
+            return self._at_times(name, timeline, first)
         if numbers != expected:
             check_times(self.request, own, timeline, other, self._timelines[first])
             for number, partner in zip(numbers, expected, strict=False) if not files[numbers[0]].times else ():
@@ -187,11 +247,23 @@ class JoinedFiles:
                 if all(map(any, labels)) and labels[0] != labels[1]:
                     raise UsageError(
                         f"{self.paths[number]}: other labels of {axis} than in {self.paths[partner]}, expected the "
-                        f"same samples in the same order; sort them, or join the files with {FROM_XARRAY}"
+                        f"same samples in the same order; select them so, as xarray's sel does"
                     )
             if not files[numbers[0]].times and len(numbers) > 1:
                 self.request.note(f"the files of {own} and of {other} have no times, and are paired by their order")
         return timeline
+
+    def _at_times(self, name: str, own: Timeline, first: str) -> Timeline:
+        """Return the samples of an array, which has its `own` timeline, at the times of the `first` one."""
+        main, steps = self._timelines[first], np.array([-1])
+        if own.clock == main.clock != Clock("steps") and len(own.bounds) == 2:
+            steps = steps_at(own, main.times, np.zeros(len(main.times), int), 2 * max(own.precision, main.precision))
+        if (steps < 0).any():
+            raise UsageError(
+                f"{self.paths[self.sources[first][1][0]]}: {self.sources[name][0]} is missing for its samples, "
+                f"expected it in each part; split it as {self.sources[first][0]} is"
+            )
+        return main._replace(places=own.places[steps])
 
     def _as_steps(self, name: str, number: int) -> FileArray:
         """Return an array of one file, with its samples as steps. Raise `UsageError` unless it is like the first."""
@@ -203,7 +275,7 @@ class JoinedFiles:
         steps = samples[0] if has_names or not any(array.axes) else named.axes[0]
         found = with_members(file, named.renamed([TIME if axis == steps else axis for axis in named.axes]), samples[1:])
         sides = [_sides(one.axes, one.shape, samples) for one in (array, first)]
-        if sides[0] != sides[1] or (TIME not in found.axes and steps != FILE):
+        if sides[0] != sides[1] or (TIME not in found.axes and steps != FILE and name not in self._constants):
             raise UsageError(
                 f"{self.paths[number]}: {own} is of shape {tuple(array.shape)} {tuple(array.axes)}, expected the shape "
                 f"{(-1, *first.shape[1:])} {tuple(first.axes)} as in {self.paths[numbers[0]]}; give only files of one "
@@ -229,6 +301,41 @@ class JoinedFiles:
         dtype = np.result_type(*{array.dtype for array in arrays.values()})
         steps = Steps(own, self.opened, arrays, self._timelines[name].places, box, dtype)
         return replace(steps, kept=KEPT // 4) if steps.steps_in_chunk == 1 else copied(self.request, steps, KEPT // 4)
+
+
+def _sources_of(file_set: FileSet) -> dict[str, tuple[str, list[int]]]:
+    """Return for each array of the store its name in the files, and their numbers.
+
+    A variable that no file of a named part has serves all parts.
+    """
+    parts = list(dict.fromkeys(one.part for one in file_set.parts if one.part))
+    inside = {name for one, names in zip(file_set.parts, file_set.names, strict=True) if one.named for name in names}
+    found: dict[str, tuple[str, list[int]]] = {}
+    for number, (one, names) in enumerate(zip(file_set.parts, file_set.names, strict=True)):
+        for name in (name for name, has_axes in names.items() if has_axes):
+            is_shared = name not in inside
+            for part in parts if is_shared else filter(None, [one.part]):
+                found.setdefault(f"{part}/" * (len(parts) > 1) + name, (name, []))[1].append(number)
+    return found
+
+
+def _main_and_constants(request: Request, inputs: Mapping[str, tuple[File, str]]) -> tuple[str, list[str]]:
+    """Return the input whose labels count, and those without its time. Each comes as a file, and its name there."""
+    arrays = {base: file.arrays[name] for base, (file, name) in inputs.items()}
+    steps = {base: step_axes(request, inputs[base][0], array) for base, array in arrays.items()}
+
+    def breadth(base: str) -> tuple[bool, int, bool]:
+        file, axes = inputs[base][0], arrays[base].axes
+        flat = sum(direction_of(file, axis) in ("X", "Y") or file.label(axis).has_places for axis in axes)
+        return bool(steps[base]), flat, len(axes) > 1
+
+    main = max(arrays, key=breadth) if all(all(array.axes) for array in arrays.values()) else next(iter(arrays))
+    return main, [base for base in arrays if lacks_steps(arrays[base], arrays[main], steps[main])]
+
+
+def _with_target(request: Request, grid: Grid, stores: Iterable[Store], target: str) -> Grid:
+    run = (request.schema and request.schema.field_axes) or FieldAxes()
+    return with_arrays(grid, [output_array(grid, stores, target, target, run)])
 
 
 def _count(array: FileArray) -> int:

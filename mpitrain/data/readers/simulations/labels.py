@@ -7,6 +7,7 @@ The attributes are those of the CF conventions, chapters 4 and 5.
 import re
 import warnings
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,8 @@ from xarray.core import indexing
 
 from mpitrain.data.loading.cf_conventions import CODING_ATTRIBUTES, attribute_text
 from mpitrain.data.loading.stores import Store
+from mpitrain.data.readers.simulations.axis_roles import DIRECTION_OF_NAME
+from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import Label, axes_of
 
 MOST_ENTRIES = 2048
@@ -81,6 +84,29 @@ def dataset_of(store: Store, name: str) -> xr.Dataset:
         )
 
 
+def decoded_zero(attributes: Mapping[str, Any]) -> Any:
+    """Return the 0 of a coordinate as xarray decodes it: a date of cftime, a `timedelta64`, or else a number."""
+    said = {key: str(attributes[key]) for key in ("units", "calendar") if key in attributes}
+    with suppress(ValueError, OverflowError, TypeError), warnings.catch_warnings(action="ignore"):
+        if Clock(said.get("units", "")).seconds:
+            dates = xr.coders.CFDatetimeCoder(use_cftime=True)
+            dataset = xr.decode_cf(xr.Dataset({"zero": ("at", [0], said)}), decode_times=dates, decode_timedelta=True)
+            return dataset["zero"].values[0]
+    return 0
+
+
+def is_level(name: Any, coordinate: Any) -> bool:
+    """Return whether a coordinate of xarray is one number that says how high or deep a field is."""
+    is_vertical = (_direction(coordinate) or DIRECTION_OF_NAME.get(str(name).lower())) == "Z"
+    return is_vertical and coordinate.size == 1 and coordinate.dtype.kind in "iuf"
+
+
+def levels_of(dataset: xr.Dataset) -> list[tuple[str, float, str]]:
+    """Return `FileArray.levels` of the variable whose `dataset_of` this is."""
+    levels = ((str(key), one) for key, one in dataset.coords.items() if is_level(key, one))
+    return [(key, float(f"{one.values.item():.7g}"), str(one.attrs.get("units", ""))) for key, one in levels]
+
+
 def joined_labels(tiles: Sequence[tuple[Mapping[str, int], xr.Dataset]]) -> xr.Dataset:
     """Return the labels of a field from those of its tiles, each with its start along each axis that is cut."""
     for axis in tiles[0][0]:
@@ -97,9 +123,11 @@ def joined_labels(tiles: Sequence[tuple[Mapping[str, int], xr.Dataset]]) -> xr.D
     return tiles[0][1]
 
 
-def labels_of(store: Store, name: str, time_axis: str | None) -> tuple[dict[str, Label], list[float]]:
-    """Return the label of each axis and vertical scalar coordinate of a variable, and `File.region`."""
-    array = dataset_of(store, name).get(name.rpartition("/")[2])
+def labels_of(
+    store: Store, name: str, dataset: xr.Dataset, time_axis: str | None
+) -> tuple[dict[str, Label], list[float]]:
+    """Return the label of each axis and vertical scalar coordinate in a variable's `dataset`, and `File.region`."""
+    array = dataset.get(name.rpartition("/")[2])
     if array is None:  # it holds neither numbers nor text
         return {}, []
     labels = {str(axis): Label() for axis in array.dims}
@@ -120,6 +148,8 @@ def labels_of(store: Store, name: str, time_axis: str | None) -> tuple[dict[str,
         tells = _role(coordinate) in ("text", "member", "period") or _direction(coordinate) == "Z"
         if tells and axis not in array.coords and not labels[axis].role and not _has_places(array, axis):
             labels[axis] = _own_label(coordinate, with_entries=axis != time_axis)
+    meshes = [str(axis) for axis in array.dims if not labels[str(axis)].direction and _has_places(array, str(axis))]
+    labels |= {axis: labels[axis]._replace(has_places=True) for axis in meshes}
     limits = getattr(store.raw(name)[0], "maxshape", array.shape)
     unlimited = [str(axis) for axis, most in zip(array.dims, limits, strict=True) if most is None]
     return labels | {axis: labels[axis]._replace(is_unlimited=True) for axis in unlimited}, region
@@ -151,6 +181,9 @@ def _role(coordinate: xr.DataArray) -> str:
         return "time"
     if coordinate.dtype.kind in "SUO":
         return "" if "cf_role" in said else "text"
+    may_be_time = coordinate.size > 1 and "standard_name" not in said  # not the periods of waves
+    if may_be_time and isinstance(decoded_zero(coordinate.attrs), np.timedelta64):
+        return "duration"
     return "space" if _direction(coordinate) else ""
 
 

@@ -15,7 +15,8 @@ from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.stores import Store
 from mpitrain.data.readers.simulations.file_sets import TIME, FileArray, attributes_of, axes_of, values_of
-from mpitrain.data.samples.report import Coordinate, Grid
+from mpitrain.data.samples.axes import FieldAxes
+from mpitrain.data.samples.report import Coordinate, Grid, OutputArray
 
 BACKWARDS = slice(None, None, -1)
 OF_THE_DATA = ("coordinates", "bounds", "grid_mapping", "actual_range", "ancillary_variables", "cell_measures")
@@ -49,7 +50,7 @@ class Labelling(NamedTuple):
         store, array = self.open_file(first), self.arrays[first]
         if not self.has_labels(first):
             return Grid((*axes, *space), _plain_coordinates(store, self.name, [*space, *axes[:with_times]]))
-        from mpitrain.data.readers.simulations.labels import public_attributes
+        from mpitrain.data.readers.simulations.labels import is_level, public_attributes
 
         of_samples = {TIME, *array.members}
         single = [axis for axis, size in array.sizes.items() if size == 1 and axis not in {*of_samples, *space}]
@@ -90,6 +91,7 @@ class Labelling(NamedTuple):
             {key: one for key, one in found.items() if key in others},
             shared={"grid_mapping": mapping} if mapping else {},
             attributes=attributes,
+            levels=[key for key, one in variables.items() if is_level(key, one)],
         )
 
     def dataset(self, file: int, array: FileArray | None = None) -> Any:
@@ -160,12 +162,46 @@ def _plain_coordinates(store: Store, name: str, axes: Collection[str]) -> dict[s
     return found
 
 
-def attributes_of_target(stores: Iterable[Store], name: str) -> dict[str, Any]:
-    """Return what the first of some files that has a variable says of it, as far as that holds for its predictions."""
-    store = next((one for one in stores if name in one.arrays), None)
-    if store is None or not store.has_named_axes or find_spec("xarray") is None:
-        return {}
-    from mpitrain.data.readers.simulations.labels import public_attributes
+def output_array(
+    grid: Grid, stores: Iterable[Store], name: str, in_run: str, run: FieldAxes, is_input: bool = False
+) -> OutputArray:
+    """Return the array for the predictions of a target `in_run`, with its own attributes and scalar coordinates.
 
-    found = public_attributes(getattr(store.raw(name)[0], "attrs", {}))
-    return {key: value for key, value in found.items() if key not in OF_THE_DATA}
+    They are those of the variable `name` in the first of some files that has it. Its unit is the `run`'s; and so is its
+    level, unless it `is_input`. Without such a file it shares the scalars of the inputs' `grid`, but for their level.
+    """
+    shared = {key: one for key, one in grid.coordinates.items() if not one.axes}
+    attributes, levels = dict[str, Any](), dict[str, Coordinate]()
+    scalars = {key: one for key, one in shared.items() if key not in grid.levels}
+    store = next((one for one in stores if name in one.arrays), None)
+    if store is not None and store.has_named_axes and find_spec("xarray") is not None:
+        from mpitrain.data.readers.simulations.labels import dataset_of, is_level, public_attributes
+
+        found = public_attributes(getattr(store.raw(name)[0], "attrs", {}))
+        attributes = {key: value for key, value in found.items() if key not in OF_THE_DATA}
+        own = dataset_of(store, name).coords
+        scalars = {key: one for key, one in scalars.items() if key in own}
+        has_levels = any(axis.direction == "Z" for axis in (*run.with_role("space"), *run.channel_axes(in_run)))
+        for key, one in ((str(key), one) for key, one in own.items() if one.size == 1):
+            single = Coordinate([], one.values.reshape(()), one.attrs)
+            single = shared[key] if key in shared and shared[key].values == single.values else single
+            if key in scalars:
+                scalars[key] = single
+            elif is_level(key, one) and (key in shared or not (has_levels or key in grid.coordinates)):
+                levels[key] = single
+    stored = {key: (value, unit) for array, key, value, unit in run.levels if array == in_run}
+    if not is_input and any(key not in levels or not np.isclose(levels[key].values, stored[key][0]) for key in stored):
+        levels = {
+            key: Coordinate([], np.array(at), {"units": unit} if unit else {}) for key, (at, unit) in stored.items()
+        }
+    unit = dict(run.units).get(in_run)
+    return OutputArray(in_run, attributes | ({"units": unit} if unit else {}), scalars=scalars | levels)
+
+
+def with_arrays(grid: Grid, arrays: Sequence[OutputArray]) -> Grid:
+    """Return the grid with the `arrays` of the predictions, which have taken over its scalar coordinates."""
+    bounds = {one.attributes.get("bounds") for one in grid.coordinates.values() if not one.axes}
+    bounds -= {one.attributes.get("bounds") for array in arrays for one in array.scalars.values()}
+    coordinates = {key: one for key, one in grid.coordinates.items() if one.axes}
+    others = {key: one for key, one in grid.others.items() if key not in bounds}
+    return grid._replace(coordinates=coordinates, others=others, arrays=arrays)

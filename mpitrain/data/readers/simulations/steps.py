@@ -151,6 +151,9 @@ def copied(request: Request, steps: Steps, kept: int) -> Rows:
 
     Text, and a program's dataset, are not copied; `kept` bytes of them stay in memory.
     """
+    if request.dataset is not None and not lanes_of(steps, kept):  # dask reads single steps of such a chunk
+        single = {number: array._replace(chunks=[1] * len(array.axes)) for number, array in steps.arrays.items()}
+        return replace(steps, arrays=single, kept=kept)
     if request.dataset is not None or np.dtype(steps.dtype).kind not in "biuf":
         return replace(steps, kept=kept)
     at_once = min(steps.steps_in_chunk, max(1, KEPT * len(steps) // bytes_of(steps)))

@@ -8,13 +8,14 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.budget import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store
 from mpitrain.data.readers.simulations.axis_roles import SPACE_NAMES, TIME_NAMES
-from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.calendars import DIGITS, SINCE_1970, Clock
 from mpitrain.data.readers.simulations.file_sets import (
     File,
     FileArray,
@@ -25,9 +26,14 @@ from mpitrain.data.readers.simulations.file_sets import (
     values_of,
 )
 from mpitrain.data.wording import folded
+from mpitrain.errors import UsageError
 
+DURATIONS = "timedelta64[ns]"
 FILES_IN_TASK = 128
 """So many files does one rank look at before a second one helps, which must then import xarray, too."""
+
+LABEL_BYTES = 128
+"""About the memory that one time or one entry of a coordinate takes on its way through the survey."""
 
 
 def survey(
@@ -44,13 +50,14 @@ def survey(
     read as times, whatever its name and labels.
     """
     names = set(map(folded, wanted))
-    look = partial(_look, names, by_labels, time_axis)
+    types = ("dates", "durations")[: 1 + (request.reader == "forecast")] if by_labels and reads_types(request) else ()
+    look = partial(_look, names, by_labels, types, time_axis, request.dataset is None)
 
     def look_at(some: Sequence[Path]) -> tuple[list[str], list[Any]]:
         """Return the different labels of some files, which mostly have the same, and the files with their numbers."""
         labels: dict[str, int] = {}
         files = [look(path, open_file(path, names)) for path in some]
-        records = [(*file[:6], labels.setdefault(json.dumps(file.labels), len(labels)), file.region) for file in files]
+        records = [(*file[:6], labels.setdefault(json.dumps(file.labels), len(labels)), *file[7:]) for file in files]
         return list(labels), records
 
     def make(draft: Draft) -> list[Any]:
@@ -62,35 +69,60 @@ def survey(
     def labels_in(text: str) -> dict[str, Label]:
         return {axis: Label(*label) for axis, label in json.loads(text).items()}
 
-    what = ["files", sorted(wanted), by_labels, time_axis, [path.name for path in paths]]
+    what = ["files", sorted(wanted), by_labels, types, time_axis, [path.name for path in paths]]
     found = []
     for labels, files in request.prepared(what, make, in_turns=True).about:
-        for arrays, axis, times, clock, precision, grid, number, region in files:
+        for arrays, axis, times, clock, precision, grid, number, *rest in files:
             arrays = {name: FileArray(*one) for name, one in arrays.items()}
-            found.append(File(arrays, axis, times, Clock(*clock), precision, grid, labels_in(labels[number]), region))
+            found.append(File(arrays, axis, times, Clock(*clock), precision, grid, labels_in(labels[number]), *rest))
     return found
 
 
-def _look(wanted: Collection[str], by_labels: bool, time_axis: str, path: Path, store: Store) -> File:
+def reads_types(request: Request) -> bool:
+    """Return whether times are found by their type. Older runs keep their steps, but date their forecasts rightly."""
+    forecast = request.schema and request.schema.forecast
+    return bool(request.field_rules or (request.purpose != "train" and forecast and forecast.step_unit != "steps"))
+
+
+def _look(
+    wanted: Collection[str],
+    by_labels: bool,
+    types: Collection[str],
+    time_axis: str,
+    is_file: bool,
+    path: Path,
+    store: Store,
+) -> File:
+    """Return what a file holds. An array of one of some `types` may be its time, whatever its name."""
     names = [name for name in (*store.arrays, *store.scalars) if folded(name) in wanted]
     with library_faults(str(path)):
         arrays = {name: _described(store, name) for name in names}
         axes = {axis for array in arrays.values() for axis in array.axes}
         declared = {word for name in names for word in _coordinates_attribute(store, name)} if by_labels else None
+        for name, array in arrays.items() if is_file else ():
+            sizes = (size for axis, size in zip(*array[:2], strict=True) if axis in store.arrays or axis in TIME_NAMES)
+            check_room(path, LABEL_BYTES * sum(sizes), what=f"the coordinates of {name}")
         clock = _time_coordinate(store, {time_axis} if time_axis and time_axis in axes else axes, declared, time_axis)
+        if types and (clock is None or clock in store.scalars):
+            clock = _times_by_type(store, arrays.values(), types, time_axis, clock is None) or clock
         grid = {}
         for name in set(store.coordinates) - {clock}:
             if (axis := name.rpartition("/")[2]) in axes and store.raw(name)[0].dtype.kind in "iuf":
                 grid[axis] = outline(values_of(store, name).ravel())
         file = File(arrays, "", [], Clock(), 0, grid)
         if clock is not None:
+            check_room(path, LABEL_BYTES * store.raw(clock)[0].shape[0] if is_file and clock in store.arrays else 0)
             file = _with_times(file, store, clock)
+            file = _with_known_dates(path, file, store.has_named_axes) if types else file
         for name, array in arrays.items() if by_labels else ():
             if array.axes and all(array.axes) and len(set(array.axes)) == len(array.axes):
-                from mpitrain.data.readers.simulations.labels import labels_of
+                from mpitrain.data.readers.simulations.labels import dataset_of, labels_of, levels_of
 
-                labels, region = labels_of(store, name, file.time_axis)
-                file = file._replace(labels={**labels, **file.labels}, region=file.region or region)
+                dataset = dataset_of(store, name)
+                labels, region = labels_of(store, name, dataset, file.time_axis)
+                arrays[name] = array._replace(levels=levels_of(dataset))
+                referred = sorted({*file.referred, *map(str, dataset.coords)})
+                file = file._replace(labels={**labels, **file.labels}, region=file.region or region, referred=referred)
         return file
 
 
@@ -108,15 +140,61 @@ def _with_times(file: File, store: Store, name: str) -> File:
     """Return the file with the times in the array `name`."""
     times, attributes = values_of(store, name).ravel(), attributes_of(store, name)
     if times.dtype.kind in "mM":
-        attributes["units"] = "seconds since 1970-01-01" if times.dtype.kind == "M" else "seconds"
+        attributes |= {"units": SINCE_1970} if times.dtype.kind == "M" else {"units": "seconds", "dtype": DURATIONS}
         times = (times - np.zeros((), times.dtype)).astype("m8[us]") / np.timedelta64(1, "s")
+    kind = attributes.get("dtype", "")
     largest = np.abs(times[np.isfinite(times)]).max(initial=0)
     return file._replace(
         time_axis=next(iter(axes_of(store, name)), None),
         times=times.tolist(),
-        clock=Clock(attributes.get("units", ""), attributes.get("calendar", "")),
+        clock=Clock(attributes.get("units", ""), attributes.get("calendar", ""), kind * kind.startswith("timedelta")),
+        referred=[name.rpartition("/")[2]],
         precision=float(np.spacing(largest if times.dtype == np.float32 else np.float64(largest))),
     )
+
+
+def _with_known_dates(path: Path, file: File, has_xarray: bool) -> File:
+    """Return the file with units that `Clock` can count in, if its dates are digits, or if only xarray reads them."""
+    clock = file.clock
+    if DIGITS.fullmatch(clock.units):
+        try:
+            times = clock.of_digits(np.array(file.times))
+        except (ValueError, OverflowError) as fault:
+            raise UsageError(
+                f"{path}: times in {clock.units!r}: {fault}, expected such dates; correct them, or their units"
+            ) from None
+        return file._replace(times=times.tolist(), clock=clock._replace(units=SINCE_1970), precision=1e-6)
+    if " since " in clock.units and not clock.has_dates and has_xarray:
+        from mpitrain.data.readers.simulations.labels import decoded_zero
+
+        zero = decoded_zero({key: text for key, text in clock._asdict().items() if text})
+        if hasattr(zero, "isoformat"):
+            return file._replace(clock=clock._replace(units=f"{clock.unit} since {zero.isoformat(' ')}"))
+    return file
+
+
+def _times_by_type(
+    store: Store, arrays: Collection[FileArray], types: Collection[str], stated: str, may_be_one: bool
+) -> str | None:
+    """Return the name of rising dates along an axis of time, whatever it is; else of a coordinate of durations."""
+    sizes = {pair for array in arrays for pair in zip(*array[:2], strict=True)}
+    firsts, found = {(array.axes[0], array.shape[0]) for array in arrays if array.shape}, []
+    for name in store.arrays:
+        array, axes = store.raw(name)[0], axes_of(store, name)
+        if len(axes) != 1 or array.dtype.kind not in "iufmM" or (side := (axes[0], array.shape[0])) not in sizes:
+            continue
+        attributes = attributes_of(store, name)
+        if array.dtype.kind == "M" or " since " in (units := attributes.get("units", "")) or DIGITS.fullmatch(units):
+            is_along_time = axes[0].lower() in TIME_NAMES or (axes[0] == stated if axes[0] else side in firsts)
+            if is_along_time and (may_be_one or side[1] > 1) and (np.diff(values_of(store, name)) > 0).all():
+                found.append((0, name))
+        elif name in store.coordinates and side[1] > 1 and not stated and "standard_name" not in attributes:
+            from mpitrain.data.readers.simulations.labels import decoded_zero
+
+            is_alone = "durations" in types and not any(axis.lower() in TIME_NAMES for axis, _ in sizes)
+            if is_alone and (array.dtype.kind == "m" or isinstance(decoded_zero(attributes), np.timedelta64)):
+                found.append((1, name))
+    return min(found)[1] if found else None
 
 
 def _coordinates_attribute(store: Store, name: str) -> list[str]:

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, KINDS_OF_UNITS, direction_of, plain_role
+from mpitrain.data.readers.simulations.axis_roles import KINDS_OF_UNITS, direction_of, plain_role
 from mpitrain.data.readers.simulations.file_sets import File, FileArray, outline
+from mpitrain.data.readers.simulations.units import units_differ
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 
@@ -53,7 +54,7 @@ def joined_tiles(
             if len(pieces) != math.prod(map(len, cuts.values())) or len(set(map(len, pieces.values()))) > 1:
                 raise UsageError(
                     f"{paths[min(pieces.values())[0]]}: {names[0]} is split along {listed(cuts)}, and some pieces are "
-                    f"missing for its times, expected all; add them, or join the files with {FROM_XARRAY}"
+                    f"missing for its times, expected all; add them, or omit the other pieces of these times"
                 )
             for tiles in zip(*(pieces[extents] for extents in product(*cuts.values())), strict=True):
                 for number in tiles:
@@ -135,7 +136,8 @@ def _cuts(
         if not arrays and axis not in stated and not re.fullmatch(KINDS_OF_UNITS["a pressure"], label.unit.lower()):
             unexplained.add(axis)
             continue
-        if len({file.label(axis).unit for file in files} - {""}) > 1:
+        units = sorted({file.label(axis).unit for file in files} - {""})
+        if any(units_differ(units[0], unit) for unit in units):
             raise UsageError(f"{path}: the files have {axis} in different units, expected one; convert it")
         if label.role == "text":
             entries = [entry for extent in extents for entry in extent.ends]
@@ -173,7 +175,7 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
             ):
                 raise UsageError(
                     f"{paths[number]}: other labels of {axis} than in {paths[numbers[0]]}, expected the same in all "
-                    f"pieces of a field; join the files with {FROM_XARRAY}"
+                    f"pieces of a field; select the same, as xarray's reindex does"
                 )
     sizes = {axis: sum(one.size for one in parts) for axis, parts in cuts.items()}
     scalars = [axis for axis in cuts if not any(axis in array.axes for array in first.arrays.values())]
@@ -184,18 +186,19 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
         own: dict[str, tuple[int, dict[str, int], FileArray]] = {}
         for number, tile in tiles.items():
             piece = tile.arrays[name]
-            if _uncut(piece, cuts) != _uncut(array, cuts):
+            if _uncut(piece, cuts) != _uncut(array, cuts) or units_differ(piece.unit, array.unit):
                 raise UsageError(
                     f"{paths[number]}: {name} has other axes or another unit than in {paths[numbers[0]]}, expected "
-                    f"pieces of one field; join the files with {FROM_XARRAY}"
+                    f"pieces of one field; convert it"
                 )
             place = {axis: start for axis, start in places[number].items() if axis in axes}
             own.setdefault(str(place), (number, place, piece))
         chunks = dict(zip(array.axes, array.chunks, strict=True))
         dtype = np.result_type(*(piece.dtype for _, _, piece in own.values())).str
         shape = [(array.sizes | sizes)[axis] for axis in axes]
+        levels = [level for level in array.levels if level[0] not in cuts]
         arrays[name] = FileArray(
-            axes, shape, [chunks.get(axis, 1) for axis in axes], dtype, array.unit, tiles=[*own.values()]
+            axes, shape, [chunks.get(axis, 1) for axis in axes], dtype, array.unit, tiles=[*own.values()], levels=levels
         )
     labels, grid = dict(first.labels), dict(first.grid)
     for axis in cuts:
@@ -209,6 +212,6 @@ def _mosaic(paths: Sequence[Path], files: Sequence[File], numbers: Sequence[int]
     return first._replace(arrays=arrays, labels=labels, grid=grid, is_converted=is_converted)
 
 
-def _uncut(array: FileArray, cuts: Mapping[str, Any]) -> tuple[dict[str, int], str]:
+def _uncut(array: FileArray, cuts: Mapping[str, Any]) -> dict[str, int]:
     """Return what all pieces of a variable have in common."""
-    return {axis: 0 if axis in cuts else size for axis, size in array.sizes.items()}, array.unit
+    return {axis: 0 if axis in cuts else size for axis, size in array.sizes.items()}

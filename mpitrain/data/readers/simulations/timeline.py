@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.simulations.axis_roles import FROM_XARRAY, known_roles
+from mpitrain.data.readers.simulations.axis_roles import known_roles
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
 from mpitrain.data.readers.simulations.steps import excerpt
@@ -89,11 +89,12 @@ def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
         times = clock.converted(np.array([*file.times, 0, file.precision]), file.clock)
         if times is None and len(file.times) and file.arrays:
             own, theirs = (
-                " in the calendar ".join([repr(one.units), *filter(None, one[1:])]) for one in (clock, file.clock)
+                " in the calendar ".join([repr(one.units), *filter(None, [one.calendar])])
+                for one in (clock, file.clock)
             )
             raise UsageError(
                 f"{path}: times in {theirs}, expected units that can be converted to {own} of {paths[first]}; give "
-                f"only files of one kind, or convert them and use {FROM_XARRAY}"
+                f"only files of one kind, or save them with one kind of time, as xarray's convert_calendar does"
             )
         if times is not None:
             file = file._replace(times=times[:-2].tolist(), precision=abs(times[-1] - times[-2]))
@@ -110,7 +111,7 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
         raise UsageError(f"{opened.paths[timeless[0]]}: no time coordinate, expected one as in the other files; add it")
     pieces = [piece for number in having for piece in _pieces(number, files[number], arrays[number], opened)]
     if not pieces:
-        raise UsageError(f"{request.path}: all times of {name} are missing, expected a time for each step")
+        raise UsageError(f"{request.path}: all times of {name} are missing, expected a time for each step; add them")
     precision = max(files[number].precision for number in having)
     shortest = min(np.diff(piece.times).min(initial=np.inf) for piece in pieces)
     tolerance = min(precision, UNEVEN * shortest) if shortest < np.inf else precision
@@ -158,7 +159,7 @@ def check_members(request: Request, name: str, own: Timeline, other: str, theirs
         if found != expected and found and expected:
             raise UsageError(
                 f"{request.path}: {name} has the member {found} where {other} has {expected}, expected the same ones "
-                f"in the same order; sort them, or join the files with {FROM_XARRAY}"
+                f"in the same order; select them so, as xarray's sel does"
             )
 
 
@@ -169,12 +170,21 @@ def check_times(request: Request, name: str, own: Timeline, other: str, theirs: 
         expected = f"{len(theirs.times):,} in {len(theirs.bounds) - 1:,}"
     elif not np.allclose(own.times, theirs.times, rtol=0, atol=2 * max(own.precision, theirs.precision)):
         place = abs(own.times - theirs.times).argmax()
-        found, expected = (f"the time {one.times[place]:.10g}" for one in (own, theirs))
+        found, expected = (f"the time {one.clock.text(one.times[place])}" for one in (own, theirs))
     else:
         return check_members(request, name, own, other, theirs)
     raise UsageError(
         f"{request.path}: {name} has {found}, expected {expected} as {other} has; give both for the same times"
     )
+
+
+def note_shared_dates(request: Request, clock: Clock, trained: np.ndarray, held: np.ndarray) -> None:
+    """Say so if some `held`-out times are dates that are `trained` on, in another simulation."""
+    if clock.has_dates and len(shared := np.intersect1d(trained, held)):
+        request.note(
+            f"held-out members have dates that are trained on in others, the first {clock.text(shared[0])}: the "
+            f"score may flatter; to hold out a period, put it into a file val.nc beside train.nc"
+        )
 
 
 def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Iterator[Piece]:
@@ -184,7 +194,10 @@ def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Ite
     if len(times) == count + 1 and file.time_axis == "":  # see `axis_roles._fitting_axes`
         times = times[:-1]
     if len(times) != count:
-        raise UsageError(f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each")
+        raise UsageError(
+            f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each; "
+            f"save the file with as many times"
+        )
     steps = np.flatnonzero(np.isfinite(times))
     if len(np.unique(times[steps])) == len(steps):
         steps = steps[np.argsort(times[steps])]

@@ -3,7 +3,7 @@
 import re
 import zlib
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache, partial
 from os.path import commonpath
 from pathlib import Path
@@ -12,16 +12,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.fitting import FAR, NARROW
-from mpitrain.data.loading.folders import parts_of_stores
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles
-from mpitrain.data.readers.simulations.axis_roles import FILE, FROM_XARRAY, MEMBER_NAMES, described_axis, plain_role
+from mpitrain.data.readers.simulations.axis_roles import FILE, MEMBER_NAMES, described_axis, plain_role
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
+from mpitrain.data.readers.simulations.parts import unused_variables
 from mpitrain.data.readers.simulations.steps import Steps, excerpt
-from mpitrain.data.readers.simulations.survey import survey
+from mpitrain.data.readers.simulations.survey import reads_types, survey
 from mpitrain.data.readers.simulations.tiles import joined_tiles
 from mpitrain.data.readers.simulations.timeline import Timeline, check_members, check_times, common_clock, joined
+from mpitrain.data.readers.simulations.units import in_basic_unit, units_differ
 from mpitrain.data.samples.axes import Axis, FieldAxes, stated_roles
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import sides_of
@@ -32,12 +33,18 @@ from mpitrain.errors import UsageError
 def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     """Return what the files hold of some variables, with one clock, and with pieces of fields joined. Collective."""
     request, paths, known = file_set.request, file_set.paths, axis_roles.known_roles(file_set.request)
-    request.variant = [file_set.by_labels, known, len(paths)]
+    parts = [one.part for one in file_set.parts]
+    request.variant = [file_set.by_labels, known, len(paths), Counter(parts), reads_types(request)]
     look = partial(survey, request, paths, file_set.open, wanted, file_set.by_labels)
     time_axis = axis_roles.known_time_axis(request) if file_set.by_labels else ""
     if time_axis and axis_roles.run_counts_steps(request) and (len(paths) > 1 or not _rises_evenly(look(time_axis)[0])):
         time_axis = ""  # as in the training: its coordinate would sort, join or cut the steps
     files = look(time_axis)
+    unused = unused_variables(request, file_set.parts, [file.arrays for file in files])
+    files = [
+        file._replace(arrays={name: one for name, one in file.arrays.items() if name not in names}) if names else file
+        for file, names in zip(files, unused, strict=True)
+    ]
     has_own_times = len({(file.clock, *file.times) for file in files}) > 1 or (request.schema and files[0].times)
     files = (
         _as_single_steps(paths, files)
@@ -48,7 +55,7 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     axis_roles.check_stated(request, list(dict.fromkeys([*axes, *(axis for file in files for axis in file.labels)])))
     if not file_set.by_labels:
         return files
-    return joined_tiles(paths, parts_of_stores(request.path, paths), files, known, request.note)
+    return joined_tiles(paths, parts, files, known, request.note)
 
 
 def _rises_evenly(file: File) -> bool:
@@ -160,7 +167,9 @@ def simulations_in(
             )
     varying = sorted(set(names) - set(constants), key=lambda name: (name != widest, name))
     if not varying or (widest in constants and not changing):
-        raise UsageError(f"{paths[first]}: {widest} has no time, expected a variable that changes")
+        raise UsageError(
+            f"{paths[first]}: {widest} has no time, expected a variable that changes; choose another --target"
+        )
     timelines: dict[str, Timeline] = {}
     for name in varying:
         same = timelines.get(widest) if having[name] == having[widest] else None
@@ -181,7 +190,7 @@ def simulations_in(
     places = {name: timeline.places for name, timeline in timelines.items()}
     ensemble = len(arrays[main][having[main][0]].members)
     for name in constants:
-        places[name] = _places_of_constant(request, opened, name, arrays[name], places[main], ensemble)
+        places[name] = places_of_constant(request, opened, name, arrays[name], places[main], ensemble)
     variables = {}
     for name in names:
         entries = {axis.name: range(len(axis.entries)) for axis in channels[name]}
@@ -189,20 +198,40 @@ def simulations_in(
     others = [Axis(axis, role) for axis, role in roles.items() if role in ("time", "member")]
     stated = stated_roles(request.options.axes).items()  # of `FILE`, and of scalar coordinates
     others += [Axis(axis, role) for axis, role in stated if axis not in roles and role in ("time", "member")]
-    axes = field_axes(request, [*others, *space], channels)
+    axes = field_axes(request, [*others, *space], channels, {name: own.values() for name, own in arrays.items()})
     return Simulations(variables, constants, main, timelines, axes, turned)
 
 
-def field_axes(request: Request, others: Sequence[Axis], channels: Mapping[str, Sequence[Axis]]) -> FieldAxes:
-    """Return the axes of arrays with these `channels`. Raise `UsageError` if two arrays label one axis differently."""
+def field_axes(
+    request: Request,
+    others: Sequence[Axis],
+    channels: Mapping[str, Sequence[Axis]],
+    arrays: Mapping[str, Iterable[FileArray]],
+) -> FieldAxes:
+    """Return the axes of some `arrays`, each in all its files. Raise `UsageError` if two have other `channels`."""
     every = dict.fromkeys(axis for own in channels.values() for axis in own)
     if twice := [name for name, count in Counter(axis.name for axis in every).items() if count > 1]:
         raise UsageError(
             f"{request.path}: the variables have different entries along {twice[0]}, expected the same; rename the "
-            f"axis of one, as in {FROM_XARRAY}"
+            f"axis of one, as xarray's rename does, and make that a channel axis, too"
         )
     names = tuple((name, tuple(axis.name for axis in own)) for name, own in channels.items() if own)
-    return FieldAxes((*others, *every), names)
+    levels: list[Any] = []
+    for name, own in arrays.items():
+        first, *later = (set(map(tuple, array.levels)) for array in own)
+        levels += [(name, *level) for level in sorted(first.intersection(*later))]
+    return FieldAxes((*others, *every), names, levels=tuple(levels))
+
+
+def note_other_levels(request: Request, name: str, in_run: str, arrays: Iterable[FileArray]) -> None:
+    """Say so if a variable is on a single level, and its counterpart `in_run` was on another."""
+    axes = request.schema and request.schema.field_axes
+    run = [level[1:] for level in (axes.levels if axes else ()) if level[0] == in_run]
+    known = {in_basic_unit(*level[1:]) for level in run}
+    for array in arrays if run else ():
+        if array.levels and known.isdisjoint(in_basic_unit(*level[1:]) for level in array.levels):
+            found, expected = ("{} {:g} {}".format(*some[0]).rstrip() for some in (array.levels, run))
+            return request.note(f"{name} is at {found}, and in the run at {expected}: the model has not learnt this")
 
 
 def _constants_of_run(request: Request) -> list[str]:
@@ -249,10 +278,11 @@ def _roles(
     if request.schema is not None and len(space) != len(request.schema.shape) - 1:
         raise UsageError(
             f"{request.path}: fields of {counted(len(space), 'dimension')}, expected {len(request.schema.shape) - 1} "
-            f"as in the run"
+            f"as in the run; select such fields, as xarray's isel does"
         )
     if not 1 <= len(space) <= 3:
-        remedy = f"{space[0]}=member or {space[0]}=channel" if space else "NAME=space"
+        spare = sorted(space, key=lambda axis: (axis_roles.direction_of(file, axis) != "Z", sizes[axis]))[:-3]
+        remedy = ",".join(f"{axis}=channel" for axis in spare) + " (or =member)" if space else "NAME=space"
         raise UsageError(
             f"{path}: {name} has {len(space)} axes of space{f' ({listed(space)})' * bool(space)}, expected a field of "
             f"1 to 3 dimensions; give the role of an axis, as in --axes {remedy}"
@@ -307,6 +337,7 @@ def _on_grid(
         plain = [axis for axis in axes if roles.get(axis) != "channel"]
         timeless = [[axis for axis in some if axis != TIME] for some in (axes, plain)]
         options = [axes, plain, [axis for axis in axes if axis in box], *timeless, [TIME], members]
+        options += [axes[:-1]] * (roles.get(axes[-1]) == "channel")  # vectors beside tensors
     for own in options:
         if len(set(own)) == len(own) == len(array.shape) and all(
             axis in (TIME, *members)
@@ -316,11 +347,25 @@ def _on_grid(
         ):
             return with_members(file, array.renamed(own), members)
     named = f" ({listed(array.axes)})" * all(array.axes)
+    spare = ",".join(f"{axis}=channel" for axis in _spare_axes(file, array, roles, box))
+    remedy = f"for levels or components, add --axes {spare}; else " * bool(spare)
     raise UsageError(
         f"{path}: {name} of shape {sides_of(tuple(array.shape))}{named}, expected the grid of the other fields, "
-        f"{sides_of(tuple(map(len, box.values())))} ({listed(box)}); leave it out, or interpolate it to that grid and "
-        f"use {FROM_XARRAY}"
+        f"{sides_of(tuple(map(len, box.values())))} ({listed(box)}); {remedy}leave it out, or bring it to that grid, "
+        f"as xarray's reindex_like does"
     )
+
+
+def _spare_axes(file: File, array: FileArray, roles: Mapping[str, str], box: Mapping[str, range]) -> list[str]:
+    """Return the axes that keep a variable from the grid, if they may be levels or components. Others are the grid."""
+    if not all(array.axes):
+        rest = {axis: tuple(len(part) for other, part in box.items() if other != axis) for axis in [*box][::-1]}
+        return [axis for axis, sides in rest.items() if sides and tuple(array.shape[-len(sides) :]) == sides][:1]
+    own = (axis for axis in array.axes if roles.get(axis, "space") == "space" and axis != file.time_axis)
+    odd = [axis for axis in own if array.sizes[axis] != len(box.get(axis, range(1)))]
+    is_grid = {axis_roles.direction_of(file, axis) for axis in odd} & {"X", "Y"} or not box.keys() - odd & {*array.axes}
+    lacking = (axis for axis in box if axis not in array.axes and array.axes[-1] in box)
+    return [] if is_grid else [*odd, *lacking]
 
 
 def with_members(file: File, array: FileArray, members: Sequence[str]) -> FileArray:
@@ -352,40 +397,45 @@ def check_alike(
     if first not in numbers and len(own.region) == len(region := files[first].region) > 0:
         span = np.repeat(np.diff(region)[::2], 2)  # staggered grids differ by half a cell
         if (abs(np.subtract(own.region, region)) > span / 4 + 1e-3).any():
-            raise UsageError(f"{paths[numbers[0]]}: {name} is of another region than {paths[first]}, expected one grid")
+            raise UsageError(
+                f"{paths[numbers[0]]}: {name} is of another region than {paths[first]}, expected one grid; leave it out"
+            )
     for number in numbers:
         path, file, array = paths[number], files[number], files[number].arrays[name]
-        if array.unit != expected.unit and array.unit and expected.unit:
+        if units_differ(array.unit, expected.unit):
             raise UsageError(
                 f"{path}: {name} in {array.unit!r}, expected {expected.unit!r} as in {paths[numbers[0]]}; convert it"
             )
         if (TIME in array.axes) != (TIME in expected.axes) and not (file.labels and len(file.times) and len(own.times)):
-            raise UsageError(f"{path}: {name} has time here or in {paths[numbers[0]]}, expected it in both or in none")
+            raise UsageError(
+                f"{path}: {name} has time here or in {paths[numbers[0]]}, expected it in both or in none; omit one"
+            )
         for axis in labelled:
             entries = [described_axis(one, axis, "channel", expected.sizes.get(axis, 1)).entries for one in (file, own)]
             is_other = axis in file.labels and entries[0] != entries[1]
             if is_other or array.sizes.get(axis, 1) != expected.sizes.get(axis, 1):
                 raise UsageError(
                     f"{path}: {name} has other entries along {axis} than in {paths[numbers[0]]}, expected the same, or "
-                    f"pieces of one field; give only files of one kind, or join them with {FROM_XARRAY}"
+                    f"pieces of one field; give only files of one kind, or select the same, as xarray's sel does"
                 )
         for axis in (axis for axis in space if file.label(axis) is not files[first].label(axis)):
             ours, theirs = (described_axis(one, axis, "space", 0).checksums for one in (file, files[first]))
             if ours[1:] == theirs[1:] and ours != theirs:
                 raise UsageError(
                     f"{path}: the labels of {axis} are in another order than in {paths[first]}, expected the same; "
-                    f"sort them, or join the files with {FROM_XARRAY}"
+                    f"select them in that order, as xarray's sel does"
                 )
         for axis, values in file.grid.items():
             ends = grid.get(axis, values) if axis in space else values
             if values != ends and not np.allclose(values, ends, 1e-6, 1e-5 * np.ptp(ends), equal_nan=True):
                 raise UsageError(
                     f"{path}: {axis} runs from {values[0]:g} over {values[2]:g} to {values[3]:g}, expected "
-                    f"{ends[0]:g} over {ends[2]:g} to {ends[3]:g} as in {paths[first]}; interpolate to one grid"
+                    f"{ends[0]:g} over {ends[2]:g} to {ends[3]:g} as in {paths[first]}; bring it to that grid, "
+                    f"as xarray's reindex_like does"
                 )
 
 
-def _places_of_constant(
+def places_of_constant(
     request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], places: np.ndarray, axes: int
 ) -> np.ndarray:
     """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own.
@@ -398,7 +448,9 @@ def _places_of_constant(
     found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
     for number, member in np.unique(found[:, :2], axis=0).tolist():
         if arrays[number].members and member >= arrays[number].member_count and len(arrays[number].members) == axes:
-            raise UsageError(f"{paths[number]}: {name} has {member} members, expected as many as the other variables")
+            raise UsageError(
+                f"{paths[number]}: {name} has {member} members, expected as many as the other variables; add the others"
+            )
     return found
 
 

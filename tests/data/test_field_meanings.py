@@ -1,0 +1,362 @@
+"""What files of fields mean: their parts, their axes without a lead, their times, their levels and their units."""
+
+import tracemalloc
+from dataclasses import replace
+
+import h5py
+import numpy as np
+import pytest
+from labelled_fields import WARNINGS, opened, waves
+from refusals import refused
+
+from mpitrain.data import from_xarray, load
+from mpitrain.data.catalogue import reader_of
+from mpitrain.data.readers.simulations.units import units_differ
+
+pytestmark = pytest.mark.filterwarnings(*WARNINGS)
+thorough = pytest.mark.thorough
+LEAD, MAPS = {"target": "u", "lead": 1}, {"inputs": "u", "target": "v"}
+both_ways = pytest.mark.parametrize("options", [LEAD, MAPS], ids=["lead", "maps"])
+
+
+def save(folder, **files):
+    for name, dataset in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        dataset.to_netcdf(folder / f"{name}.nc")
+    return folder
+
+
+def numbered(first, steps=12):
+    """Return fields whose values are the number of their step."""
+    whole = waves(first + steps)
+    return (0 * whole + np.arange(first + steps)[:, None, None]).isel(time=slice(first, None))
+
+
+def land():
+    return waves().u.isel(time=0, drop=True).to_dataset(name="land")
+
+
+def steps_in(rows):
+    return {*np.asarray(rows[:])[:, 0, 0, 0].astype(int).tolist()}
+
+
+def everything(path, **options):
+    return load(path, schema=load(path, **options).schema)
+
+
+def said(samples):
+    return "\n".join(samples.report.notes)
+
+
+@pytest.fixture
+def predicted(here):
+    def predict(data, options, new=None):
+        options += " --steps 1 --global-batch 2 --folder run"
+        assert here("--data", data, *options.split())[0] == 0
+        code, out, error = here("predict", "run", new or data, "-o", "out.nc")
+        assert code == 0, error
+        return out + error
+
+    return predict
+
+
+# Parts.
+
+NAMES = [
+    ("era5_train", "era5_test"),
+    ("fraudTrain", "fraudTest"),
+    ("train/a", "test/a", "out_of_sample/a"),
+    ("a_train_16", "a_val_16", "a_test_16"),
+    ("train_x/a", "x_eval/a", "b"),
+    ("case/train", "case/holdout"),
+]
+
+
+@pytest.mark.thorough(except_for=["lead-era5_train", "maps-train/a"])
+@pytest.mark.parametrize("names", NAMES, ids=lambda names: names[0])
+@both_ways
+def test_files_are_for_what_tables_of_their_names_are_for(tmp_path, options, names):
+    save(tmp_path / "fields", **{name: numbered(12 * at) for at, name in enumerate(names)}, static=land())
+    for at, name in enumerate(names):
+        (path := tmp_path / "tables" / f"{name}.csv").parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("u,v\n" + "".join(f"{step},{step + 0.5}\n" for step in range(12 * at, 12 * at + 12)))
+    table = load(tmp_path / "tables", target="v", numbers="u")
+    samples = load(tmp_path / "fields", **options | {"inputs": "u,land"})
+    for part in ("train", "test"):
+        found = steps_in(getattr(samples, f"{part}_inputs")) | steps_in(getattr(samples, f"{part}_targets"))
+        assert found == {*np.asarray(getattr(table, f"{part}_targets")[:]).astype(int).ravel().tolist()}
+    assert (samples.test_inputs[:][..., 1] == land().land.values).all() and "static" not in said(samples)
+    assert all(name.partition("/")[0] in said(samples) for name in names[2:])
+
+
+@thorough
+@both_ways
+@pytest.mark.parametrize("names", [("era5_train", "era5_test"), ("train/a", "test/a", "later/a")], ids=str)
+def test_a_run_of_0_6_0_keeps_its_split_and_warns(tmp_path, options, names):
+    samples = load(save(tmp_path, **{name: numbered(12 * at) for at, name in enumerate(names)}), **options)
+    old, own = (
+        reader_of(samples)[0](schema=schema, purpose="train")
+        for schema in (replace(samples.schema, _field_rules=0), samples.schema)
+    )
+    assert max(steps_in(old.train_inputs)) > 12 > max(steps_in(own.train_inputs)) and "keeps" not in said(own)
+    assert f"the run keeps its split, and trains on {names[-1].partition('/')[0]}" in said(old)
+
+
+@thorough
+@both_ways
+@pytest.mark.parametrize(
+    ("names", "note"),
+    [
+        (("train/a", "more/a"), "nothing beside train is named val or test"),
+        (("flask", "test_tube"), "nothing is named train, so test_tube.nc is trained on"),
+    ],
+)
+def test_names_that_settle_nothing_get_a_note(tmp_path, options, names, note):
+    samples = load(save(tmp_path, **{name: numbered(12 * at) for at, name in enumerate(names)}), **options)
+    assert max(steps_in(samples.train_inputs)) > 12 and note in said(samples)
+
+
+@thorough
+def test_a_test_file_that_is_too_short_is_not_trained_on(tmp_path):
+    samples = load(save(tmp_path, train=numbered(1, 30), test=numbered(0, 1)), **LEAD)
+    assert min(steps_in(samples.train_inputs)) == 1 and "held-out files have fewer than 2 steps" in said(samples)
+
+
+@thorough
+@pytest.mark.parametrize("options", [{"target": "u,v", "lead": 1}, MAPS], ids=["lead", "maps"])
+def test_a_variable_beside_the_parts_follows_their_times(tmp_path, options):
+    whole = numbered(0, 24)
+    samples = load(
+        save(tmp_path, v_train=numbered(0)[["v"]], v_test=numbered(12)[["v"]], u=whole[["u"]]),
+        **options | {"inputs": "v", "target": "u"},
+    )
+    assert max(steps_in(samples.train_targets)) == 11 < min(steps_in(samples.test_targets))
+
+
+def test_arrays_that_name_their_parts_keep_them(tmp_path):
+    for part, count in (("train", 20), ("test", 7)):
+        np.savez(tmp_path / f"flow_{part}.npz", **{f"x_{part}": np.eye(count, 3), f"y_{part}": np.arange(count) / 7})
+    assert (load(tmp_path).count, load(tmp_path).test_count) == (20, 7)
+
+
+@pytest.mark.parametrize(("count", "words"), [(12, "1 of every 2"), (40, "1 of every 4"), (400, "4 of every 40")])
+def test_the_words_for_blocks_give_their_true_share(tmp_path, count, words):
+    np.savez(tmp_path / "a.npz", x=np.eye(count, 3), y=np.arange(count) / 7)
+    samples, (held, period) = load(tmp_path / "a.npz"), map(int, words.split()[::3])
+    assert samples.report.split == f"the last {words}" and samples.test_count * period == count * held
+
+
+@thorough
+@pytest.mark.parametrize("options", [LEAD, MAPS | {"axes": "time=time"}], ids=["lead", "maps"])
+def test_members_with_the_same_dates_may_flatter(tmp_path, options):
+    save(tmp_path, members=waves().expand_dims(member=range(5)), alone=waves())
+    assert "the score may flatter" in said(load(tmp_path / "members.nc", **options))
+    assert "flatter" not in said(load(tmp_path / "alone.nc", **options))
+
+
+# Without a lead.
+
+
+@pytest.mark.thorough(except_for=["beside-u,land"])
+@pytest.mark.parametrize("inputs", ["u,land", "land,u"])
+@pytest.mark.parametrize("place", ["beside", "own file", "one step", "turned"])
+def test_a_constant_is_repeated_for_each_sample(tmp_path, place, inputs):
+    constant = land().expand_dims(time=waves().time[:1]) if place == "one step" else land()
+    constant = constant.isel(lat=slice(None, None, -1)).transpose("lon", "lat") if place == "turned" else constant
+    files = {"a": waves().merge(constant)} if place == "beside" else {"a": waves(), "b": constant}
+    path = save(tmp_path, **files) / "a.nc" if place == "beside" else save(tmp_path, **files)
+    expected = waves().merge(land())[inputs.split(",")].to_array("channel").transpose("time", "lat", "lon", "channel")
+    np.testing.assert_array_equal(everything(path, inputs=inputs, target="v").test_inputs[:], expected)
+
+
+@thorough
+def test_an_input_is_repeated_along_the_space_that_it_lacks(tmp_path):
+    whole = waves().assign(co2=("time", np.arange(24.0)), zonal=lambda one: one.u.mean("lon"))
+    expected = whole[["co2", "zonal", "u"]].to_array("channel").transpose("time", "lat", "lon", "channel")
+    found = everything(save(tmp_path, a=whole) / "a.nc", inputs="co2,zonal,u", target="v")
+    np.testing.assert_array_equal(found.test_inputs[:], expected)
+
+
+@thorough
+def test_an_ensemble_on_levels_has_a_map_for_each_member_and_time(tmp_path):
+    import xarray as xr
+
+    scale = xr.DataArray([1, 2], {"level": ("level", [850, 500], {"units": "hPa"})}) + xr.DataArray(
+        [0, 5, 9], dims="number"
+    )
+    whole = (waves(4, shape=(8, 12)) * scale).transpose("number", "time", "level", ...)
+    samples = everything(save(tmp_path, a=whole) / "a.nc", **MAPS)
+    assert samples.schema.field_axes.described() == "time (time), space (lat, lon), member (number), channel (level)"
+    np.testing.assert_array_equal(samples.test_inputs[:], whole.u.transpose(..., "level").values.reshape(12, 8, 12, 2))
+
+
+@thorough
+def test_the_cells_of_a_mesh_are_space(tmp_path):
+    mesh = waves().stack(cell=("lat", "lon")).reset_index("cell")
+    path = save(tmp_path, a=mesh) / "a.nc"
+    assert load(path, **MAPS).batch(slice(2))[1].shape == (2, 24, 1)
+    assert load(path, **MAPS, axes="cell=channel").shape == (24,)  # as in 0.6.0
+
+
+def test_only_arrays_without_labels_have_a_range_of_pixels(tmp_path):
+    rain = 40 * abs(waves(shape=(4, 4))) / waves(shape=(4, 4)).max()
+    save(tmp_path, wet=rain, dry=rain / 99)
+    for name, factor in (("wet", 1), ("dry", 1 / 99)):
+        np.savez(tmp_path / name, u=rain.u.values * factor, v=np.arange(24) / 7)
+    for ending, factor in ((".nc", 1), (".npz", 255)):
+        found = load(tmp_path / f"dry{ending}", schema=load(tmp_path / f"wet{ending}", **MAPS).schema)
+        np.testing.assert_allclose(found.test_inputs[:][..., 0], rain.u * factor / 99, 1e-6)
+
+
+@thorough
+@both_ways
+def test_coordinates_are_not_called_unused(tmp_path, options):
+    whole = (
+        waves()
+        .assign_coords(area=waves().u[0].drop_vars("time"))
+        .assign(w=lambda one: one.u, lat_bounds=(("lat", "two"), np.ones((4, 2))))
+    )
+    whole.lat.attrs["bounds"] = "lat_bounds"
+    assert said(load(save(tmp_path, a=whole) / "a.nc", **options)).endswith(
+        "not used: v, w" if options is LEAD else "not used: w"
+    )
+
+
+# Times.
+
+
+@thorough
+@pytest.mark.parametrize(
+    ("units", "times", "calendar", "last"),
+    [
+        ("day as %Y%m%d.%f", 20200229.75 - np.arange(24)[::-1] / 4, "proleptic_gregorian", "2020-03-01 00:00:00"),
+        ("day as %Y%m%d.%f", 20200230 - np.arange(24)[::-1], "360_day", "2020-03-01 00:00:00"),
+        ("month as %Y%m.%f", [*range(201901, 201913), *range(202001, 202013)], "standard", "2021-01-01 00:00:00"),
+        ("YYYYMMDDHH", range(2020123100, 2020123124), "standard", "2021-01-01 00:00:00"),
+        ("seconds since 2020-01-31 00:00:00 0:00", 3600 * np.arange(24), "standard", "2020-02-01 00:00:00"),
+    ],
+)
+def test_a_forecast_has_the_next_date(tmp_path, predicted, units, times, calendar, last):
+    save(
+        tmp_path, a=waves().assign_coords(time=("time", np.array(times, float), {"units": units, "calendar": calendar}))
+    )
+    predicted("a.nc", "--target u --lead 1 --channels 2")
+    assert str(opened("out.nc").time.values[-1]) == last
+
+
+@thorough
+def test_dates_are_found_by_their_type_and_shown_as_dates(tmp_path):
+    dates = np.datetime64("2005-01-01T06", "s") + np.delete(np.arange(25), 9) * np.timedelta64(6, "h")
+    path = save(tmp_path, a=waves().drop_vars("time").assign(dates=("time", dates))) / "a.nc"
+    samples = load(path, **LEAD)
+    assert samples.schema.forecast.lead_time() == "6 hours" and "after the time 2005-01-03 06:00:00:" in said(samples)
+    old = replace(samples.schema, _field_rules=0, forecast=replace(samples.schema.forecast, step=1, step_unit="steps"))
+    assert (load(path, schema=samples.schema).test_count, load(path, schema=old).test_count) == (22, 23)
+
+
+@thorough
+def test_durations_are_a_time_and_stay_durations(tmp_path, predicted):
+    import xarray as xr
+
+    hours = np.arange(24).astype("m8[6h]").astype("m8[ns]")
+    save(tmp_path, a=waves().assign_coords(time=hours).rename(time="prediction_timedelta").transpose("lat", ...))
+    predicted("a.nc", "--target u --lead 1 --channels 2")
+    np.testing.assert_array_equal(xr.load_dataset("out.nc").time[:-1], hours[1:])
+
+
+def test_a_small_file_with_very_many_times_is_refused_before_they_are_read(tmp_path):
+    with h5py.File(tmp_path / "a.nc", "w") as file:
+        file.create_dataset("time", (40_000_000,), "f8", chunks=(1 << 16,)).make_scale("time")
+        file.create_dataset("u", (40_000_000, 2), "f4", chunks=(1 << 16, 2)).dims[0].attach_scale(file["time"])
+    tracemalloc.start()
+    text, (_, peak) = refused(load, tmp_path / "a.nc", **LEAD), tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert "more than 256 MiB" in text and peak < 256 << 20
+
+
+# Levels and units.
+
+
+def at_level(dataset, level, unit="hPa"):
+    return dataset.assign_coords(level=((), level, {"units": unit}))
+
+
+def levels_in(path, name):
+    with h5py.File(path) as file:
+        assert np.isnan(file[name].attrs["_FillValue"]).all()
+        names = file[name].attrs.get("coordinates", b"").decode().split()
+        return [file[one][()] for one in names if one.startswith("level")]
+
+
+@thorough
+@pytest.mark.parametrize("new", ["set", "set/u.nc"])
+@pytest.mark.parametrize("lead", ["--lead 1", ""])
+def test_a_target_is_written_with_its_own_level_and_unit(tmp_path, predicted, lead, new):
+    whole = waves().assign(v=lambda one: one.v.assign_attrs(units="K"))
+    save(tmp_path / "set", u=at_level(whole[["u"]], 500), v=at_level(whole[["v"]], 850))
+    predicted("set", f"--inputs u --target {'u,v' if lead else 'v'} --channels 2 --model unet {lead}", new)
+    assert levels_in("out.nc", "v") == [850] and opened("out.nc").v.units == "K"
+    assert not lead or levels_in("out.nc", "u") == [500]
+
+
+@thorough
+@both_ways
+def test_another_level_gets_a_note_and_another_spelling_does_not(tmp_path, options):
+    same = at_level(waves(), 85000, "Pa")
+    same.u.attrs["units"] = "m s**-1"
+    save(tmp_path, run=at_level(waves(), 850).expand_dims("level", 1), same=same, other=at_level(waves(), 200))
+    schema = load(tmp_path / "run.nc", **options).schema
+    notes = [said(load(tmp_path / name, schema=schema)) for name in ("same.nc", "other.nc")]
+    assert "in the run" not in notes[0] and "u is at level 200 hPa, and in the run at level 850 hPa" in notes[1]
+
+
+SPELLINGS = [
+    ["m/s", "m s-1", "m s**-1", "m.s^-1", "metres per second", "m s⁻¹", "meter second-1"],
+    ["ms-1"],
+    ["m s-2", "m/s2"],
+    ["kg m-2 s-1", "kg/m2/s", "kg/(m^2 s)", "kg s**-1 m**-2"],
+    ["K", "kelvin", "degK", "degrees K"],
+    ["degC", "°C", "degree_Celsius", "Celsius", "deg C"],
+    ["mm/day", "mm d-1"],
+    ["mm"],
+    ["Mm"],
+    ["hPa", "millibars", "mb"],
+    ["Pa"],
+    ["kg/kg", "kg kg**-1"],
+    ["g/kg"],
+    ["mol/mol"],
+    ["1/s", "s-1"],
+    ["1e-3 m"],
+    ["m"],
+    ["%", "percent"],
+    ["1"],
+]
+
+
+def test_units_differ_unless_they_are_spellings_of_one():
+    every = [(unit, number) for number, some in enumerate(SPELLINGS) for unit in some]
+    assert [(one, other) for one, a in every for other, b in every if units_differ(one, other) != (a != b)] == []
+    assert not units_differ("", "m")
+
+
+# Datasets.
+
+
+@thorough
+@both_ways
+def test_a_lazy_dataset_is_read_by_its_chunks_and_huge_ones_by_steps(tmp_path, options, monkeypatch):
+    import xarray as xr
+
+    from mpitrain.data.loading.datasets import _Array
+
+    waves(96).to_zarr(tmp_path / "a.zarr", encoding={name: {"chunks": (48, 4, 6)} for name in "uv"})
+    reads, read = [], _Array.__getitem__
+    monkeypatch.setattr(_Array, "__getitem__", lambda *given: reads.append(found := read(*given)) or found)
+    for kept, expected in ((1 << 20, {48}), (1 << 12, {1})):
+        for module in ("forecasts", "joined_files"):
+            monkeypatch.setattr(f"mpitrain.data.readers.simulations.{module}.KEPT", kept)
+        samples = from_xarray(xr.open_dataset(tmp_path / "a.zarr", engine="zarr"), **options)
+        assert sorted(samples.order_of_epoch(4, 0, 0)[0 : samples.count]) == [*range(samples.count)]
+        reads.clear()
+        samples.batch(np.arange(3))
+        assert {len(one) for one in reads} <= expected and (reads or kept > 1 << 12)
