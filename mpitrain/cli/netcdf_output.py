@@ -77,13 +77,13 @@ def _write(
     lengths = {
         axis: length for one in labels.values() for axis, length in zip(one.axes, one.values.shape, strict=True)
     } | lengths
-    scales = {}
+    scales = {}  # unless HDF5 tracks the order of its attributes, an axis can list only 4,000 variables
     for axis, length in lengths.items():
         own = labels.pop(axis) if axis in labels and list(labels[axis].axes) == [axis] else None
         if own is not None:
-            scales[axis] = create(axis, (), own.attributes, data=_storable(own.values))
+            scales[axis] = create(axis, (), own.attributes, data=_storable(own.values), track_order=True)
         else:
-            scales[axis] = create(axis, (), {}, shape=(length,), dtype="f4")
+            scales[axis] = create(axis, (), {}, shape=(length,), dtype="f4", track_order=True)
         scales[axis].make_scale(axis if own else f"{ONLY_A_DIMENSION.decode()}.{length:10}")
     for name, one in labels.items():
         create(name, one.axes, one.attributes, data=_storable(one.values))

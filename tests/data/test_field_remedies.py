@@ -135,6 +135,13 @@ CASES = [
         Case("each sample of", one(members, range(12)), MAPS, then={"axes": f"time={role}"})
         for role in ("time", "channel", "space")
     ),
+    Case("as in --axes", lambda: {"a": along(waves().isel(lat=0, lon=0), "run", [1, 2])}, then={"axes": "run=space"}),
+    Case(
+        "one number at each time",
+        lambda: {"a": waves().isel(lat=0, lon=[0])},
+        fix=lambda a: {"a": a.assign(later=a.u.shift(time=-1))},
+        then={"inputs": "u", "target": "later", "lead": None},
+    ),
     # Variables on one grid.
     Case("expected the grid of the other fields", one(well), BOTH, then={"axes": "dim_4=channel"}),
     Case(

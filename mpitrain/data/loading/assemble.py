@@ -225,7 +225,8 @@ def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) ->
     count, labels = len(part.inputs), _both(part)[1]
     if count < FEWEST:
         raise UsageError(
-            f"{request.path}: {counted(count, 'sample')}, expected at least {FEWEST}, since a tenth is held out"
+            f"{request.path}: {counted(count, 'sample')}, expected at least {FEWEST}, since a tenth is held out; give "
+            f"more, or split them into files named train and val"
         )
     if found.schema.per_position:  # a sample has no one class; and stretches of a few would give more than a tenth
         counts, found = (), found._replace(recorded=count >= BLOCKS * 10)

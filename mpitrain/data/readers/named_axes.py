@@ -109,6 +109,15 @@ class NamedAxes(NamedTuple):
         if len(horizontal) == 2 and len(every) <= 3:
             is_map = len(every) == 3 or is_shared or horizontal == declared  # x and y may be mere names of pixels
             return (every if is_stacked else horizontal) if is_map else None
+        if len(every) == 1 and not is_stacked and not labels[every[0]].has_places:  # as the columns of a table
+            if (
+                is_shared
+                and len(self.sides) > 1
+                and "series" not in self.request.kinds
+                and sides[name := every[0].name] > 1
+            ):
+                self.request.note(f"each entry of {name} is a feature; for a field along it, add --axes {name}=space")
+            return None
         if not surface or (is_stacked and len(every) <= 3):
             return None
         if len(every) > 2:
@@ -118,11 +127,6 @@ class NamedAxes(NamedTuple):
             len(set(sides.values())) == 1 or (is_shared and min(sides.values()) > FEW_CHANNELS)
         )
         is_field = all(surface[0].name in own for own in self.sides.values()) and not {*TIMES} & {*roles.values()}
-        if is_field and len(every) == 1 and not labels[every[0]].has_places:  # a line has the columns of a table
-            name = every[0].name
-            if "series" not in self.request.kinds:
-                self.request.note(f"each entry of {name} is a feature; for a field along it, add --axes {name}=space")
-            return None
         return surface if is_field and not is_image else None
 
     def _role_of_samples(self, role: str) -> str:

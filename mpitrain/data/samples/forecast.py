@@ -96,7 +96,8 @@ class Forecast:
 
     def lead_time(self, predictions: int = 1) -> str:
         """Return how far ahead so many predictions in a row reach, such as "12 hours"."""
-        return duration_text(predictions * self.lead * self.step, self.step_unit)
+        step, unit = (self.months, "months") if self.months else (self.step, self.step_unit)
+        return duration_text(predictions * self.lead * step, unit)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields, for JSON."""

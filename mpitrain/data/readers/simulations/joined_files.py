@@ -276,10 +276,10 @@ class JoinedFiles:
         found = with_members(file, named.renamed([TIME if axis == steps else axis for axis in named.axes]), samples[1:])
         sides = [_sides(one.axes, one.shape, samples) for one in (array, first)]
         if sides[0] != sides[1] or (TIME not in found.axes and steps != FILE and name not in self._constants):
+            ours, theirs = (f" {tuple(one.axes)}" * any(one.axes) for one in (array, first))
             raise UsageError(
-                f"{self.paths[number]}: {own} is of shape {tuple(array.shape)} {tuple(array.axes)}, expected the shape "
-                f"{(-1, *first.shape[1:])} {tuple(first.axes)} as in {self.paths[numbers[0]]}; give only files of one "
-                f"kind"
+                f"{self.paths[number]}: {own} is of shape {tuple(array.shape)}{ours}, expected the shape "
+                f"{(-1, *first.shape[1:])}{theirs} as in {self.paths[numbers[0]]}; give only files of one kind"
             )
         fewest = SMALLEST * _count(found) // max(1, bytes_of(found))  # rows that are worth a call of the library
         chunks = [

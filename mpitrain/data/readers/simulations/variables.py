@@ -280,9 +280,15 @@ def _roles(
             f"{request.path}: fields of {counted(len(space), 'dimension')}, expected {len(request.schema.shape) - 1} "
             f"as in the run; select such fields, as xarray's isel does"
         )
+    if not space and all(size == 1 or roles[axis] == "time" for axis, size in sizes.items()):
+        raise UsageError(
+            f"{path}: {name} has one number at each time, expected a field of 1 to 3 dimensions with --lead; omit "
+            f"that, and give its later values as the --target, as xarray's shift makes them"
+        )
     if not 1 <= len(space) <= 3:
         spare = sorted(space, key=lambda axis: (axis_roles.direction_of(file, axis) != "Z", sizes[axis]))[:-3]
-        remedy = ",".join(f"{axis}=channel" for axis in spare) + " (or =member)" if space else "NAME=space"
+        others = [f"{axis}=space" for axis in roles if roles[axis] != "time" and sizes[axis] > 1]
+        remedy = ",".join(f"{axis}=channel" for axis in spare) + " (or =member)" if space else others[-1]
         raise UsageError(
             f"{path}: {name} has {len(space)} axes of space{f' ({listed(space)})' * bool(space)}, expected a field of "
             f"1 to 3 dimensions; give the role of an axis, as in --axes {remedy}"
