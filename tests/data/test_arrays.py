@@ -138,8 +138,9 @@ NO_TARGET = "for what is to be predicted, expected one with a name such as label
          "angles: 4 dimensions of uint8, 27 x 28 x 1 for a sample, expected a class or a row of numbers for each "
          "sample, or for each of its 28 x 28 pixels"),
         ({"images": IMAGES, "labels": LABELS[:7]}, "labels: 7 of them, expected 60, as many as images"),
-        ({"images": IMAGES[:9], "labels": LABELS[:9]}, "9 samples, expected at least 10, since a tenth is held out; give more, or split them into files "
- "named train and val"),
+        ({"images": IMAGES[:9], "labels": LABELS[:9]},
+         "9 samples, expected at least 10, since a tenth is held out; give more, or split them into files "
+         "named train and val"),
         ({"series": SERIES, "targets": np.where(ANGLES > 0, np.nan, ANGLES)},
          "targets: the target of sample 30 is not a finite number, expected one"),
         ({"images": IMAGES, "labels": LABELS, "test_images": IMAGES[:, 1:], "test_labels": LABELS},
