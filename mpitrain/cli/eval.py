@@ -52,6 +52,7 @@ def eval(
     precision
         int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
+    from mpitrain.data.wording import TOO_GOOD
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.models.task import with_digits
@@ -87,7 +88,11 @@ def eval(
         samples = samples_for(
             world, config, run, schema, "score" if whole and schema else "train", edition=EDITION if schema else 1
         )
-        for note in notes_of(samples) if other_data and world.rank == 0 else ():
+        notes = [note for note in notes_of(samples) if other_data or TOO_GOOD in note]
+        if whole and schema and not schema._field_rules and agreed(world, lambda: _is_among_fields(data, own.data)):
+            of_run = samples_for(world, own, run, schema, "train", edition=EDITION)
+            notes += [note for note in notes_of(of_run) if TOO_GOOD in note]
+        for note in notes if world.rank == 0 else ():
             print(note, file=sys.stderr)
         weights, step = agreed(world, lambda: weights_of(run, found, best))
         couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
@@ -133,3 +138,11 @@ KEPT = frozenset((
     *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
 """Options of the run that say what its network, its loss and its data are."""
+
+
+def _is_among_fields(data: str | None, of_run: str | None) -> bool:
+    """Return whether some `data` are one of the files of fields that a run was given as a folder or a pattern."""
+    from mpitrain.data.loading.folders import stores_in
+
+    given, own = Path(data or "").resolve(), Path(of_run or "").resolve()
+    return bool(of_run) and given != own and any(path.resolve().is_relative_to(given) for path in stores_in(own))

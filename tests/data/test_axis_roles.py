@@ -74,7 +74,7 @@ def test_two_axes_of_time_need_a_choice(tmp_path):
     path = saved(tmp_path / "a.nc", archive)
     assert refused(load, path, **LEAD).endswith(
         "u has two axes of time, time and step, expected one; to step along step, add --axes step=time,time=member; "
-        "to step along time, --axes step=member or step=channel"
+        "to step along time, --axes step=member, step=channel or step=space"
     )
     samples = everything(path, **LEAD, axes="step=time,time=member")
     np.testing.assert_array_equal(samples.test_targets[:][..., 0], np.concatenate(archive.u.values[:, 1:]))

@@ -69,6 +69,7 @@ NAMES = [
     ("a_train_16", "a_val_16", "a_test_16"),
     ("train_x/a", "x_eval/a", "b"),
     ("case/train", "case/holdout"),
+    ("train/a", "era5_val", "test/a"),
 ]
 
 
@@ -107,7 +108,7 @@ def test_a_run_of_0_6_0_keeps_its_split_and_warns(tmp_path, options, names):
 @pytest.mark.parametrize(
     ("names", "note"),
     [
-        (("train/a", "more/a"), "nothing beside train is named val or test"),
+        (("train/a", "more/a"), "nothing beside train is named val or test, so more is trained on"),
         (("flask", "test_tube"), "nothing is named train, so test_tube.nc is trained on"),
     ],
 )
@@ -131,6 +132,64 @@ def test_a_variable_beside_the_parts_follows_their_times(tmp_path, options):
         **options | {"inputs": "v", "target": "u"},
     )
     assert max(steps_in(samples.train_targets)) == 11 < min(steps_in(samples.test_targets))
+
+
+@thorough
+@both_ways
+@pytest.mark.parametrize("name", ["std_dev", "static_train", "train/static", "val/static", "test_mask"])
+def test_a_constant_serves_all_parts_whatever_its_file_is_called(tmp_path, options, name):
+    files = {"training_data/era5_train": numbered(0), "training_data/era5_test": numbered(12), name: land()}
+    samples = load(save(tmp_path, **files), **options | {"inputs": "u,land"})
+    assert max(steps_in(samples.train_targets)) == 11 < min(steps_in(samples.test_inputs))
+    assert (samples.test_inputs[:][..., 1] == land().land.values).all()
+
+
+@pytest.mark.parametrize("names", [("idx_train", "idx_val"), ("train", "val"), ("test/idx",)], ids=str)
+def test_parts_of_other_arrays_do_not_split_the_samples(tmp_path, names):
+    np.savez(tmp_path / "all.npz", x=np.arange(40.0).reshape(40, 1), y=np.arange(40) / 7)
+    for name in names:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        np.savez(tmp_path / name, idx=np.arange(5))
+    samples = load(tmp_path)
+    assert sorted([*samples.train_inputs[:].ravel(), *samples.test_inputs[:].ravel()]) == [*range(40)]
+
+
+@thorough
+@pytest.mark.parametrize(("train", "test"), [((0, 30), (0, 12)), ((6, 24), (0, 12)), ((0, 18), (12, 12))], ids=str)
+def test_steps_of_a_test_file_are_held_out_though_the_training_file_has_them_too(tmp_path, train, test):
+    samples = load(save(tmp_path, train=numbered(*train), test=numbered(*test)), **LEAD)
+    held = steps_in(samples.test_inputs) | steps_in(samples.test_targets)
+    assert held == {*range(test[0], sum(test))} and held.isdisjoint(steps_in(samples.train_targets))
+
+
+@thorough
+def test_a_forcing_that_comes_split_decides_also_if_it_is_longer(tmp_path):
+    save(tmp_path, u=numbered(0, 24)[["u"]], v_train=numbered(0)[["v"]], v_test=numbered(12, 15)[["v"]])
+    samples = load(tmp_path, **LEAD, inputs="u,v")
+    assert max(steps_in(samples.train_targets)) == 11 < min(steps_in(samples.test_inputs))
+
+
+@thorough
+@pytest.mark.parametrize("what", ["unit", "level", "grid"])
+def test_a_held_out_part_that_differs_gets_a_note(tmp_path, what):
+    test = at_level(numbered(12), 850 if what == "level" else 500)
+    test = test.assign_coords(lon=test.lon + 90 * (what == "grid"))
+    train = at_level(numbered(0), 500)
+    train.u.attrs["units"], test.u.attrs["units"] = "K", "degC" if what == "unit" else "kelvin"
+    note = said(load(save(tmp_path, train=train, test=test), **MAPS))
+    assert "the parts differ" in note and {"unit": "degC", "level": "along level", "grid": "lon runs"}[what] in note
+
+
+@thorough
+def test_eval_says_that_a_run_of_0_6_0_has_trained_on_its_test_file(tmp_path, here, monkeypatch):
+    save(tmp_path / "set", era5_train=numbered(0), era5_test=numbered(12))
+    for run, rules in (("new", 1), ("old", 0)):
+        with monkeypatch.context() as patch:
+            patch.setattr("mpitrain.data.loading.request.FIELD_RULES", rules)
+            options = f"--data set --target u --lead 1 --channels 2 --steps 1 --global-batch 2 --folder {run}"
+            assert here(*options.split())[0] == 0
+        for more in ((), ("--data", "set/era5_test.nc")):
+            assert ("trains on era5_test.nc" in here("eval", run, *more)[2]) == (run == "old")
 
 
 def test_arrays_that_name_their_parts_keep_them(tmp_path):
@@ -167,6 +226,17 @@ def test_a_constant_is_repeated_for_each_sample(tmp_path, place, inputs):
     path = save(tmp_path, **files) / "a.nc" if place == "beside" else save(tmp_path, **files)
     expected = waves().merge(land())[inputs.split(",")].to_array("channel").transpose("time", "lat", "lon", "channel")
     np.testing.assert_array_equal(everything(path, inputs=inputs, target="v").test_inputs[:], expected)
+
+
+@thorough
+def test_new_data_have_the_constants_of_the_run(tmp_path):
+    first = waves(1)[["u"]].rename(u="w")
+    save(tmp_path / "fixed", a=waves(), w=first)
+    save(tmp_path / "changing", a=waves(), w=waves()[["u"]].rename(u="w"))
+    save(tmp_path / "one", a=waves().isel(time=[9]), w=first)
+    fixed, changing = (load(tmp_path / name, inputs="u,w", target="v") for name in ("fixed", "changing"))
+    assert "w has a single time" in said(fixed) and load(tmp_path / "one", schema=fixed.schema).test_count == 1
+    assert "give both for the same times" in refused(load, tmp_path / "fixed", schema=changing.schema)
 
 
 @thorough
@@ -233,6 +303,7 @@ def test_coordinates_are_not_called_unused(tmp_path, options):
         ("day as %Y%m%d.%f", 20200230 - np.arange(24)[::-1], "360_day", "2020-03-01 00:00:00"),
         ("month as %Y%m.%f", [*range(201901, 201913), *range(202001, 202013)], "standard", "2021-01-01 00:00:00"),
         ("YYYYMMDDHH", range(2020123100, 2020123124), "standard", "2021-01-01 00:00:00"),
+        ("YYYYMMDDHHMM", range(202012310000, 202012312400, 100), "standard", "2021-01-01 00:00:00"),
         ("seconds since 2020-01-31 00:00:00 0:00", 3600 * np.arange(24), "standard", "2020-02-01 00:00:00"),
     ],
 )
@@ -242,6 +313,33 @@ def test_a_forecast_has_the_next_date(tmp_path, predicted, units, times, calenda
     )
     predicted("a.nc", "--target u --lead 1 --channels 2")
     assert str(opened("out.nc").time.values[-1]) == last
+
+
+@thorough
+@pytest.mark.parametrize(("units", "first"), [("YYYYDDD", 2021342), ("day as %Y%m%d.%f", 0), ("YYYYMMDD.HH", 20200108)])
+def test_no_time_is_computed_from_digits_that_are_not_understood(tmp_path, predicted, units, first):
+    save(tmp_path, a=waves().assign_coords(time=("time", first + np.arange(24), {"units": units})))
+    assert "are not read as dates" in predicted("a.nc", "--target u --lead 1 --channels 2")
+    np.testing.assert_array_equal(opened("out.nc").time, [*range(first + 1, first + 24), np.nan])
+
+
+@thorough
+@pytest.mark.parametrize(
+    ("names", "counts", "lead"),
+    [("dates", True, "6 hours"), ("created dates", False, "6 hours"), ("created valid", False, "1 step")],
+)
+def test_dates_are_the_time_only_if_it_is_clear_which(tmp_path, names, counts, lead):
+    apart = {"created": np.timedelta64(3, "s"), "dates": np.timedelta64(6, "h"), "valid": np.timedelta64(6, "h")}
+    dates = {name: ("time", np.datetime64("2020-01-01") + np.arange(24) * apart[name]) for name in names.split()}
+    whole = waves().assign_coords(time=np.arange(24)) if counts else waves().drop_vars("time")
+    assert load(save(tmp_path, a=whole.assign(dates)), **LEAD).schema.forecast.lead_time() == lead
+
+
+@thorough
+def test_the_periods_of_a_spectrum_are_space(tmp_path):
+    spectra = waves().isel(lat=0, drop=True).rename(lon="period")
+    spectra.period.attrs = {"units": "seconds"}
+    assert load(save(tmp_path, a=spectra), **LEAD).shape == (6, 1)
 
 
 @thorough
@@ -289,11 +387,12 @@ def levels_in(path, name):
 
 
 @thorough
-@pytest.mark.parametrize("new", ["set", "set/u.nc"])
+@pytest.mark.parametrize(("new", "is_axis"), [("set", False), ("set/u.nc", False), ("set/u.nc", True)])
 @pytest.mark.parametrize("lead", ["--lead 1", ""])
-def test_a_target_is_written_with_its_own_level_and_unit(tmp_path, predicted, lead, new):
+def test_a_target_is_written_with_its_own_level_and_unit(tmp_path, predicted, lead, new, is_axis):
     whole = waves().assign(v=lambda one: one.v.assign_attrs(units="K"))
-    save(tmp_path / "set", u=at_level(whole[["u"]], 500), v=at_level(whole[["v"]], 850))
+    files = {"u": at_level(whole[["u"]], 500), "v": at_level(whole[["v"]], 850)}
+    save(tmp_path / "set", **{name: one.expand_dims("level", 1) if is_axis else one for name, one in files.items()})
     predicted("set", f"--inputs u --target {'u,v' if lead else 'v'} --channels 2 --model unet {lead}", new)
     assert levels_in("out.nc", "v") == [850] and opened("out.nc").v.units == "K"
     assert not lead or levels_in("out.nc", "u") == [500]
@@ -311,7 +410,7 @@ def test_another_level_gets_a_note_and_another_spelling_does_not(tmp_path, optio
 
 
 SPELLINGS = [
-    ["m/s", "m s-1", "m s**-1", "m.s^-1", "metres per second", "m s⁻¹", "meter second-1"],
+    ["m/s", "m s-1", "m s**-1", "m.s^-1", "metres per second", "m s⁻¹", "meter second-1", "m s^{-1}", "m s^(-1)"],
     ["ms-1"],
     ["m s-2", "m/s2"],
     ["kg m-2 s-1", "kg/m2/s", "kg/(m^2 s)", "kg s**-1 m**-2"],
@@ -329,7 +428,11 @@ SPELLINGS = [
     ["1e-3 m"],
     ["m"],
     ["%", "percent"],
-    ["1"],
+    ["1", "(0 - 1)"],
+    ["‰"],
+    ["degrees", "Degree"],
+    ["m^0.5"],
+    ["m^1.5"],
 ]
 
 

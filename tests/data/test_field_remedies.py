@@ -102,11 +102,16 @@ WITH_LAND = LEAD | {"inputs": "u,land"}
 CASES = [
     # The roles of axes.
     Case("expected one of the axes of", one(levels), LEAD | {"axes": "lev=channel"}, then={"axes": None}),
-    Case("along expver", one(versions), fix=lambda a: {"a": a.sel(expver=1).combine_first(a.sel(expver=5))}),
-    Case("along expver", one(versions), MAPS, then={"axes": "expver=channel"}),
+    Case("along expver", one(versions), fix=lambda a: {"a": a.isel(expver=0).combine_first(a.isel(expver=1))}),
+    Case(
+        "along expver",
+        lambda: {"a": versions().assign(w=versions().u)},
+        MAPS | {"inputs": "u,w"},
+        then={"axes": "expver=channel"},
+    ),
     *(
         Case("two axes of time", lambda: {"a": along(waves(), "ahead", [*range(12)], units="hours")}, then={"axes": it})
-        for it in ("ahead=time,time=member", "ahead=member", "ahead=channel")
+        for it in ("ahead=time,time=member", "ahead=member", "ahead=channel", "ahead=space")
     ),
     Case(
         "are unsorted text",
@@ -265,7 +270,6 @@ CASES = [
         lambda: {"a": {"u": waves().u.values, "time": np.arange(9.0)}},
         fix=lambda a: {"a": a | {"time": np.arange(24.0)}},
     ),
-    Case("expected such dates", one(counted, 24, "day as %Y%m%d.%f"), fix=lambda a: {"a": unit(a, "time", "days")}),
     Case(
         "give both for the same times",
         by_variable(lambda v: v.isel(time=slice(20))),
@@ -316,6 +320,24 @@ CASES = [
         },
         MAPS,
         lambda **_: {"y": None, "y_train": waves(12)[["v"]], "y_test": waves()[["v"]].isel(time=slice(12, None))},
+    ),
+    Case(
+        "would serve the same times in two parts",
+        lambda: {"x_train": waves()[["u"]], "x_test": waves(phase=1)[["u"]], "y": waves()[["v"]]},
+        MAPS,
+        lambda y, **_: {"y": None, "y_train": y, "y_test": waves(phase=1)[["v"]]},
+    ),
+    Case(
+        "or give one file of the constant",
+        lambda: {"a": waves(), "land_train": mask(), "land_test": mask(2)},
+        MAPS | {"inputs": "u,land"},
+        lambda **_: {"land_test": None},
+    ),
+    Case(
+        "expected its samples first",
+        lambda: {"train": waves(), "val": waves(start="2021-01-01").isel(time=0)},
+        MAPS,
+        lambda train, val: {"val": val.expand_dims("time")},
     ),
     Case("expected the shape", halves(lambda b: b.isel(lon=slice(4))), MAPS, lambda a, b: {"b": None}),
     Case("is missing, expected it as in", halves(lambda b: b[["u"]]), MAPS, lambda a, b: {"b": None}),

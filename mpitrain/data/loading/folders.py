@@ -98,22 +98,6 @@ def stores_in(path: Path) -> list[Path]:
     return [path / name for name in names]
 
 
-def parts_of_stores(source: Path, stores: Sequence[Path], by_any_word: bool) -> list[tuple[str, str]]:
-    """Return the part that each file of a folder or pattern is named for, or ""; and its path up to that name.
-
-    A name that is only a part, such as test_set, has priority over one that says it `by_any_word`, as era5_test does.
-    """
-    paths = [Path(*store.parts[len(root_of(source).parts) :]) for store in stores]
-    shared, found = shared_folders(list(map(str, paths))) * by_any_word, []
-    for path in paths:
-        steps = list(enumerate((*path.parent.parts, path.stem)))[shared:]
-        named = [pair for pair in steps if is_only_a_part(pair[1])]
-        named += [pair for pair in steps if by_any_word and part_named(pair[1])]
-        at, name = named[0] if named else (shared, "")
-        found.append((part_named(name), "/".join(path.parts[: at + 1])))
-    return found
-
-
 def _is_run(names: set[str]) -> bool:
     """Return whether a folder with these entries is one of our runs, which may be inside of its own data."""
     return len(names & {"config.toml", "metrics.jsonl", "checkpoints", "timeline.json", ".lock"}) >= 2

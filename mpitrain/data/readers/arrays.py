@@ -114,17 +114,26 @@ def read_store(request: Request) -> Labelled:
 
 def read_files(request: Request) -> Labelled:
     """Read the files of a folder or a pattern, or a program's dataset, like one file that holds all their samples."""
-    files = JoinedFiles(request)
+    files = _joined_files(request)
     if request.dataset is None:
         request.format = f"{counted(len(files.paths), 'file')} of arrays"
     return _samples(request, files)
+
+
+def _joined_files(request: Request) -> JoinedFiles:
+    """Return the files of a request, in the parts in which its inputs and its target come."""
+    files = JoinedFiles(request)
+    by_part = _by_part(request, files.store)
+    inputs, target = _wanted(request, files.store, by_part)
+    files.choose([own[base] for base in (*target, *inputs) for own in by_part.values() if base in own])
+    return files
 
 
 def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
     store = files.store
     inputs, target, names = _chosen(request, store)
     if not files.survey(names, inputs):
-        return _samples(request, JoinedFiles(request))
+        return _samples(request, _joined_files(request))
     _note_unused(request, store, names, files.referred)
     main = files.main
     opened = [
@@ -177,6 +186,7 @@ def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
     if request.schema is None and files.labels(name) is not None:
         has_roles = named[0] and (all(store.axes(name)) or request.options.axes) and request.preprocessing is None
         roles = named[0].described(of_space) if named[0] and has_roles else FieldAxes()
+        roles = replace(roles, constants=tuple(files.constants))
     schema, has_gaps = (
         Schema(kind=kind, inputs=tuple(inputs), axes=order if all(order) else (), field_axes=roles),
         False,
@@ -243,13 +253,17 @@ def _split_name(request: Request, name: str) -> tuple[str, str]:
     return "train", name
 
 
-def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list[dict[str, str]]]:
-    """Return the names of the inputs and of the target without their parts, and for each part their full names."""
-    names = sorted(store.arrays)
+def _by_part(request: Request, store: Store) -> dict[str, dict[str, str]]:
+    """Return for each part the full names of its arrays, by their names without the part."""
     by_part: dict[str, dict[str, str]] = {part: {} for part in ("train", *HELD)}
-    for name in names:
+    for name in sorted(store.arrays):
         part, base = _split_name(request, name)
         by_part[part][base if base not in by_part[part] else name] = name
+    return by_part
+
+
+def _wanted(request: Request, store: Store, by_part: dict[str, dict[str, str]]) -> tuple[list[str], list[str]]:
+    """Return the names of the inputs, and that of the target if it is read, without their parts."""
     bases = list(dict.fromkeys(base for part in by_part.values() for base in part))
     objects: dict[str, object] = {}  # of the arrays that are taken without being named: not coordinates
     for part in by_part:
@@ -271,16 +285,23 @@ def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list
         inputs = in_order_of(schema.inputs, inputs)
     if len(target) > 1:
         raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
-    wanted = [*inputs, *target] if labelled else inputs
+    return inputs, target if labelled else []
+
+
+def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list[dict[str, str]]]:
+    """Return the names of the inputs and of the target without their parts, and for each part their full names."""
+    by_part = _by_part(request, store)
+    inputs, target = _wanted(request, store, by_part)
+    wanted = [*inputs, *target]
     there = [part for part in by_part if by_part[part].keys() & set(wanted)]
     used = there if request.purpose != "train" else ["train", *[part for part in there if part != "train"][:1]]
     for part in used:
         if missing := [base for base in wanted if base not in by_part[part]]:
             raise UsageError(
                 f"{request.path}: no {' and no '.join(missing)} of the part {part}, expected them together with "
-                f"{listed(sorted(names))}"
+                f"{listed(sorted(store.arrays))}"
             )
-    return inputs, target[0] if labelled else None, [{base: by_part[part][base] for base in wanted} for part in used]
+    return inputs, target[0] if target else None, [{base: by_part[part][base] for base in wanted} for part in used]
 
 
 def _note_unused(request: Request, store: Store, chosen: list[dict[str, str]], referred: Collection[str]) -> None:

@@ -66,7 +66,6 @@ class NamedAxes(NamedTuple):
         if request.schema is not None:
             self._compare_with_run(every)
             return self._like_the_run(every)
-        axis_roles.check_versions(request, self.main, sides)
         known = axis_roles.known_roles(request)
         roles = {axis: known.get(axis) or plain_role(self.file, axis) for axis in sides}
         space = [axis for axis in every if roles[axis.name] not in ("channel", "text")]
@@ -86,6 +85,7 @@ class NamedAxes(NamedTuple):
         suits = kind_by_name in (None, kind) and (not request.kinds or kind in request.kinds)
         if not (kind and suits and (space or len(self.inputs) == 1)):
             return None
+        axis_roles.check_versions(request, self.main, {axis.name: sides[axis.name] for axis in space})
         for axis in (axis for axis in every if roles[axis.name] in (*TIMES, "member") and sides[axis.name] > 1):
             request.note(
                 f"each sample has the axis {axis.name}, which is taken for {'space' if axis in space else 'channels'}; "
@@ -165,7 +165,10 @@ class NamedAxes(NamedTuple):
             return None
         run = schema.field_axes.with_role("space")
         names, directions = {axis.name for axis in run}, {axis.direction for axis in run} - {""}
-        own = [axis for axis in every if axis.name in names or axis.direction in directions]
+        channels = {axis.name for axis in schema.field_axes.with_role("channel")}
+        own = [
+            axis for axis in every if axis.name in names or (axis.direction in directions and axis.name not in channels)
+        ]
         own = list(every) if len(every) == len(run) and not schema.field_axes.with_role("channel") else own
         return axis_roles.matched_axes(self.request, run, own) if len(own) == len(run) else None
 

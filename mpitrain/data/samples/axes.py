@@ -49,12 +49,14 @@ class FieldAxes:
         channels: For each array with channel axes, its name and theirs.
         units: Of data without a lead: the name and the unit of each array that has one.
         levels: For each array on a single level: its name, and the name, the value and the unit of that coordinate.
+        constants: Of data without a lead: the inputs that are the same in all steps.
     """
 
     axes: tuple[Axis, ...] = ()
     channels: tuple[tuple[str, tuple[str, ...]], ...] = ()
     units: tuple[tuple[str, str], ...] = ()
     levels: tuple[tuple[str, str, float, str], ...] = ()
+    constants: tuple[str, ...] = ()
 
     def with_role(self, role: str) -> list[Axis]:
         """Return the axes that have this role."""
@@ -89,6 +91,7 @@ class FieldAxes:
             tuple((array, tuple(names)) for array, names in content["channels"]),
             tuple((array, unit) for array, unit in content.get("units", ())),
             tuple(map(tuple, content.get("levels", ()))),
+            tuple(content.get("constants", ())),
         )
 
 

@@ -120,9 +120,14 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) 
 
 
 def _other_sizes(saved: Checkpoint, samples: Any) -> UsageError:
+    schema = schema_in(samples)
+    keywords = f"edition={getattr(schema, 'edition', 1)}"
+    if schema is not None and schema.field_axes is not None and schema.field_axes.axes:
+        roles = (f"{axis.name}={axis.role}" for axis in schema.field_axes.axes if axis.role in ("space", "channel"))
+        keywords += f", axes={','.join(roles)!r}"
     return UsageError(
         f"{saved.path}: its data were read with other inputs or classes than today, and the network cannot take those; "
-        f"build it as it was, for load(..., edition={getattr(schema_in(samples), 'edition', 1)})",
+        f"build it as it was, for load(..., {keywords})",
         agreed=True,
     )
 

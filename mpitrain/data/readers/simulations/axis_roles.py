@@ -76,12 +76,12 @@ def check_stated(request: Request, axes: Sequence[str]) -> None:
             raise UsageError(f"--axes {axis}={role}: expected one of the axes of {request.path}: {listed(axes, 30)}")
 
 
-def check_versions(request: Request, name: str, sizes: Mapping[str, int]) -> None:
-    """Raise `UsageError` if a variable has ERA5's axis of final and preliminary values, each with gaps."""
-    if sizes.get("expver", 1) > 1 and "expver" not in known_roles(request) and request.field_rules:
+def check_versions(request: Request, name: str, space: Mapping[str, int]) -> None:
+    """Raise `UsageError` if the axes of `space` include ERA5's of final and preliminary values, each with gaps."""
+    if space.get("expver", 1) > 1 and "expver" not in known_roles(request) and request.field_rules:
         raise UsageError(
             f"{request.path}: {name} has final and preliminary values along expver, expected one field; merge them in "
-            f"xarray, by a.sel(expver=1).combine_first(a.sel(expver=5)); or add --axes expver=channel"
+            f"xarray, by a.isel(expver=0).combine_first(a.isel(expver=1)); or add --axes expver=channel"
         )
 
 
@@ -129,7 +129,6 @@ def roles_of_axes(
     array, known = file.arrays[name], known_roles(request)
     axes = names_of_axes(array.axes)
     sizes, run = dict(zip(axes, array.shape, strict=True)), request.schema and request.schema.field_axes
-    check_versions(request, name, sizes)
     fields = [axis.name for axis in (*run.with_role("space"), *run.channel_axes(name))] if run else []
     if run and not any(array.axes) and len(axes) == len(fields):  # one state
         return dict(zip(axes, (known[axis] for axis in sorted(fields)), strict=True))
@@ -141,10 +140,13 @@ def roles_of_axes(
     times = [axis for axis in axes if roles[axis] in TIMES]
     time = next((axis for axis in times if known.get(axis) == "time"), None)
     time = time or next((axis for axis in times if axis == file.time_axis), next(iter(times), None))
-    if other := next((axis for axis in times if axis != time and sizes[axis] > 1), None):
+    others = [axis for axis in axes if axis != time and sizes[axis] > 1 and roles[axis] != "member"]
+    is_spectrum = [roles[axis] for axis in others] == ["duration"]  # such as the periods of waves
+    if not is_spectrum and (other := next((axis for axis in others if axis in times), None)):
         raise UsageError(
             f"{path}: {name} has two axes of time, {time} and {other}, expected one; to step along {other}, add "
-            f"--axes {other}=time,{time}=member; to step along {time}, --axes {other}=member or {other}=channel"
+            f"--axes {other}=time,{time}=member; to step along {time}, --axes {other}=member, {other}=channel or "
+            f"{other}=space"
         )
     roles |= {axis: "space" for axis in times if axis != time}
     is_one_state = bool(run) and sum(size > 1 for size in sizes.values()) <= len(fields)
@@ -166,7 +168,9 @@ def roles_of_axes(
     for axis in axes:
         if roles[axis] in ("text", "channel") and axis not in known:
             roles[axis] = "channel" if has_space else "space"
-    return {axis: role or "space" for axis, role in roles.items()}
+    roles = {axis: role or "space" for axis, role in roles.items()}
+    check_versions(request, name, {axis: sizes[axis] for axis in axes if roles[axis] == "space"})
+    return roles
 
 
 def _check_text_times(request: Request, path: Path, file: File, axis: str) -> None:

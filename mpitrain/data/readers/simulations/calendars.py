@@ -40,7 +40,9 @@ DATE = re.compile(
     r"\s*(?:z|utc|gmt)?(?:([+-])(\d\d?):?(\d\d)?)?",
     re.ASCII,
 )
-DIGITS = re.compile(r"(?:\w+ as )?(?:%Y|yyyy)(?:%m|mm)(%d|dd)?(%H|hh)?(?:\.%?\w+)?", re.IGNORECASE)
+DIGITS = re.compile(
+    r"(?:\w+ as )?(?:%Y|yyyy)-?(?:%m|mm)(?:-?(%d|dd)(?:(%H|hh)(?:(%M|mm)(%S|ss)?)?)?)?(\.%f)?", re.IGNORECASE
+)
 """The units of dates such as 20200131.5, as CDO and ICON write them. They are no numbers to count with."""
 
 SINCE_1970 = "seconds since 1970-01-01"
@@ -70,6 +72,11 @@ class Clock(NamedTuple):
     def has_dates(self) -> bool:
         """Whether its times are dates of a calendar that is known."""
         return self.seconds is not None and bool(self._origin())
+
+    @property
+    def has_digits(self) -> bool:
+        """Whether its times are dates in digits, of any form. No time can be computed from them."""
+        return bool(re.search(r"(?i)%y|yy", self.units)) and " since " not in self.units
 
     @property
     def _calendar(self) -> str:
@@ -107,14 +114,16 @@ class Clock(NamedTuple):
         """Return times in the units `DIGITS` as seconds since 1970. Raise `ValueError` for one that is no date."""
         cftime, found = library("cftime", f"times in {self.units}: to count their dates"), DIGITS.fullmatch(self.units)
         assert found
-        pairs = 1 + bool(found[1]) + bool(found[2])  # of digits after the year
+        pairs = 1 + sum(map(bool, found.groups()[:4]))  # of digits after the year
         seconds = np.full(len(times), np.nan)
         for at in np.flatnonzero(np.isfinite(times)):
             whole, fraction = divmod(float(times[at]), 1)
+            if fraction and not found[5]:
+                raise ValueError(f"{times[at]} has a fraction")
             parts = [int(whole) // 100**pairs, *(int(whole) // 100**place % 100 for place in range(pairs)[::-1])]
             with warnings.catch_warnings(action="ignore"):  # of the year 0
                 date = cftime.datetime(*parts, *[1] * (pairs == 1), calendar=self._calendar)
-                length = (date.daysinmonth * DAY, DAY, 3600)[pairs - 1]
+                length = (date.daysinmonth * DAY, DAY, 3600, 60, 1)[pairs - 1]
                 seconds[at] = cftime.date2num(date, SINCE_1970, self._calendar) + round(fraction * length)
         return seconds
 

@@ -121,6 +121,7 @@ class File(NamedTuple):
         labels: For each axis and scalar coordinate, what xarray has found.
         region: The lowest and the highest latitudes and longitudes, if these are fixed fields and not axes.
         referred: The names of the arrays that label the variables: coordinates, bounds and projections.
+        found_dates: The name of the array with its times, if only its type says that it has them.
         is_converted: Its times were converted from other units.
     """
 
@@ -133,6 +134,7 @@ class File(NamedTuple):
     labels: Mapping[str, Label] = {}
     region: Sequence[float] = ()
     referred: Sequence[str] = ()
+    found_dates: str = ""
     is_converted: bool = False
 
     def label(self, axis: str) -> Label:
@@ -164,7 +166,9 @@ class FileSet:
     Attributes:
         paths: The files.
         names: For each, the names of its variables, and whether they have axes.
-        parts: For each, what it is for.
+        parts: For each, what it is for, as in `FileParts`. Before `choose`, no variable is wanted.
+        unused: For each, the wanted variables that are not read from it.
+        split: The wanted variables that come split.
         by_labels: Whether the axes get their roles from their labels. Else they are read as in 0.5.0.
     """
 
@@ -189,11 +193,21 @@ class FileSet:
             shown = listed((path.name for path, ours in zip(paths, is_ours, strict=True) if ours), 3)
             request.note(f"{shown}: written by mpitrain predict" + ", and not used" * (not all(is_ours)))
         kept = [number for number, ours in enumerate(is_ours) if all(is_ours) or not ours]
-        paths, names = [paths[number] for number in kept], [looks[number][0] for number in kept]
-        parts = parts_of(request, paths, names, holds_one_part=self.by_labels)
-        self.paths = [paths[number] for number in parts]
-        self.names = [names[number] for number in parts]
-        self.parts = list(parts.values())
+        self.paths = [paths[number] for number in kept]
+        self.names = [looks[number][0] for number in kept]
+        self.parts, self.unused, self.split = parts_of(request, self.paths, self.names, (), holds_one_part=False)
+
+    def choose(self, wanted: Sequence[str]) -> None:
+        """Decide what each file is for, given the `wanted` variables with a target first. Omit the unused files."""
+        order = {name: place for place, name in enumerate(dict.fromkeys(map(folded, wanted)))}
+        every = dict.fromkeys(name for own in self.names for name in own)
+        wanted = sorted((name for name in every if folded(name) in order), key=lambda name: order[folded(name)])
+        parts, unused, self.split = parts_of(self.request, self.paths, self.names, wanted, self.by_labels)
+        kept = [at for at, own in enumerate(self.names) if not unused[at] or unused[at] != own.keys() & wanted]
+        self.paths = [self.paths[at] for at in kept]
+        self.names = [self.names[at] for at in kept]
+        self.parts = [parts[at] for at in kept]
+        self.unused = [unused[at] for at in kept]
 
     def open(self, path: Path, checked: Collection[str] = ()) -> Store:
         """Open one of the files, without the other ranks, and check its arrays whose folded names are `checked`."""

@@ -17,7 +17,6 @@ import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, MOST_LANES
 from mpitrain.data.loading.fitting import compare_ranges
-from mpitrain.data.loading.folders import HELD
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles, scales
 from mpitrain.data.readers.simulations.calendars import Clock
@@ -30,6 +29,7 @@ from mpitrain.data.readers.simulations.timeline import (
     has_half_days,
     months_of,
     note_shared_dates,
+    note_unread_dates,
     steps_at,
     stretches,
     times_after,
@@ -44,7 +44,7 @@ from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, order_by_chunks
-from mpitrain.data.wording import counted, in_order_of, listed, resolved
+from mpitrain.data.wording import TOO_GOOD, counted, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
 
 FEWEST_SIMULATIONS = 5
@@ -58,6 +58,7 @@ def read_forecasts(request: Request) -> Forecasts:
     forecast, stride, sources = _forecast(request, found, inputs, targets)
     axes = found.axes if request.schema is None else request.schema.field_axes or FieldAxes()
     paths, timeline, labelled = file_set.paths, found.timeline, request.purpose != "predict"
+    note_unread_dates(request, timeline)
     span = (forecast.history - 1 + forecast.rollout * labelled) * stride.steps
     kept = KEPT // len(found.variables)
     rows = {name: fit_to_shuffle(request, steps, kept) for name, steps in found.variables.items()}
@@ -122,8 +123,9 @@ def _named(file_set: FileSet) -> tuple[list[File], list[str], list[str]]:
             f"--lead: expected --target, too, with some variables of {file_set.paths[0]}: {listed(names, 30)}"
         )
     given = {"--inputs": inputs, "--target": [] if request.purpose == "predict" else targets}
-    texts = [text for some in given.values() for text in some]
-    files = surveyed(file_set, {*texts, *(name for text in texts for name in text.split(","))})
+    wanted = [name for text in (*given["--target"], *inputs) for name in (text, *text.split(","))]
+    file_set.choose(wanted)
+    files = surveyed(file_set, set(wanted))
     found = dict.fromkeys(name for file in files for name in file.arrays)
     every = list(dict.fromkeys([*names, *found]))
     inputs, targets = (
@@ -373,13 +375,16 @@ def _starts(request: Request, timeline: Timeline, step: float, span: int) -> np.
 
 
 def _held_steps(file_set: FileSet, found: Simulations) -> np.ndarray:
-    """Return whether each step has a variable from a file that is held out; none if no file is to be trained on."""
-    parts = [one.part for one in file_set.parts]
-    is_held = np.isin(parts, HELD) & ("train" in parts)
-    alike = (one for one in found.timelines.values() if np.array_equal(one.times, found.timeline.times, True))
-    return np.any(
-        [is_held[one.places[:, 0]] for one in (alike if file_set.request.field_rules else [found.timeline])], 0
-    )
+    """Return for each step whether a held-out file has one of the variables at its time."""
+    main = found.timeline
+    is_held = main.is_held.copy()
+    simulations = np.repeat(np.arange(len(main.bounds) - 1), np.diff(main.bounds))
+    for own in found.timelines.values():
+        if file_set.request.field_rules and own.is_held.any() and len(own.bounds) in (2, len(main.bounds)):
+            tolerance = 2 * max(own.precision, main.precision) + (usual_step(main) or 0) / 1000
+            steps = steps_at(own, main.times, simulations, tolerance)
+            is_held |= own.is_held[steps] & (steps >= 0)
+    return is_held
 
 
 def _split(
@@ -395,11 +400,11 @@ def _split(
             f"{request.path}: the files to train on have fewer than {span + 1:,} steps in a row, expected so many for "
             f"one sample; give more steps, or a lower --lead, --history or --rollout"
         )
-    if held.any() and request.field_rules:
+    if held_steps.any() and request.field_rules:
         request.note(f"the held-out files have fewer than {span + 1:,} steps in a row, and are not used")
         starts = starts[held == 0]
     elif held.any():
-        request.note("the run keeps its split, and may train on the held-out files: scores on these are too good")
+        request.note(f"the run keeps its split, and may train on the held-out files: {TOO_GOOD}")
     own = [some for some in np.split(starts, np.searchsorted(starts, timeline.bounds[1:-1])) if len(some)]
     if short := len(timeline.bounds) - 1 - len(own):
         request.note(f"{counted(short, 'simulation')} left out, without {span + 1:,} even steps in a row")

@@ -5,6 +5,7 @@ part, such as train.h5 and test.h5, give arrays such as train/x and test/x. An i
 sample, as in a forecast.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -48,9 +49,10 @@ from mpitrain.data.readers.simulations.variables import (
     surveyed,
     with_members,
 )
-from mpitrain.data.samples.axes import FieldAxes
+from mpitrain.data.samples.axes import FieldAxes, stated_roles
 from mpitrain.data.samples.protocols import Rows
 from mpitrain.data.samples.report import Grid
+from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 
 Parts = Sequence[Mapping[str, str]]
@@ -63,11 +65,13 @@ class OneFile:
     Attributes:
         main: After `survey`, the input whose labels count: the first field that changes.
         referred: The arrays that only label others.
+        constants: The inputs that are repeated for each sample. Only `JoinedFiles` has any.
     """
 
     def __init__(self, request: Request, store: Store):
         self.request, self.store = request, store
         self.referred: Collection[str] = ()
+        self.constants: Sequence[str] = ()
         self._file: File | None = None
 
     def survey(self, parts: Parts, inputs: Sequence[str]) -> bool:
@@ -118,13 +122,31 @@ class JoinedFiles:
 
     def __init__(self, request: Request):
         self.request, self.file_set = request, FileSet(request)
-        self.paths, self.opened = self.file_set.paths, OpenFiles(self.file_set)
-        self.sources = _sources_of(self.file_set)
         self._constants: dict[str, str] = {}  # for each, the main input of its part
         self._files: list[File] = []
         self._samples: dict[str, list[str]] = {}  # the axes that number the samples of each array
         self._timelines: dict[str, Timeline] = {}
         self._arrays: dict[str, dict[int, FileArray]] = {}  # with the axis `TIME`
+        self._own_levels: set[str] = set()  # axes of one level, which is another for each variable
+        self._find_sources(())
+
+    def choose(self, names: Sequence[str]) -> None:
+        """Give the `store` the parts in which these of its arrays come. The target is the first."""
+        wanted = [self.sources[name][0] for name in names]
+        self.file_set.choose(wanted)
+        self._find_sources(set(wanted) - self.file_set.split if self.file_set.split else ())
+
+    def _find_sources(self, shared: Collection[str]) -> None:
+        """Find for each array of the store its name in the files, and their numbers. Some are `shared` by all parts."""
+        files = self.file_set
+        self.paths, self.opened = files.paths, OpenFiles(files)
+        self.sources: dict[str, tuple[str, list[int]]] = {}
+        parts = list(dict.fromkeys(filter(None, files.parts)))
+        for number, (own, names, unused) in enumerate(zip(files.parts, files.names, files.unused, strict=True)):
+            for name in (name for name, has_axes in names.items() if has_axes and name not in unused):
+                for part in parts if name in shared else [own]:
+                    full = f"{part}/{name}" if part and len(parts) > 1 else name
+                    self.sources.setdefault(full, (name, []))[1].append(number)
         self.store = Store({name: partial(self._rows, name) for name in self.sources}, axes=self._axes)
 
     def labels(self, name: str) -> tuple[File, list[str]] | None:
@@ -162,7 +184,8 @@ class JoinedFiles:
             self.sources[name] = own, [number for number in numbers if own in files[number].arrays]
         self.main, constants, single = inputs[0], list[str](), list[str]()
         if self.file_set.by_labels:
-            self.main, constants, single = self._kinds({base: self.sources[parts[0][base]] for base in inputs})
+            self.main, constants, single = self._kinds(parts, inputs)
+        self.constants = constants + single
         own, numbers = self.sources[parts[0][self.main]]
         varying = [
             self.sources[name] for part in parts for base, name in part.items() if base not in constants + single
@@ -175,6 +198,7 @@ class JoinedFiles:
             own, numbers = self.sources[part[base]]
             if base in single or steps not in files[numbers[0]].arrays[own].axes:
                 self._constants[part[base]] = part[self.main]
+        self._own_levels = _own_levels(request, [(files[numbers[0]], own) for own, numbers in varying])
         for name in names:
             own, numbers = self.sources[self._constants.get(name, name)]
             self._samples[name] = axes or names_of_axes(files[numbers[0]].arrays[own].axes)[:1]
@@ -189,29 +213,76 @@ class JoinedFiles:
                 has_times = name in self._constants or is_one_step
                 has_times = has_times or (steps_along and len(file.times) == array.sizes[TIME])
                 files[number] = file._replace(arrays=file.arrays | {own: array}, times=file.times if has_times else [])
-        for part in parts:  # the main input decides, so that its targets stay with it
-            for name in dict.fromkeys([first := part[self.main], *part.values()]):
+        for part in parts:
+            for name in dict.fromkeys([first := self._deciding(part), *part.values()]):
                 own, numbers = self.sources[name]
                 check_alike(self.file_set, files, own, numbers, self.sources[first][1][0], self._axes(name)[1:])
                 self._timelines[name] = self._timeline(name, first, files)
+        self._compare_parts(parts, files)
         if request.purpose == "train":
             trained, *held = (self._timelines[part[self.main]] for part in parts)
             times = np.sort(trained.times)
             note_shared_dates(request, trained.clock, times, held[0].times if held else times[1:][np.diff(times) == 0])
         return True
 
-    def _kinds(self, inputs: Mapping[str, tuple[str, list[int]]]) -> tuple[str, list[str], list[str]]:
+    def _kinds(self, parts: Parts, inputs: Sequence[str]) -> tuple[str, list[str], list[str]]:
         """Return the main input, those without time, and those with a single step, as ERA5's constants have."""
-        first = {base: (self._files[numbers[0]], own) for base, (own, numbers) in inputs.items()}
-        steps = {axis for file, own in first.values() for axis in step_axes(self.request, file, file.arrays[own])}
-        counts = {
-            base: len(inputs[base][1]) * prod(file.arrays[own].sizes.get(axis, 1) for axis in steps)
-            for base, (file, own) in first.items()
-            if all(file.arrays[own].axes)
-        }
-        single = [base for base, count in counts.items() if count == 1 < max(counts.values())]
-        main, constants = _main_and_constants(self.request, {base: first[base] for base in first if base not in single})
+        request, sources = self.request, {base: self.sources[parts[0][base]] for base in inputs}
+        first = {base: (self._files[numbers[0]], own) for base, (own, numbers) in sources.items()}
+        steps = {axis for file, own in first.values() for axis in step_axes(request, file, file.arrays[own])}
+
+        def count(name: str) -> int:
+            own, numbers = self.sources[name]
+            return len(numbers) * prod(self._files[numbers[0]].arrays[own].sizes.get(axis, 1) for axis in steps)
+
+        named = [base for base, (file, own) in first.items() if all(file.arrays[own].axes)]
+        single = [base for base in named if all(count(part[base]) == 1 for part in parts)]
+        if request.schema is not None:
+            known = (request.schema.field_axes or FieldAxes()).constants
+            in_run = dict(zip(inputs, request.schema.inputs, strict=False))
+            single = [base for base in single if in_run.get(base) in known]
+        else:
+            changing = {number for base in named if base not in single for number in sources[base][1]}
+            single = [base for base in single if changing and changing.isdisjoint(sources[base][1])]
+            for base in (base for base in single if steps & {*first[base][0].arrays[first[base][1]].axes}):
+                request.note(f"{base} has a single time, and is taken for a constant")
+        main, constants = _main_and_constants(request, {base: first[base] for base in first if base not in single})
         return main, constants, single
+
+    def _deciding(self, part: Mapping[str, str]) -> str:
+        """Return the array whose samples are those of a part: the main input, or else one that comes split."""
+        changing = [name for name in (part[self.main], *part.values()) if name not in self._constants]
+        split = self.file_set.split
+        if found := [name for name in changing if not split or self.sources[name][0] in split]:
+            return found[0]
+        raise UsageError(
+            f"{self.request.path}: only the constant {listed(sorted(split))} comes split, expected {self.main} in such "
+            f"parts, too; split that, or give one file of the constant"
+        )
+
+    def _compare_parts(self, parts: Parts, files: Sequence[File]) -> None:
+        """Note other units, levels or coordinates in a later part. Raise `UsageError` for other samples."""
+        for part, base in product(parts[1:], parts[0]) if self.file_set.by_labels else ():
+            (own, numbers), (other, expected) = self.sources[part[base]], self.sources[parts[0][base]]
+            times, earlier = (self._timelines[one[base]].times for one in (part, parts[0]))
+            if (axis := self._samples[part[base]][0]) in self._axes(parts[0][base])[1:]:
+                raise UsageError(
+                    f"{self.paths[numbers[0]]}: {own} begins with the axis {axis}, expected its samples first, as in "
+                    f"{self.paths[expected[0]]}; give it their axis, as xarray's expand_dims does, or omit the file"
+                )
+            if numbers == expected and own == other:
+                if part[base] not in self._constants and len(np.intersect1d(times, earlier)):
+                    raise UsageError(
+                        f"{self.paths[numbers[0]]}: {own} would serve the same times in two parts, expected it in each "
+                        f"part; split it as the other variables are"
+                    )
+            elif own == other:
+                try:
+                    check_alike(
+                        self.file_set, files, own, expected[:1] + numbers[:1], expected[0], self._axes(part[base])[1:]
+                    )
+                except UsageError as fault:  # 0.6.0 has accepted it
+                    self.request.note(f"the parts differ, so the score may mislead: {fault}")
 
     def _timeline(self, name: str, first: str, files: Sequence[File]) -> Timeline:
         """Return the samples of an array. Raise `UsageError` unless they are those of the `first` one of its part."""
@@ -236,8 +307,7 @@ class JoinedFiles:
                 f"of one kind"
             )
         timeline = joined(self.file_set, files, self.opened, own, numbers)
-        parts = [{self.file_set.parts[number].part for number in some} for some in (numbers, expected)]
-        if parts[0] != parts[1]:  # it is beside the parts
+        if other in self.file_set.split and own not in self.file_set.split:
             return self._at_times(name, timeline, first)
         if numbers != expected:
             check_times(self.request, own, timeline, other, self._timelines[first])
@@ -256,7 +326,8 @@ class JoinedFiles:
     def _at_times(self, name: str, own: Timeline, first: str) -> Timeline:
         """Return the samples of an array, which has its `own` timeline, at the times of the `first` one."""
         main, steps = self._timelines[first], np.array([-1])
-        if own.clock == main.clock != Clock("steps") and len(own.bounds) == 2:
+        is_beside = not any(self.file_set.parts[number] for number in self.sources[name][1])
+        if is_beside and own.clock == main.clock != Clock("steps") and len(own.bounds) == 2:
             steps = steps_at(own, main.times, np.zeros(len(main.times), int), 2 * max(own.precision, main.precision))
         if (steps < 0).any():
             raise UsageError(
@@ -291,32 +362,26 @@ class JoinedFiles:
         (own, numbers), samples = self.sources[name], self._samples[name]
         axes = self._files[numbers[0]].arrays[own].axes
         others = [axis for axis, known in zip(axes, names_of_axes(axes), strict=True) if known not in samples]
+        others = [axis for axis in others if axis not in self._own_levels]
         return ["sample" if len(samples) > 1 or samples == [FILE] else samples[0] if all(axes) else "", *others]
 
     def _rows(self, name: str) -> Rows:
         (own, numbers), arrays = self.sources[name], self._arrays[name]
         self.file_set.note_doubts(numbers[0], own)
         first = arrays[numbers[0]]
-        box = {axis: range(size) for axis, size in first.sizes.items() if axis not in (TIME, *first.members)}
+        omitted = TIME, *first.members, *self._own_levels
+        box = {axis: range(size) for axis, size in first.sizes.items() if axis not in omitted}
         dtype = np.result_type(*{array.dtype for array in arrays.values()})
         steps = Steps(own, self.opened, arrays, self._timelines[name].places, box, dtype)
         return replace(steps, kept=KEPT // 4) if steps.steps_in_chunk == 1 else copied(self.request, steps, KEPT // 4)
 
 
-def _sources_of(file_set: FileSet) -> dict[str, tuple[str, list[int]]]:
-    """Return for each array of the store its name in the files, and their numbers.
-
-    A variable that no file of a named part has serves all parts.
-    """
-    parts = list(dict.fromkeys(one.part for one in file_set.parts if one.part))
-    inside = {name for one, names in zip(file_set.parts, file_set.names, strict=True) if one.named for name in names}
-    found: dict[str, tuple[str, list[int]]] = {}
-    for number, (one, names) in enumerate(zip(file_set.parts, file_set.names, strict=True)):
-        for name in (name for name, has_axes in names.items() if has_axes):
-            is_shared = name not in inside
-            for part in parts if is_shared else filter(None, [one.part]):
-                found.setdefault(f"{part}/" * (len(parts) > 1) + name, (name, []))[1].append(number)
-    return found
+def _own_levels(request: Request, variables: Sequence[tuple[File, str]]) -> set[str]:
+    """Return the axes of one level along which some variables differ. Each comes as a file, and its name there."""
+    arrays, stated = [file.arrays[name] for file, name in variables], stated_roles(request.options.axes)
+    levels = {(axis, value) for array in arrays for axis, value, _ in array.levels if axis in array.axes}
+    found = {axis for axis, count in Counter(axis for axis, _ in levels).items() if count > 1 and axis not in stated}
+    return {axis for axis in found if all(array.sizes.get(axis, 1) == 1 for array in arrays)}
 
 
 def _main_and_constants(request: Request, inputs: Mapping[str, tuple[File, str]]) -> tuple[str, list[str]]:

@@ -3,78 +3,133 @@
     era5_train.nc   train/*.nc    trained on
     era5_val.nc     valid/*.nc    held out
     era5_test.nc    test/*.nc     not used, since another part is held out
-    static.nc       other/*.nc    beside the parts: they give all parts the variables that these lack
+    static.nc       std_dev.nc    their variables do not come split, and so serve all parts
 
+Each variable is judged by the names of the files that hold it.
 Up to 0.6.0 a name had to be only a part, as train.nc is, and all other files were trained on. Stored runs keep that.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain.data.loading.folders import HELD, chosen_parts, parts_of_stores
+from mpitrain.data.loading.folders import HELD, chosen_parts, is_only_a_part, part_named, root_of, shared_folders
 from mpitrain.data.loading.request import Request
-from mpitrain.data.wording import listed
+from mpitrain.data.wording import TOO_GOOD, listed
+
+Naming = Mapping[int, tuple[str, str]]
+"""For the number of each file: train, one of `HELD`, or ""; and its path up to the name that says so."""
 
 
-class FilePart(NamedTuple):
-    """What one file is for.
+class FileParts(NamedTuple):
+    """What some files are for.
 
     Attributes:
-        part: train, one of `HELD`, or "" if it is beside the parts.
-        named: The part that its name says, or "".
-        place: Its path up to that name.
+        parts: For each file: train, one of `HELD`, or "" if it has no variable that comes split.
+        unused: For each file, the wanted variables that are not read from it.
+        split: The wanted variables that come split. If there are any, the others serve all parts.
     """
 
-    part: str
-    named: str
-    place: str
+    parts: list[str]
+    unused: list[set[str]]
+    split: set[str]
 
 
 def parts_of(
-    request: Request, paths: Sequence[Path], names: Sequence[Collection[str]], holds_one_part: bool
-) -> dict[int, FilePart]:
-    """Return the files that are used, by their numbers. Each has variables with some `names`.
+    request: Request,
+    paths: Sequence[Path],
+    names: Sequence[Collection[str]],
+    wanted: Sequence[str],
+    holds_one_part: bool,
+) -> FileParts:
+    """Return what the files are for, given the `names` of their variables, and the `wanted` ones with a target first.
 
-    If it `holds_one_part`, the files of all held-out parts but the first are omitted.
+    If it `holds_one_part`, the held-out parts after the first are not used.
     """
-    strict, loose = (parts_of_stores(request.path, paths, by_any_word) for by_any_word in (False, True))
-    if _come_split([part for part, _ in strict], names):  # then test_case/static.nc is no part
-        loose = [own if own[0] or other[0] in HELD else other for own, other in zip(strict, loose, strict=True)]
-    is_new = request.purpose == "train" and request.field_rules and _come_split([part for part, _ in loose], names)
-    found = {
-        number: FilePart(named if is_new else part or "train", named, place)
-        for number, ((part, _), (named, place)) in enumerate(zip(strict, loose, strict=True))
-    }
-    if request.purpose != "train" or not holds_one_part:
-        return found
-    inside = {str(number): (one.part, one.place) for number, one in found.items() if one.part}
-    kept = {number for some in chosen_parts(inside, request.note) for number in some}
-    return {number: one for number, one in found.items() if str(number) in kept or not one.part}
+    depth = len(root_of(request.path).parts)
+    relative = [Path(*path.parts[depth:]) for path in paths]
+    is_new = request.purpose == "train" and bool(request.field_rules)
+    strict = {number: _strict_part(path) for number, path in enumerate(relative)}
 
+    @cache
+    def naming_of(numbers: tuple[int, ...]) -> Naming:
+        loose, own = _loose_parts({at: relative[at] for at in numbers}), {at: strict[at] for at in numbers}
+        if is_new and _comes_split(loose):
+            return loose
+        if request.purpose == "train":
+            _note_unsettled(request, own, loose)
+        return own
 
-def _come_split(parts: Sequence[str], names: Sequence[Collection[str]]) -> bool:
-    """Return whether a variable is both in a file to train on and in a held-out one."""
-    trained = {name for part, own in zip(parts, names, strict=True) if part == "train" for name in own}
-    return any(part in HELD and not trained.isdisjoint(own) for part, own in zip(parts, names, strict=True))
-
-
-def unused_variables(request: Request, parts: Sequence[FilePart], wanted: Sequence[Collection[str]]) -> list[set[str]]:
-    """Return which of the `wanted` variables of each file are not read from it. Note what a name does not settle."""
-    trained = {name for one, own in zip(parts, wanted, strict=True) if one.part == "train" for name in own}
-    having = [one for one, own in zip(parts, wanted, strict=True) if not trained.isdisjoint(own)]
-    named = {one.named for one in having}
-
-    def shown(part: str, *said: str) -> str:
-        return listed(dict.fromkeys(one.place for one in having if one.part == part and one.named in said), 3)
-
-    if request.purpose == "train" and len(named) > 1:
-        if beside := shown("", ""):
+    namings = {name: naming_of(tuple(at for at, own in enumerate(names) if name in own)) for name in wanted}
+    unused: list[set[str]] = [set() for _ in paths]
+    if request.purpose == "train":
+        deciding = {name: own for name, own in namings.items() if is_new and _comes_split(own)}
+        first = next(iter(deciding.values()), strict)
+        kept = _kept_parts(request, first) if holds_one_part else ("train", *HELD)
+        if beside := _places(one for own in deciding.values() for one in own.values() if not one[0]):
             request.note(f"beside the parts for training and testing, and not used: {beside}")
-        elif "train" not in named and (tests := shown("train", *HELD)):
+        for name, own in (deciding or namings).items():
+            namings[name] = {at: one for at, one in own.items() if one[0] in kept}
+            for at in own.keys() - namings[name].keys():
+                unused[at].add(name)
+    split = {name: own for name, own in namings.items() if _comes_split(own)}
+    deciders = list(split.values()) or [strict]
+    parts = [next((own[at][0] for own in deciders if at in own), "") for at in strict]
+    return FileParts(parts, unused, set(split))
+
+
+def _strict_part(path: Path) -> tuple[str, str]:
+    """Return the part that a name in the path says, if it says nothing else; else train."""
+    steps = (*path.parent.parts, path.stem)
+    at = next((at for at, name in enumerate(steps) if is_only_a_part(name)), None)
+    return ("train", str(path)) if at is None else (part_named(steps[at]), "/".join(path.parts[: at + 1]))
+
+
+def _loose_parts(paths: Mapping[int, Path]) -> Naming:
+    """Return the parts that any word of the paths says, below the folders that they share.
+
+    The first such name counts, and test_set before era5_test. If the files then do not come split, the last does.
+    """
+    shared = shared_folders(list(map(str, paths.values()))) if paths else 0
+    first, last = {}, {}
+    for number, path in paths.items():
+        steps = list(enumerate((*path.parent.parts, path.stem)))[shared:]
+        named = [pair for pair in steps if part_named(pair[1])] or [(shared, "")]
+        plain = next((pair for pair in named if is_only_a_part(pair[1])), named[0])
+        first[number], last[number] = (
+            (part_named(name), "/".join(path.parts[: at + 1])) for at, name in (plain, named[-1])
+        )
+    return last if _comes_split(last) and not _comes_split(first) else first
+
+
+def _comes_split(naming: Naming) -> bool:
+    parts = {part for part, _ in naming.values()}
+    return "train" in parts and not parts.isdisjoint(HELD)
+
+
+def _kept_parts(request: Request, naming: Naming) -> set[str]:
+    """Return the part to train on and the one to hold out, or all parts. Note those that are not used."""
+    inside = {str(number): one for number, one in naming.items() if one[0]}
+    return {inside[number][0] for some in chosen_parts(inside, request.note) for number in some}
+
+
+def _places(named: Iterable[tuple[str, str]]) -> str:
+    return listed(dict.fromkeys(place for _, place in named), 3)
+
+
+def _note_unsettled(request: Request, used: Naming, loose: Naming) -> None:
+    """Say so if files are `used` for training, though the words of their `loose` names do not ask for that."""
+    said = {part for part, _ in loose.values()}
+    trained = [one for number, one in loose.items() if used[number][0] == "train"]
+    if len(said) < 2:
+        return
+    if "train" not in said:
+        if tests := _places(one for one in trained if one[0]):
             request.note(f"nothing is named train, so {tests} is trained on, too; to hold it out, name the others so")
-        elif named == {"train", ""}:
-            request.note(f"all files are one data set: nothing beside {shown('train', 'train')} is named val or test")
-        elif "train" in named and (tests := shown("train", *HELD, "")):
-            request.note(f"the run keeps its split, and trains on {tests}, too: scores on that are too good")
-    return [set() if one.part else trained.intersection(own) for one, own in zip(parts, wanted, strict=True)]
+    elif others := _places(one for one in trained if one[0] != "train"):
+        if said == {"train", ""}:
+            train = _places(one for one in loose.values() if one[0])
+            request.note(f"nothing beside {train} is named val or test, so {others} is trained on, too")
+        else:
+            request.note(f"the run keeps its split, and trains on {others}, too: {TOO_GOOD}")

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,6 @@ from mpitrain.data.readers.simulations.file_sets import (
     values_of,
 )
 from mpitrain.data.wording import folded
-from mpitrain.errors import UsageError
 
 DURATIONS = "timedelta64[ns]"
 FILES_IN_TASK = 128
@@ -50,8 +50,9 @@ def survey(
     read as times, whatever its name and labels.
     """
     names = set(map(folded, wanted))
-    types = ("dates", "durations")[: 1 + (request.reader == "forecast")] if by_labels and reads_types(request) else ()
-    look = partial(_look, names, by_labels, types, time_axis, request.dataset is None)
+    decodes = by_labels and reads_types(request)
+    by_type = decodes and request.reader == "forecast"
+    look = partial(_look, names, by_labels, decodes, by_type, time_axis, request.dataset is None)
 
     def look_at(some: Sequence[Path]) -> tuple[list[str], list[Any]]:
         """Return the different labels of some files, which mostly have the same, and the files with their numbers."""
@@ -69,7 +70,7 @@ def survey(
     def labels_in(text: str) -> dict[str, Label]:
         return {axis: Label(*label) for axis, label in json.loads(text).items()}
 
-    what = ["files", sorted(wanted), by_labels, types, time_axis, [path.name for path in paths]]
+    what = ["files", sorted(wanted), by_labels, decodes, by_type, time_axis, [path.name for path in paths]]
     found = []
     for labels, files in request.prepared(what, make, in_turns=True).about:
         for arrays, axis, times, clock, precision, grid, number, *rest in files:
@@ -87,13 +88,17 @@ def reads_types(request: Request) -> bool:
 def _look(
     wanted: Collection[str],
     by_labels: bool,
-    types: Collection[str],
+    decodes: bool,
+    by_type: bool,
     time_axis: str,
     is_file: bool,
     path: Path,
     store: Store,
 ) -> File:
-    """Return what a file holds. An array of one of some `types` may be its time, whatever its name."""
+    """Return what a file holds.
+
+    If it `decodes`, xarray reads units that `Clock` cannot. `by_type`, any dates or durations may be its times.
+    """
     names = [name for name in (*store.arrays, *store.scalars) if folded(name) in wanted]
     with library_faults(str(path)):
         arrays = {name: _described(store, name) for name in names}
@@ -103,17 +108,22 @@ def _look(
             sizes = (size for axis, size in zip(*array[:2], strict=True) if axis in store.arrays or axis in TIME_NAMES)
             check_room(path, LABEL_BYTES * sum(sizes), what=f"the coordinates of {name}")
         clock = _time_coordinate(store, {time_axis} if time_axis and time_axis in axes else axes, declared, time_axis)
-        if types and (clock is None or clock in store.scalars):
-            clock = _times_by_type(store, arrays.values(), types, time_axis, clock is None) or clock
+        named, dates = clock, None
+        if by_type and (clock is None or clock in store.scalars or _is_counter(store, clock)):
+            dates = _dates_by_type(store, arrays.values(), time_axis, clock is None)
+            clock = dates or clock
+        if by_type and not time_axis and (clock is None or clock in store.scalars):
+            clock = _durations_by_type(store, axes) or clock
         grid = {}
-        for name in set(store.coordinates) - {clock}:
+        for name in set(store.coordinates) - {clock, named}:
             if (axis := name.rpartition("/")[2]) in axes and store.raw(name)[0].dtype.kind in "iuf":
                 grid[axis] = outline(values_of(store, name).ravel())
-        file = File(arrays, "", [], Clock(), 0, grid)
+        file = File(arrays, "", [], Clock(), 0, grid, found_dates=dates or "")
         if clock is not None:
             check_room(path, LABEL_BYTES * store.raw(clock)[0].shape[0] if is_file and clock in store.arrays else 0)
             file = _with_times(file, store, clock)
-            file = _with_known_dates(path, file, store.has_named_axes) if types else file
+            file = _with_decoded_digits(file) if by_type else file
+            file = _with_decoded_units(file) if decodes and store.has_named_axes else file
         for name, array in arrays.items() if by_labels else ():
             if array.axes and all(array.axes) and len(set(array.axes)) == len(array.axes):
                 from mpitrain.data.readers.simulations.labels import dataset_of, labels_of, levels_of
@@ -153,18 +163,19 @@ def _with_times(file: File, store: Store, name: str) -> File:
     )
 
 
-def _with_known_dates(path: Path, file: File, has_xarray: bool) -> File:
-    """Return the file with units that `Clock` can count in, if its dates are digits, or if only xarray reads them."""
+def _with_decoded_digits(file: File) -> File:
+    """Return the file with its dates in seconds, if they are digits that `Clock` can read."""
+    if DIGITS.fullmatch(file.clock.units):
+        with suppress(ValueError, OverflowError):  # `note_unread_dates` says so
+            times = file.clock.of_digits(np.array(file.times))
+            return file._replace(times=times.tolist(), clock=file.clock._replace(units=SINCE_1970), precision=1e-6)
+    return file
+
+
+def _with_decoded_units(file: File) -> File:
+    """Return the file with units that `Clock` can count in, if only xarray reads its own."""
     clock = file.clock
-    if DIGITS.fullmatch(clock.units):
-        try:
-            times = clock.of_digits(np.array(file.times))
-        except (ValueError, OverflowError) as fault:
-            raise UsageError(
-                f"{path}: times in {clock.units!r}: {fault}, expected such dates; correct them, or their units"
-            ) from None
-        return file._replace(times=times.tolist(), clock=clock._replace(units=SINCE_1970), precision=1e-6)
-    if " since " in clock.units and not clock.has_dates and has_xarray:
+    if " since " in clock.units and not clock.has_dates:
         from mpitrain.data.readers.simulations.labels import decoded_zero
 
         zero = decoded_zero({key: text for key, text in clock._asdict().items() if text})
@@ -173,28 +184,45 @@ def _with_known_dates(path: Path, file: File, has_xarray: bool) -> File:
     return file
 
 
-def _times_by_type(
-    store: Store, arrays: Collection[FileArray], types: Collection[str], stated: str, may_be_one: bool
-) -> str | None:
-    """Return the name of rising dates along an axis of time, whatever it is; else of a coordinate of durations."""
+def _is_counter(store: Store, name: str) -> bool:
+    """Return whether a time coordinate has no units, and only numbers its steps."""
+    array = store.raw(name)[0]
+    if array.dtype.kind not in "iuf" or attributes_of(store, name).get("units") or name not in store.coordinates:
+        return False
+    return bool((np.diff(values_of(store, name)) == 1).all())
+
+
+def _dates_by_type(store: Store, arrays: Collection[FileArray], stated: str, may_be_one: bool) -> str | None:
+    """Return the name of the array of rising, mostly even dates along an axis of time. Of several, it is `dates`."""
     sizes = {pair for array in arrays for pair in zip(*array[:2], strict=True)}
     firsts, found = {(array.axes[0], array.shape[0]) for array in arrays if array.shape}, []
     for name in store.arrays:
         array, axes = store.raw(name)[0], axes_of(store, name)
-        if len(axes) != 1 or array.dtype.kind not in "iufmM" or (side := (axes[0], array.shape[0])) not in sizes:
+        if len(axes) != 1 or array.dtype.kind not in "iufM" or (side := (axes[0], array.shape[0])) not in sizes:
             continue
-        attributes = attributes_of(store, name)
-        if array.dtype.kind == "M" or " since " in (units := attributes.get("units", "")) or DIGITS.fullmatch(units):
-            is_along_time = axes[0].lower() in TIME_NAMES or (axes[0] == stated if axes[0] else side in firsts)
-            if is_along_time and (may_be_one or side[1] > 1) and (np.diff(values_of(store, name)) > 0).all():
-                found.append((0, name))
-        elif name in store.coordinates and side[1] > 1 and not stated and "standard_name" not in attributes:
+        units = attributes_of(store, name).get("units", "")
+        has_dates = array.dtype.kind == "M" or " since " in units or DIGITS.fullmatch(units)
+        is_along_time = axes[0].lower() in TIME_NAMES or (axes[0] == stated if axes[0] else side in firsts)
+        if has_dates and is_along_time and (may_be_one or side[1] > 1):
+            apart = np.diff(values_of(store, name)).astype(np.float64)
+            if not len(apart) or ((apart > 0).all() and np.isclose(apart, np.median(apart), 0.11, 0).mean() > 0.5):
+                found.append(name)
+    found = [name for name in found if len(found) == 1 or name.rpartition("/")[2] == "dates"]
+    return found[0] if found else None
+
+
+def _durations_by_type(store: Store, axes: Collection[str]) -> str | None:
+    """Return the name of a coordinate of durations along one of some axes, unless one of these is called a time."""
+    if any(axis.lower() in TIME_NAMES for axis in axes):
+        return None
+    for name in sorted(name for name in store.coordinates if name.rpartition("/")[2] in axes):
+        array, attributes = store.raw(name)[0], attributes_of(store, name)
+        if array.dtype.kind in "iufm" and array.shape > (1,) and "standard_name" not in attributes:
             from mpitrain.data.readers.simulations.labels import decoded_zero
 
-            is_alone = "durations" in types and not any(axis.lower() in TIME_NAMES for axis, _ in sizes)
-            if is_alone and (array.dtype.kind == "m" or isinstance(decoded_zero(attributes), np.timedelta64)):
-                found.append((1, name))
-    return min(found)[1] if found else None
+            if array.dtype.kind == "m" or isinstance(decoded_zero(attributes), np.timedelta64):
+                return name
+    return None
 
 
 def _coordinates_attribute(store: Store, name: str) -> list[str]:

@@ -11,11 +11,12 @@ But files that follow each other, and differ only where they touch, are cut just
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.loading.folders import HELD
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations.axis_roles import known_roles
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
@@ -50,6 +51,7 @@ class Timeline(NamedTuple):
         by_labels: As `FileSet` has it. In 0.5.0 steps of several months were uneven.
         is_converted: Some files have other units.
         members: For each simulation the labels of its member, as text; empty where there are none.
+        is_held: For each step, whether a held-out file has it.
     """
 
     places: np.ndarray
@@ -60,6 +62,7 @@ class Timeline(NamedTuple):
     by_labels: bool = False
     is_converted: bool = False
     members: Sequence[str] = ()
+    is_held: np.ndarray = np.zeros(0, bool)
 
     def coordinate(self, axes: Sequence[str], times: np.ndarray) -> Coordinate:
         """Return some times with the attributes that say what they mean."""
@@ -122,12 +125,14 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
     if not timeless and len(pieces) > 1:
         what = ["simulations", name, list(having), sorted({other for file in files for other in file.arrays}), *scalars]
         groups = request.prepared(what, lambda draft: request.once(joiner.simulations, "joining the files")).about
-    places, times, members, repeated = [], [], [], 0
+    places, times, members, is_held, repeated = [], [], [], [], 0
     for group in groups:
         ends = [*(pieces[number].times[0] - joiner.tolerance for number in group[1:]), np.inf]
         used = [(pieces[number], pieces[number].times < end) for number, end in zip(group, ends, strict=True)]
         repeated += sum(int((~kept).sum()) for _, kept in used)
+        held = _held_in(file_set, used, joiner.tolerance)
         for member in range(arrays[used[0][0].file].member_count):
+            is_held.append(held)
             places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
             times.append(np.concatenate([one.times[kept] for one, kept in used]))
             members.append(_label_of_member(files[used[0][0].file], name, member))
@@ -144,7 +149,20 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
         file_set.by_labels,
         is_converted,
         members,
+        np.concatenate(is_held),
     )
+
+
+def _held_in(file_set: FileSet, used: Sequence[tuple[Piece, np.ndarray]], tolerance: float) -> np.ndarray:
+    """Return for each step of a simulation whether it is held out. Each piece comes with the steps `used` of it."""
+    is_held = [bool(file_set.split) and file_set.parts[piece.file] in HELD for piece, _ in used]
+    found = np.repeat(is_held, [kept.sum() for _, kept in used])
+    if file_set.request.field_rules:  # a file to train on may repeat held-out steps
+        times = np.concatenate([piece.times[kept] for piece, kept in used])
+        for piece, _ in compress(used, is_held):
+            first, last = piece.times[0] - tolerance, piece.times[-1] + tolerance
+            found[np.searchsorted(times, first) : np.searchsorted(times, last, "right")] = True
+    return found
 
 
 def _label_of_member(file: File, name: str, member: int) -> str:
@@ -182,9 +200,18 @@ def note_shared_dates(request: Request, clock: Clock, trained: np.ndarray, held:
     """Say so if some `held`-out times are dates that are `trained` on, in another simulation."""
     if clock.has_dates and len(shared := np.intersect1d(trained, held)):
         request.note(
-            f"held-out members have dates that are trained on in others, the first {clock.text(shared[0])}: the "
-            f"score may flatter; to hold out a period, put it into a file val.nc beside train.nc"
+            f"held-out samples have dates that are trained on in other members or files, the first "
+            f"{clock.text(shared[0])}: the score may flatter; to avoid that, give val.nc dates that train.nc lacks"
         )
+
+
+def note_unread_dates(request: Request, timeline: Timeline) -> None:
+    """Say so if the times of a forecast seem to be dates in digits, and count as plain numbers."""
+    clock, times = timeline.clock, timeline.times
+    if clock.has_digits:
+        request.note(f"the times in {clock.units!r} are not read as dates: forecasts after the last one have no time")
+    elif not clock.units and all(re.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d", f"{end:.0f}") for end in times[[0, -1]]):
+        request.note(f"times such as {times[0]:.0f} count as numbers; if they are dates, give them the units YYYYMMDD")
 
 
 def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Iterator[Piece]:
@@ -337,6 +364,8 @@ def times_after(timeline: Timeline, steps: np.ndarray, predictions: np.ndarray, 
     later = steps[:, np.newaxis] + stride.steps * predictions
     beyond = np.maximum(later - last, 0)
     times = timeline.times[np.minimum(later, last)] + beyond * stride.time
+    if timeline.clock.has_digits:
+        return np.where(beyond > 0, np.nan, times)
     for number in np.unique(stretch[beyond.any(axis=1)]) if stride.months and timeline.clock.has_dates else ():
         known = timeline.times[bounds[number - 1] : bounds[number]][-12:]
         rows = slice(*np.searchsorted(stretch, [number, number + 1]))

@@ -28,17 +28,21 @@ NAMES = {
     "%": "percent",
 }
 SYMBOLS = {name: symbol for symbol, names in NAMES.items() for name in names.split()}
-FACTOR = re.compile(r"(/)?\s*(?:\((.*?)\)|([^\W\d]+|%|\d[\d.]*(?:e-?\d+)?))(?:\*\*|\^)?([+-]?\d+)?")
+FACTOR = re.compile(r"(/)?\s*(?:\((.*?)\)|([^\W\d]+|%|\d[\d.]*(?:e-?\d+)?))(?:(?:\*\*|\^)?([+-]?\d+)(?![.]?\d))?")
 
 
 @lru_cache(maxsize=256)
 def _factors(unit: str) -> tuple[tuple[str, int], ...]:
-    """Return the symbols of a unit with their powers, sorted."""
-    unit = unicodedata.normalize("NFKC", unit).replace("\N{MINUS SIGN}", "-").replace(" per ", "/")
+    """Return the symbols of a unit with their powers, sorted. A sign that is not understood counts as a symbol."""
+    unit = unicodedata.normalize("NFKC", unit).replace(" per ", "/")
+    unit = re.sub("[\N{MINUS SIGN}\N{EN DASH}]", "-", unit)
     unit = re.sub(r"(?i)(?:°|deg(?:rees?)?)[ _]*(c|k)(?:elsius|elvin)?\b", r"deg\1", unit)
-    found = []
+    unit = re.sub(r"(?:\*\*|\^)\s*[{(]([+-]?\d+)[})]", r"^\1", unit)
+    unit = "1" if re.fullmatch(r"\(0 ?- ?1\)", unit) else unit  # a fraction in ERA5
+    found = [(sign, 0) for sign in FACTOR.sub("", unit) if sign not in " .*·"]
     for divides, group, word, power in FACTOR.findall(unit):
-        symbol = SYMBOLS.get(word.lower().removesuffix("s"), SYMBOLS.get(word.lower(), word))
+        singular = word.lower().removesuffix("s")
+        symbol = SYMBOLS.get(singular, SYMBOLS.get(word.lower(), singular if len(word) > 4 else word))
         own = _factors(group) if group else [(symbol, 1)]
         found += [(name, inner * int(power or 1) * (-1 if divides else 1)) for name, inner in own if name != "1"]
     return tuple(sorted(found))
@@ -52,4 +56,4 @@ def units_differ(one: str, other: str) -> bool:
 def in_basic_unit(value: float, unit: str) -> float:
     """Return a pressure in pascals, or a length in metres, rounded. Return any other value as it is."""
     scales = {"hPa": 100, "km": 1000, "cm": 0.01}
-    return float(f"{value * next((scales.get(symbol, 1) for symbol, _ in _factors(unit)), 1):.6g}")
+    return float(f"{value * next((scales.get(symbol, 1) for symbol, power in _factors(unit) if power), 1):.6g}")

@@ -17,7 +17,6 @@ from mpitrain.data.readers.simulations import axis_roles
 from mpitrain.data.readers.simulations.axis_roles import FILE, MEMBER_NAMES, described_axis, plain_role
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
-from mpitrain.data.readers.simulations.parts import unused_variables
 from mpitrain.data.readers.simulations.steps import Steps, excerpt
 from mpitrain.data.readers.simulations.survey import reads_types, survey
 from mpitrain.data.readers.simulations.tiles import joined_tiles
@@ -33,18 +32,19 @@ from mpitrain.errors import UsageError
 def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     """Return what the files hold of some variables, with one clock, and with pieces of fields joined. Collective."""
     request, paths, known = file_set.request, file_set.paths, axis_roles.known_roles(file_set.request)
-    parts = [one.part for one in file_set.parts]
+    parts = file_set.parts
     request.variant = [file_set.by_labels, known, len(paths), Counter(parts), reads_types(request)]
     look = partial(survey, request, paths, file_set.open, wanted, file_set.by_labels)
     time_axis = axis_roles.known_time_axis(request) if file_set.by_labels else ""
     if time_axis and axis_roles.run_counts_steps(request) and (len(paths) > 1 or not _rises_evenly(look(time_axis)[0])):
         time_axis = ""  # as in the training: its coordinate would sort, join or cut the steps
     files = look(time_axis)
-    unused = unused_variables(request, file_set.parts, [file.arrays for file in files])
     files = [
         file._replace(arrays={name: one for name, one in file.arrays.items() if name not in names}) if names else file
-        for file, names in zip(files, unused, strict=True)
+        for file, names in zip(files, file_set.unused, strict=True)
     ]
+    if dates := listed(dict.fromkeys(file.found_dates for file in files if file.found_dates)):
+        request.note(f"the dates in {dates} are taken for the times")
     has_own_times = len({(file.clock, *file.times) for file in files}) > 1 or (request.schema and files[0].times)
     files = (
         _as_single_steps(paths, files)
