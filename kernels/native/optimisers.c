@@ -58,6 +58,10 @@ static const char *run_step(const Step *p, void (*formula)(Piece), Size numbers)
     return run_tasks(step_work, &(StepJob){p, formula}, p->values.size, NORM_TILE, 0);
 }
 
+/* Return a state that decays, rounded so that it never becomes subnormal. See `keep_normal` in mpitrain/ops/flat.py. */
+INLINE Vector kept_normal(Vector x) { return (x + 0x1p-70f) - 0x1p-70f; }
+INLINE Vector square_kept_normal(Vector x) { return (x + 0x1p-100f) - 0x1p-100f; }
+
 /* Return scale * gradient + decay * value. */
 INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
     Vector slope = load(p.gradients + i, n) * p.scale;
@@ -67,7 +71,7 @@ INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
 static void sgd_formula(Piece p) {
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2], nesterov = p.numbers[3];
     FOR_VECTORS(i, n, p.count, {
-        Vector slope = slope_of(p, i, n, decay), velocity = load(p.first + i, n) * momentum + slope;
+        Vector slope = slope_of(p, i, n, decay), velocity = kept_normal(load(p.first + i, n) * momentum + slope);
         store(p.first + i, velocity, n);
         store(p.values + i, load(p.values + i, n) - (nesterov ? slope + velocity * momentum : velocity) * rate, n);
     });
@@ -76,7 +80,7 @@ static void sgd_formula(Piece p) {
 static void lars_formula(Piece p) {
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2];
     FOR_VECTORS(i, n, p.count, {
-        Vector velocity = load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate;
+        Vector velocity = kept_normal(load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate);
         store(p.first + i, velocity, n);
         store(p.values + i, load(p.values + i, n) - velocity, n);
     });
@@ -106,14 +110,14 @@ static void lion_formula(Piece p) {
         Vector blend = mean * shares.keep1 + slope * shares.take1;
         Vector sign = where(blend > splat(0), splat(1), where(blend < splat(0), splat(-1), blend + 0.0f));
         store(p.values + i, load(p.values + i, n) * shrink - sign * rate, n);
-        store(p.first + i, mean * shares.keep2 + slope * shares.take2, n);
+        store(p.first + i, kept_normal(mean * shares.keep2 + slope * shares.take2), n);
     });
 }
 
 /* Move Adam's moments by a step, and return mean / (sqrt(square) + floor). */
 INLINE Vector move_moments(Piece p, Size i, Size n, Vector slope, Shares shares, float floor) {
-    Vector mean = load(p.first + i, n) * shares.keep1 + slope * shares.take1;
-    Vector square = load(p.second + i, n) * shares.keep2 + slope * slope * shares.take2;
+    Vector mean = kept_normal(load(p.first + i, n) * shares.keep1 + slope * shares.take1);
+    Vector square = square_kept_normal(load(p.second + i, n) * shares.keep2 + slope * slope * shares.take2);
     store(p.first + i, mean, n);
     store(p.second + i, square, n);
     return mean / (square_root(square) + floor);
@@ -153,7 +157,7 @@ static void average_formula(Piece p) {
     float take = p.numbers[0];
     FOR_VECTORS(i, n, p.count, {
         Vector average = load(p.values + i, n);
-        store(p.values + i, average + (load(p.gradients + i, n) - average) * take, n);
+        store(p.values + i, kept_normal(average + (load(p.gradients + i, n) - average) * take), n);
     });
 }
 

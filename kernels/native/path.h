@@ -39,6 +39,7 @@ PRAGMA(GCC target(TARGET))
 #include "max_pool.c"
 #include "optimisers.c"
 #include "panels.c"
+#include "recurrent.c"
 #include "softplus.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
@@ -83,6 +84,8 @@ const Kernel *const KERNELS[] = {
     &PAD,
     &PANEL_PRODUCT,
     &RANDOM_WORDS,
+    &RECURRENCE,
+    &RECURRENCE_BACK,
     &ROW_DOTS,
     &SCALE_COLUMNS,
     &SCATTER_ADD,

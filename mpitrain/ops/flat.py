@@ -235,6 +235,20 @@ def scalars(dtype: Any, *numbers: float) -> list[Array]:
     return [np.asarray(number, dtype).reshape(()) for number in numbers]
 
 
+def keep_normal(state: Array, is_square: bool = False) -> None:
+    """Round a `state` that decays, in place, so that it never becomes subnormal, which is slow on many processors.
+
+    It gets multiples of 2^-94, or for a square of 2^-123. Numbers above 1e-14 keep their bits, and none changes its
+    sign. Only float32 on the host needs that: a GPU flushes such numbers.
+    """
+    if isinstance(state, np.ndarray) and state.dtype == np.float32:
+        np.add(state, _OFFSETS[is_square], out=state)
+        np.subtract(state, _OFFSETS[is_square], out=state)
+
+
+_OFFSETS = scalars(np.float32, 2.0**-70, 2.0**-100)
+
+
 def read(gradient: Array, scale: Array, out: Array) -> Array:
     """A tile's gradient times `scale` in the type of `out`: in `out`, or the gradient itself where it is that."""
     if gradient.dtype != out.dtype:

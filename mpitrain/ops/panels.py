@@ -23,11 +23,11 @@ class Panels:
     def __init__(self, matrix: np.ndarray):
         self.depth, self.columns = matrix.shape
         self._kernels = compiled()
-        self._numbers: Array = matrix
+        self.numbers: Array = matrix
         if self._kernels is not None:
-            self._numbers = for_kernel(empty((self.depth * -(-self.columns // WIDEST) * WIDEST,), matrix.dtype))
-            self._numbers[...] = 0
-            self._kernels.to_panels(for_kernel(matrix), self._numbers)
+            self.numbers = for_kernel(empty((self.depth * -(-self.columns // WIDEST) * WIDEST,), matrix.dtype))
+            self.numbers[...] = 0
+            self._kernels.to_panels(for_kernel(matrix), self.numbers)
 
     def product(
         self,
@@ -42,7 +42,7 @@ class Panels:
         """
         y = empty((len(x), self.columns), np.float32) if onto is None else onto
         if self._kernels is None:
-            bias_activation(matmul(x, self._numbers, y, onto is not None), bias, activation, y)
+            bias_activation(matmul(x, self.numbers, y, onto is not None), bias, activation, y)
         else:
-            self._kernels.panel_product(x, self._numbers, bias, y, activation_number(activation), onto is not None)
+            self._kernels.panel_product(x, self.numbers, bias, y, activation_number(activation), onto is not None)
         return y

@@ -8,14 +8,17 @@ sigmoid(a) = (1 + tanh(a / 2)) / 2, so the columns of sigmoid gates are halved b
 
 Padding before a real position is skipped: its gates are saturated so that they keep the state, and have no gradient.
 
-Half types: products in their own way, states and gates in float32.
+Half types: products in their own way, states and gates in float32. The twin of the loops is kernels/native/recurrent.c.
 """
 
 import math
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.nn.declaration import Declaration
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
@@ -23,6 +26,10 @@ from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
+from mpitrain.ops.panels import Panels
+
+VANISHED = 2.0**-70
+"""Going back in float32 on the host, a smaller gradient of a state becomes 0: its products would soon be subnormal."""
 
 
 class GateGradients(NamedTuple):
@@ -150,6 +157,9 @@ class LSTM(Recurrent):
         xp, hidden = namespace(gates), self.hidden
         cells = empty(states.shape, states.dtype, xp)
         cells[0] = 0
+        if gates.size and (kernels := compiled(gates)):
+            kernels.recurrence(gates, states, cells, Panels(weight).numbers, _flags(skipped), None, None)
+            return cells
         product = empty(gates.shape[1:], gates.dtype, xp)
         for t, now in enumerate(gates):
             now += matmul(states[t], weight, out=product)
@@ -168,9 +178,15 @@ class LSTM(Recurrent):
         _, states, gates, cells, skipped = context
         xp, hidden = namespace(gates), self.hidden
         gradients = empty(gates.shape, gates.dtype, xp)
+        if gates.size and (kernels := compiled(gates, slopes)):
+            spare = empty((2, *states.shape[1:]), states.dtype)
+            given = gates, states, cells, Panels(weight).numbers, _flags(skipped), spare, slopes
+            kernels.recurrence_back(*given, gradients, None)
+            return gradients, gradients
         of_state, of_cell = (xp.zeros(states.shape[1:], states.dtype) for _ in range(2))
         for t in reversed(range(len(gates))):
             of_state += slopes[t]
+            _drop_vanished(t, of_state, of_cell)
             i, f, o, g = _columns(gates[t], hidden)
             di, df, do, dg = _columns(gradients[t], hidden)
             bent = xp.tanh(cells[t + 1])
@@ -224,6 +240,9 @@ class GRU(Recurrent):
         xp, hidden = namespace(gates), self.hidden
         offers = empty(states[1:].shape, states.dtype, xp)  # U h + d, before the gate r lets it in
         product = empty(gates.shape[1:], gates.dtype, xp)
+        if gates.size and (kernels := compiled(gates, bias := widened(self.values["state_bias"]))):
+            kernels.recurrence(gates, states, offers, Panels(weight).numbers, None, product, bias)
+            return offers
         for now, before, after, offer in zip(gates, states, states[1:], offers, strict=False):
             matmul(before, weight, out=product)
             now[:, : 2 * hidden] += product[:, : 2 * hidden]
@@ -241,12 +260,18 @@ class GRU(Recurrent):
         _, states, gates, offers, _ = context
         xp, hidden = namespace(gates), self.hidden
         of_inputs, of_states = (empty(gates.shape, gates.dtype, xp) for _ in range(2))
+        if gates.size and (kernels := compiled(gates, slopes)):
+            spare = empty((2, *states.shape[1:]), states.dtype)
+            given = gates, states, offers, Panels(weight).numbers, None, spare, slopes
+            kernels.recurrence_back(*given, of_inputs, of_states)
+            return of_inputs, of_states
         of_state = xp.zeros(states.shape[1:], states.dtype)
         product = empty(of_state.shape, of_state.dtype, xp)
         for t in reversed(range(len(gates))):
             r, z, n = _columns(gates[t], hidden)
             dr, dz, dn = _columns(of_inputs[t], hidden)
             of_state += slopes[t]
+            _drop_vanished(t, of_state)
             xp.multiply(of_state, states[t] - n, out=dz)
             xp.multiply(of_state, (1 - z) * (1 - n * n), out=dn)
             xp.multiply(dn, offers[t], out=dr)
@@ -272,6 +297,18 @@ def _last_positions(mask: Array) -> Array:
     """Return (length, batch, 1): True at the last real position of each sample, from its mask (batch, length)."""
     last = mask & (namespace(mask).cumsum(mask, axis=1) == mask.sum(axis=1, keepdims=True))
     return time_first(last[:, :, None])
+
+
+def _flags(skipped: Array | None) -> Array | None:
+    """Return which positions are `skipped`, as the kernels take it: (length, batch)."""
+    return None if skipped is None else skipped[:, :, 0]
+
+
+def _drop_vanished(step: int, *gradients: Array) -> None:
+    """Set the numbers of some gradients to 0 that are below `VANISHED`. Every eighth `step` is often enough."""
+    for one in gradients if step % 8 == 0 else ():
+        if namespace(one) is np and one.dtype == np.float32:
+            one *= abs(one) >= VANISHED
 
 
 def _squash(gates: Array, sigmoids: int) -> None:

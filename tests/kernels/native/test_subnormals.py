@@ -1,9 +1,10 @@
-"""Saturated gates and softmaxes stay right, and make no subnormal gradients, with which products are slow."""
+"""Neither saturated gates and softmaxes, nor states that decay, make subnormal numbers, which are slow."""
 
 import numpy as np
 import pytest
 from kernel_paths import every_path, forced
 
+from mpitrain import nn, optim
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cross_entropy import cross_entropy
@@ -45,3 +46,50 @@ def test_ignored_keys_get_no_tiny_gradients(path):
     np.testing.assert_allclose(dv.ravel(), SOFTMAX, rtol=4e-6, atol=2e-14)
     assert_products_are_normal(dk)
     assert_products_are_normal(dv)
+
+
+def subnormals(*arrays):
+    return sum(int(((one != 0) & (abs(one) < np.finfo(np.float32).smallest_normal)).sum()) for one in arrays)
+
+
+@pytest.mark.parametrize("name", ["SGD", "Adam", "AdamW", "LAMB", "LARS", "Lion"])
+def test_the_state_of_idle_weights_stays_normal(path, name):
+    values, gradients = np.random.default_rng(0).standard_normal((2, 37), np.float32)
+    options = {} if name in ("SGD", "LARS") else {"betas": (0.9, 0.93)}
+    with forced(path):
+        optimiser, average = getattr(optim, name)(values, **options), optim.Average(followed := values.copy(), 0.9)
+        optimiser.step(gradients, 1e-3)
+        gradients[...] = followed[...] = 0
+        for _ in range(1500):
+            optimiser.step(gradients, 1e-3)
+            average.update()
+    assert subnormals(values, average.average, *optimiser.state().values()) == 0
+
+
+def passes(kind, shape, hidden, dtype=np.float32, last=False, mask=None):
+    """Return the outputs of a recurrent layer, the gradient of its inputs, and those of its weights."""
+    layer, random = kind(shape[-1], hidden, last), np.random.default_rng(0)
+    layout = nn.Layout.of(layer)
+    values, gradients = np.zeros((2, layout.count), np.float32)
+    layout.initialise(values, 0)
+    layout.bind(layer, values.astype(dtype), gradients := gradients.astype(dtype))
+    y, context = layer.forward(random.standard_normal(shape).astype(np.float32).astype(dtype), nn.Call(True, mask=mask))
+    return y, layer.backward(context, random.standard_normal(y.shape).astype(dtype)), gradients
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
+def test_gradients_through_a_long_time_stay_normal(path, kind):
+    with forced(path):
+        _, dx, _ = passes(kind, (2, 400, 3), 16, last=True)
+    assert subnormals(dx) == 0 and not dx[:, 0].any() and dx[:, -50].all()
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
+@pytest.mark.parametrize(("shape", "hidden"), [((1, 1, 1), 1), ((1, 7, 3), 131), ((101, 5, 2), 37), ((3, 11, 5), 16)])
+@pytest.mark.parametrize("has_holes", [False, True])
+def test_recurrent_layers_compute_what_they_do_in_float64(path, kind, shape, hidden, has_holes):
+    mask = np.random.default_rng(1).random(shape[:2]) < 0.7 if has_holes else None
+    with forced(path):
+        found = passes(kind, shape, hidden, mask=mask)
+    for one, expected in zip(found, passes(kind, shape, hidden, np.float64, mask=mask), strict=True):
+        np.testing.assert_allclose(one, expected, rtol=0, atol=2e-6 * max(1, abs(expected).max()))
