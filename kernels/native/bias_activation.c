@@ -83,11 +83,12 @@ static const char *bias_activation(const void *arguments) {
 
 static const Kernel BIAS_ACTIVATION = {"bias_activation",
                                        bias_activation,
-                                       {{"x", FLOAT32, "rw"},
+                                       {{"x", FLOATS | CUT, "rw"},
                                         {"bias", FLOAT32 | OPTIONAL, "w"},
-                                        {"y", FLOAT32 | WRITTEN, "rw"},
-                                        {"slope", FLOAT32 | WRITTEN | OPTIONAL, "rw"},
-                                        {"activation", INTEGER}}};
+                                        {"y", FLOATS | CUT | WRITTEN, "rw"},
+                                        {"slope", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
+                                        {"activation", INTEGER}},
+                                       in_pieces};
 
 typedef struct {
     Argument kept, dy, dx, activation;
@@ -114,10 +115,51 @@ static const char *activation_backward(const void *arguments) {
     return run_tasks(activation_backward_work, p, p->dy.size, GRAIN, 0);
 }
 
-static const Kernel ACTIVATION_BACKWARD = {
-    "activation_backward",
-    activation_backward,
-    {{"kept", FLOAT32, "n"}, {"dy", FLOAT32, "n"}, {"dx", FLOAT32 | WRITTEN, "n"}, {"activation", INTEGER}}};
+static const Kernel ACTIVATION_BACKWARD = {"activation_backward",
+                                           activation_backward,
+                                           {{"kept", FLOATS | CUT, "n"},
+                                            {"dy", FLOATS | CUT, "n"},
+                                            {"dx", FLOATS | CUT | WRITTEN, "n"},
+                                            {"activation", INTEGER}},
+                                           in_pieces};
+
+/* out = x where signs > 0, else slope * x: the leaky ReLU of x, or the gradient x through one that has given `signs`.
+ */
+typedef struct {
+    Argument signs, x, out, slope;
+} LeakyRelu;
+
+static void leaky_relu_work(const void *job, Size start, Size stop, void *scratch) {
+    const LeakyRelu *p = job;
+    const float *signs = p->signs.floats + start, *x = p->x.floats + start, slope = p->slope.number;
+    float *out = p->out.floats + start;
+    FOR_VECTORS(i, n, stop - start, {
+        Vector given = load(x + i, n);
+        store(out + i, where(load(signs + i, n) > splat(0), given, given * slope), n);
+    });
+}
+
+static const char *leaky_relu(const void *arguments) {
+    return run_tasks(leaky_relu_work, arguments, ((const LeakyRelu *)arguments)->out.size, GRAIN, 0);
+}
+
+static const Kernel LEAKY_RELU = {
+    "leaky_relu",
+    leaky_relu,
+    {{"signs", FLOATS | CUT, "n"}, {"x", FLOATS | CUT, "n"}, {"out", FLOATS | CUT | WRITTEN, "n"}, {"slope", NUMBER}},
+    in_pieces};
+
+/* x = erfc(x) in float64, which NumPy lacks. */
+static void erfc_work(const void *job, Size start, Size stop, void *scratch) {
+    double *x = ((const Argument *)job)->doubles;
+    for (Size i = start; i < stop; i++) x[i] = erfc(x[i]);
+}
+
+static const char *erfc_in_place(const void *arguments) {
+    return run_tasks(erfc_work, arguments, ((const Argument *)arguments)->size, GRAIN / 16, 0);
+}
+
+static const Kernel ERFC = {"erfc", erfc_in_place, {{"x", FLOAT64 | WRITTEN}}};
 
 typedef struct {
     Argument a, b, out;
@@ -134,4 +176,5 @@ static const char *add(const void *arguments) {
     return run_tasks(add_work, arguments, ((const Add *)arguments)->out.size, GRAIN, 0);
 }
 
-static const Kernel ADD = {"add", add, {{"a", FLOAT32, "n"}, {"b", FLOAT32, "n"}, {"out", FLOAT32 | WRITTEN, "n"}}};
+static const Kernel ADD = {
+    "add", add, {{"a", FLOATS | CUT, "n"}, {"b", FLOATS | CUT, "n"}, {"out", FLOATS | CUT | WRITTEN, "n"}}, in_pieces};

@@ -71,28 +71,32 @@ static const char *column_sums(const void *arguments) {
 
 static const Kernel COLUMN_SUMS = {"column_sums",
                                    column_sums,
-                                   {{"x", FLOAT32, "rw"},
+                                   {{"x", FLOATS | CUT, "rw"},
                                     {"centre", FLOAT32 | OPTIONAL, "w"},
-                                    {"dy", FLOAT32 | OPTIONAL, "rw"},
-                                    {"sums", FLOAT64 | WRITTEN, "sw"}}};
+                                    {"dy", FLOATS | CUT | OPTIONAL, "rw"},
+                                    {"sums", FLOAT64 | SUMMED_UP | WRITTEN, "sw"}},
+                                   in_pieces};
 
 /* out = factors[0] + factors[1] * x, and + factors[2] * dy if there is one. */
 typedef struct {
     Argument x, dy, factors, out;
 } ScaleColumns;
 
-static void scale_columns_work(const void *job, Size start, Size stop, void *scratch) {
-    const ScaleColumns *p = job;
-    Size width = p->x.shape[1];
-    const float *x = p->x.floats, *dy = p->dy.floats, *factors = p->factors.floats;
-    float *out = p->out.floats;
-    for (Size at = start * width; at < stop * width; at += width) {
+static void scale_rows(const float *x, const float *dy, const float *factors, Size rows, Size width, float *out) {
+    for (Size at = 0; at < rows * width; at += width) {
         FOR_VECTORS(j, n, width, {
             Vector sum = load(x + at + j, n) * load(factors + width + j, n) + load(factors + j, n);
             if (dy) sum += load(dy + at + j, n) * load(factors + 2 * width + j, n);
             store(out + at + j, sum, n);
         });
     }
+}
+
+static void scale_columns_work(const void *job, Size start, Size stop, void *scratch) {
+    const ScaleColumns *p = job;
+    Size width = p->x.shape[1], at = start * width;
+    const float *dy = p->dy.floats ? p->dy.floats + at : NULL;
+    scale_rows(p->x.floats + at, dy, p->factors.floats, stop - start, width, p->out.floats + at);
 }
 
 static const char *scale_columns(const void *arguments) {
@@ -103,7 +107,8 @@ static const char *scale_columns(const void *arguments) {
 
 static const Kernel SCALE_COLUMNS = {"scale_columns",
                                      scale_columns,
-                                     {{"x", FLOAT32, "rw"},
-                                      {"dy", FLOAT32 | OPTIONAL, "rw"},
+                                     {{"x", FLOATS | CUT, "rw"},
+                                      {"dy", FLOATS | CUT | OPTIONAL, "rw"},
                                       {"factors", FLOAT32, "fw"},
-                                      {"out", FLOAT32 | WRITTEN, "rw"}}};
+                                      {"out", FLOATS | CUT | WRITTEN, "rw"}},
+                                     in_pieces};

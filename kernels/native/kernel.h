@@ -30,9 +30,12 @@ enum {
     NUMBER = 1 << 6,
     INTEGER = 1 << 7,
     WRITTEN = 1 << 8,
-    OPTIONAL = 1 << 9, /* may be None; its data are NULL then */
-    STRIDED = 1 << 10, /* need not be contiguous */
+    OPTIONAL = 1 << 9,   /* may be None; its data are NULL then */
+    STRIDED = 1 << 10,   /* need not be contiguous */
+    CUT = 1 << 11,       /* pieces.c may cut it along its first axis; all arrays of half types must say so */
+    SUMMED_UP = 1 << 12, /* float64 sums over that axis: those of the pieces are added */
     HALVES = FLOAT16 | BFLOAT16,
+    FLOATS = FLOAT32 | HALVES,
 };
 
 typedef struct {
@@ -57,11 +60,13 @@ typedef struct {
     int64_t integer;
 } Argument;
 
-/* `run` gets a struct with an Argument for each parameter. It returns NULL, or what is wrong. */
-typedef struct {
+/* `run` gets a struct with an Argument for each parameter. It returns NULL, or what is wrong.
+   If there is a `caller`, that is called instead, and calls `run`. */
+typedef struct Kernel {
     const char *name;
     const char *(*run)(const void *arguments);
     Parameter parameters[MOST_PARAMETERS + 1];
+    const char *(*caller)(const struct Kernel *kernel, const Argument *arguments);
 } Kernel;
 
 extern const char OUT_OF_MEMORY[];

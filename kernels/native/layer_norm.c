@@ -35,13 +35,14 @@ static const char *layer_norm(const void *arguments) {
 
 static const Kernel LAYER_NORM = {"layer_norm",
                                   layer_norm,
-                                  {{"x", FLOAT32, "rw"},
+                                  {{"x", FLOATS | CUT, "rw"},
                                    {"gain", FLOAT32, "w"},
                                    {"bias", FLOAT32 | OPTIONAL, "w"},
-                                   {"y", FLOAT32 | WRITTEN, "rw"},
-                                   {"mean", FLOAT32 | WRITTEN | OPTIONAL, "r"},
-                                   {"rstd", FLOAT32 | WRITTEN, "r"},
-                                   {"eps", NUMBER}}};
+                                   {"y", FLOATS | CUT | WRITTEN, "rw"},
+                                   {"mean", FLOAT32 | CUT | WRITTEN | OPTIONAL, "r"},
+                                   {"rstd", FLOAT32 | CUT | WRITTEN, "r"},
+                                   {"eps", NUMBER}},
+                                  in_pieces};
 
 typedef struct {
     Argument x, mean, rstd, gain, dy, dx, sums; /* sums: the gradients of gain and bias */
@@ -83,10 +84,11 @@ static const char *layer_norm_backward(const void *arguments) {
 
 static const Kernel LAYER_NORM_BACKWARD = {"layer_norm_backward",
                                            layer_norm_backward,
-                                           {{"x", FLOAT32, "rw"},
-                                            {"mean", FLOAT32 | OPTIONAL, "r"},
-                                            {"rstd", FLOAT32, "r"},
+                                           {{"x", FLOATS | CUT, "rw"},
+                                            {"mean", FLOAT32 | CUT | OPTIONAL, "r"},
+                                            {"rstd", FLOAT32 | CUT, "r"},
                                             {"gain", FLOAT32, "w"},
-                                            {"dy", FLOAT32, "rw"},
-                                            {"dx", FLOAT32 | WRITTEN | OPTIONAL, "rw"},
-                                            {"sums", FLOAT64 | WRITTEN, "sw"}}};
+                                            {"dy", FLOATS | CUT, "rw"},
+                                            {"dx", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
+                                            {"sums", FLOAT64 | SUMMED_UP | WRITTEN, "sw"}},
+                                           in_pieces};

@@ -97,12 +97,16 @@ static const char *max_pool_gradient(const void *arguments) { return run_max_poo
 
 static const Kernel MAX_POOL = {"max_pool",
                                 max_pool,
-                                {{"x", FLOAT32, "bhwc"},
-                                 {"y", FLOAT32 | WRITTEN, "byxc"},
-                                 {"winners", BYTES | WRITTEN, "byxc"},
-                                 {"window", INT64, "n"}}};
+                                {{"x", FLOATS | CUT, "bhwc"},
+                                 {"y", FLOATS | CUT | WRITTEN, "byxc"},
+                                 {"winners", BYTES | CUT | WRITTEN, "byxc"},
+                                 {"window", INT64, "n"}},
+                                in_pieces};
 
-static const Kernel MAX_POOL_GRADIENT = {
-    "max_pool_gradient",
-    max_pool_gradient,
-    {{"dx", FLOAT32 | WRITTEN, "bhwc"}, {"dy", FLOAT32, "byxc"}, {"winners", BYTES, "byxc"}, {"window", INT64, "n"}}};
+static const Kernel MAX_POOL_GRADIENT = {"max_pool_gradient",
+                                         max_pool_gradient,
+                                         {{"dx", FLOATS | CUT | WRITTEN, "bhwc"},
+                                          {"dy", FLOATS | CUT, "byxc"},
+                                          {"winners", BYTES | CUT, "byxc"},
+                                          {"window", INT64, "n"}},
+                                         in_pieces};

@@ -113,7 +113,7 @@ static PyObject *call_kernel(PyObject *capsule, PyObject *const *given, Py_ssize
     }
     if (!PyErr_Occurred()) {
         PyThreadState *state = PyEval_SaveThread();
-        const char *fault = kernel->run(arguments);
+        const char *fault = kernel->caller ? kernel->caller(kernel, arguments) : kernel->run(arguments);
         PyEval_RestoreThread(state);
         if (fault)
             PyErr_Format(fault == OUT_OF_MEMORY ? PyExc_MemoryError : PyExc_ValueError, "%s: %s", kernel->name, fault);

@@ -21,8 +21,10 @@ PRAGMA(GCC target(TARGET))
 #include "vector.h"
 #include "tile.h"
 
-#include "bias_activation.c"
 #include "cast.c"
+#include "pieces.c"
+
+#include "bias_activation.c"
 #include "dropout.c"
 #include "norm.c"
 
@@ -32,6 +34,7 @@ PRAGMA(GCC target(TARGET))
 #include "convolution.c"
 #include "cross_entropy.c"
 #include "embedding.c"
+#include "group_norm.c"
 #include "last_query.c"
 #include "layer_norm.c"
 #include "matmul.c"
@@ -40,6 +43,7 @@ PRAGMA(GCC target(TARGET))
 #include "optimisers.c"
 #include "panels.c"
 #include "recurrent.c"
+#include "rows.c"
 #include "softplus.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
@@ -71,16 +75,22 @@ const Kernel *const KERNELS[] = {
     &DEPTHWISE_WEIGHT_GRADIENT,
     &DROPOUT,
     &DROPOUT_MASK,
+    &ERFC,
+    &GROUP_NORM,
+    &GROUP_NORM_BACKWARD,
+    &GROUP_NORM_SUMS,
     &LAMB,
     &LAMB_MOMENTS,
     &LARS,
     &LAST_QUERY,
     &LAYER_NORM,
     &LAYER_NORM_BACKWARD,
+    &LEAKY_RELU,
     &LION,
     &MATMUL,
     &MAX_POOL,
     &MAX_POOL_GRADIENT,
+    &MIDDLE_SUMS,
     &PAD,
     &PANEL_PRODUCT,
     &RANDOM_WORDS,
@@ -90,6 +100,7 @@ const Kernel *const KERNELS[] = {
     &SCALE_COLUMNS,
     &SCATTER_ADD,
     &SGD,
+    &SOFTMAX,
     &SOFTPLUS,
     &SPARSE_MATMUL,
     &SQUARE_BINS,
@@ -98,6 +109,7 @@ const Kernel *const KERNELS[] = {
     &THIN_CONVOLUTION,
     &THIN_WEIGHT_GRADIENT,
     &TO_PANELS,
+    &TRANSPOSE,
     &UPSAMPLE,
     &UPSAMPLE_GRADIENT,
     &WINOGRAD,

@@ -28,9 +28,15 @@ def average_pool(x: Array, window: Window) -> Array:
 
 def average_pool_gradient(dy: Array, window: Window, shape: tuple[int, ...]) -> Array:
     """Return the gradient of images of this shape."""
+    xp, (down, across) = namespace(dy), window.kernel
+    is_tiled = (window.stride, window.padding, window.dilation) == (window.kernel, (0, 0), (1, 1))
+    if is_tiled and xp is np and dy.size and shape[1:3] == (down * dy.shape[1], across * dy.shape[2]):
+        dx, share = empty(shape, dy.dtype), (widened(dy) * (1 / window.places)).astype(dy.dtype, copy=False)
+        rows = dx.reshape(-1, down, dy.shape[2], across, shape[3])  # each pixel lies in exactly one window
+        rows[...] = share.reshape(-1, 1, dy.shape[2], 1, shape[3])
+        return dx
     if dy.size and (kernels := compiled(dy)):
         return compiled_convolution.input_gradient(kernels, dy, _weight(window, dy), window, shape)
-    xp = namespace(dy)
     padded, within = bordered(shape, wide_type(dy.dtype), window.padding, 0, xp)
     within[...] = 0
     share = xp.multiply(widened(dy), 1 / window.places, out=empty(dy.shape, padded.dtype, xp))

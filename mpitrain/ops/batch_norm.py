@@ -19,7 +19,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
-from mpitrain.ops.cast import wide_type
+from mpitrain.ops.cast import for_kernel, wide_type, widened
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, launch, over_rows, type_name, units_of
 from mpitrain.ops.matmul import as_rows
 
@@ -53,10 +53,10 @@ def column_sums(x: Array) -> Array:
     if namespace(x) is not np:
         return _sums_on_device("column_sums", (x,), (), (1 + 2 * x.shape[-1],))
     rows, width = x.shape
-    shift = x[:SAMPLE].mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
+    shift = widened(x[:SAMPLE]).mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
     first, second = sums = np.zeros((2, width))
-    if kernels := compiled(x, shift):
-        kernels.column_sums(x, shift, None, sums)
+    if kernels := compiled(shift, halves=(x,)):
+        kernels.column_sums(for_kernel(x), shift, None, sums)
     else:
         shifts, scratch = _repeated(shift, x), _scratch(x)
         for (numbers,) in _tiles(x):
@@ -101,8 +101,8 @@ def normalise(x: Array, by: Moments, gain: Array, bias: Array, out: Array | None
         return y
     factor = gain * by.scale
     constant = bias - by.mean * factor
-    if kernels := compiled(x):
-        kernels.scale_columns(x, None, np.array([constant, factor], np.float32), y)
+    if kernels := compiled(halves=(x,)):
+        kernels.scale_columns(for_kernel(x), None, np.array([constant, factor], np.float32), for_kernel(y))
         return y
     factors, constants, scratch = _repeated(factor, x), _repeated(constant, x), _scratch(x)
     for numbers, result in _tiles(x, y):
@@ -121,8 +121,8 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     if namespace(x) is not np:
         return _sums_on_device("slope_sums", (x, dy), by, (2, width))
     first, second = sums = np.zeros((2, width))
-    if kernels := compiled(x, dy):
-        kernels.column_sums(x, by.mean.astype(np.float32), dy, sums)
+    if kernels := compiled(halves=(x, dy)):
+        kernels.column_sums(for_kernel(x), by.mean.astype(np.float32), for_kernel(dy), sums)
         second *= by.scale
         return sums
     means, scratch = _repeated(by.mean, x), _scratch(x)
@@ -162,8 +162,9 @@ def gradient(
     shift, stretch = np.zeros(sums.shape) if count is None else sums / np.maximum(count, 1)
     by_x = -factor * by.scale * stretch
     constant = -factor * shift - by.mean * by_x
-    if kernels := compiled(x, dy):
-        kernels.scale_columns(x, dy, np.array([constant, by_x, factor], np.float32), dx)
+    if kernels := compiled(halves=(x, dy)):
+        factors = np.array([constant, by_x, factor], np.float32)
+        kernels.scale_columns(for_kernel(x), for_kernel(dy), factors, for_kernel(dx))
         return dx
     scratch = _scratch(x, 1 if x.dtype == _wide(x) else 2)
     by_dys, by_xs, constants = (_repeated(vector, x) for vector in (factor, by_x, constant))

@@ -26,7 +26,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
-from mpitrain.ops.cast import copy_rounded, is_half, widened
+from mpitrain.ops.cast import copy_rounded, for_kernel, is_half, widened
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, int64s, launch, over_rows, type_name, units_of
 from mpitrain.replay import one_call
@@ -56,9 +56,10 @@ def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, s
     if namespace(x) is not np:
         _forward_on_gpu(x, bias, activation, out, slope)
         return
-    if x.size and (kernels := compiled(x, bias, out, slope)):
-        width = x.size if bias is None else len(bias)
-        x, out, slope = (None if array is None else array.reshape(-1, width) for array in (x, out, slope))
+    if x.size and (kernels := compiled(halves=(x, bias, out, slope))):
+        width, bias = (1, None) if bias is None else (len(bias), widened(bias))
+        arrays = x, out, slope if keeps_slope(activation) else None
+        x, out, slope = (None if array is None else for_kernel(array.reshape(-1, width)) for array in arrays)
         kernels.bias_activation(x, bias, out, slope, activation_number(activation))
         return
     form = _FORMS[activation]
@@ -75,14 +76,31 @@ def activation_backward(kept: Array, dy: Array, activation: str, out: Array) -> 
     if namespace(dy) is not np:
         _backward_on_gpu(kept, dy, activation, out)
         return
-    if kernels := compiled(kept, dy, out):
-        kernels.activation_backward(kept.ravel(), dy.ravel(), out.ravel(), activation_number(activation))
+    if kernels := compiled(halves=(kept, dy, out)):
+        kept, dy, out = for_kernel(kept.ravel()), for_kernel(dy.ravel()), for_kernel(out.ravel())
+        kernels.activation_backward(kept, dy, out, activation_number(activation))
         return
     backward = np.multiply if keeps_slope(activation) else _BACKWARDS[activation]
     for kept_tile, dy_tile, out_tile in _tiles(None, kept, dy, out):
         dx = _room(out_tile)
         backward(widened(kept_tile), widened(dy_tile), out=dx)
         _round(dx, out_tile)
+
+
+def leaky(signs: Array, x: Array, negative_slope: float) -> Array:
+    """Return `x` where `signs` > 0, and `negative_slope` * `x` elsewhere. That slope is between 0 and 1."""
+    if kernels := compiled(halves=(signs, x)):
+        y = empty(x.shape, x.dtype)
+        kernels.leaky_relu(for_kernel(signs.ravel()), for_kernel(x.ravel()), for_kernel(y.ravel()), negative_slope)
+        return y
+    xp, wide = namespace(x), widened(x)
+    y = empty(x.shape, wide.dtype, xp)
+    if signs is x:
+        xp.maximum(wide, xp.multiply(wide, negative_slope, out=y), out=y)
+    else:
+        xp.maximum(xp.greater(widened(signs), 0, out=y), negative_slope, out=y)  # `where` would mispredict its branches
+        y *= wide
+    return y.astype(x.dtype, copy=False)
 
 
 def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, slope: Array | None) -> None:
@@ -192,15 +210,24 @@ def _gelu_exact(z: Array, y: Array, slope: Array | None) -> None:
             tail += coefficient
             tail *= t
         tail *= bell
+        gate = np.where(z < 0, tail, 1 - tail)
     else:
-        tail = one_call(_erfc, distance * math.sqrt(0.5)) / 2
-    gate = np.where(z < 0, tail, 1 - tail)
+        gate = _erfc(z * -math.sqrt(0.5))
+        gate *= 0.5
     if slope is not None:
         np.add(gate, z * bell * (1 / math.sqrt(2 * math.pi)), out=slope)
     np.multiply(z, gate, out=y)
 
 
 def _erfc(x: Array) -> Array:
+    """Return erfc of each element. It may overwrite the contiguous `x`."""
+    if x.dtype == np.float64 and (kernels := compiled()):
+        kernels.erfc(x)
+        return x
+    return one_call(_erfc_by_python, x)
+
+
+def _erfc_by_python(x: Array) -> Array:
     return np.fromiter(map(math.erfc, x.flat), x.dtype, x.size).reshape(x.shape)
 
 

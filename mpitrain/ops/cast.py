@@ -81,8 +81,8 @@ def cast(x: Array, out: Array) -> Array:
 def add(a: Array, b: Array, out: Array) -> Array:
     """Set out = a + b, and return it. `out` may be a or b."""
     if (xp := namespace(out)) is np:
-        if (kernels := compiled(a, b, out)) and a.shape == b.shape == out.shape:
-            kernels.add(a.ravel(), b.ravel(), out.ravel())
+        if (kernels := compiled(halves=(a, b, out))) and a.shape == b.shape == out.shape:
+            kernels.add(for_kernel(a.ravel()), for_kernel(b.ravel()), for_kernel(out.ravel()))
             return out
     elif (
         (a.dtype, a.shape, a.strides) == (b.dtype, b.shape, b.strides) == (out.dtype, out.shape, out.strides)

@@ -11,7 +11,8 @@ With a stride, each pixel of the input lies under only some places of the kernel
 a phase, and each phase is a convolution of its own, without a stride. So no zeros are multiplied.
 
 Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c. Those with up to four outputs
-have kernels/native/thin_convolution.c.
+have kernels/native/thin_convolution.c. Groups of few outputs would leave the vectors of a product half empty. There
+each lane takes a group, as in a depthwise convolution; for that the channels are sorted by their place in the group.
 """
 
 import math
@@ -39,9 +40,12 @@ def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, b
     if _suits_winograd(window, weight, x.shape):
         kernels.winograd(x, weight, bias, y, *window.padding, *_numbers(window.mode))
         return y
+    weight = _by_group(weight, groups := x.shape[-1] // weight.shape[2])
+    if by_lanes := _has_groups_in_lanes(weight):
+        x, bias = _transposed(kernels, x, groups), None if bias is None else _transposed(kernels, bias, groups)
     for part, windows in _padded_windows(kernels, x, window):
-        _convolve(kernels, windows, _by_group(weight, x.shape[-1] // weight.shape[2]), bias, y[part])
-    return y
+        _convolve(kernels, windows, weight, bias, y[part])
+    return _transposed(kernels, y, weight.shape[4]) if by_lanes else y
 
 
 def input_gradient(
@@ -58,6 +62,8 @@ def input_gradient(
         dx[...] = 0  # some pixels lie in no window
     before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
     transposed = _by_group(weight, shape[-1] // weight.shape[2]).swapaxes(3, 4)
+    if by_lanes := _has_groups_in_lanes(transposed):
+        dy = _transposed(kernels, dy, len(transposed))
     rows = -(-shape[1] // window.stride[0])  # of the longest phase
     reach = before[0] + (window.padding[0] + window.stride[0] - 1) // window.stride[0] + 1
     for (images, band), padded in _bordered(kernels, dy, before, after, ZEROS, Rows(rows, 1, reach)):
@@ -68,7 +74,7 @@ def input_gradient(
             origin = (before[0] + down.first, before[1] + across.first)
             windows = _windows(padded, origin, out.shape[1:3], flipped.shape[1:3], (1, 1), (down.apart, across.apart))
             _convolve(kernels, windows, flipped, None, out)
-    return dx
+    return _transposed(kernels, dx, transposed.shape[4]) if by_lanes else dx
 
 
 def add_weight_gradient(
@@ -79,13 +85,15 @@ def add_weight_gradient(
         kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, *_numbers(window.mode), accumulate)
         return
     groups = x.shape[-1] // gradient.shape[2]
+    if _has_groups_in_lanes(by_group := _by_group(gradient, groups)):
+        sums = _sums_by_lanes(
+            kernels, _transposed(kernels, x, groups), _transposed(kernels, dy, groups), groups, window
+        )
+        by_group[...] = by_group + sums if accumulate else sums
+        return
     for number, (part, windows) in enumerate(_padded_windows(kernels, x, window)):
         adds = accumulate or number > 0
-        if groups == x.shape[-1] == dy.shape[-1] > 1:
-            sums = np.empty(windows.shape[3:])
-            kernels.depthwise_weight_gradient(windows, dy[part], sums)
-            gradient[:, :, 0] = gradient[:, :, 0] + sums if adds else sums
-        elif groups == 1 and _is_thin(gradient):
+        if groups == 1 and _is_thin(gradient):
             sums = np.empty(gradient.swapaxes(2, 3).shape)
             kernels.thin_weight_gradient(windows, dy[part], sums)
             gradient[...] = gradient + sums.swapaxes(2, 3) if adds else sums.swapaxes(2, 3)
@@ -93,6 +101,34 @@ def add_weight_gradient(
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
             dy_part, out = _by_group(dy[part], groups), _by_group(gradient, groups)
             stacked_product(kernels, transposed, dy_part, out, accumulate=adds)
+
+
+def _sums_by_lanes(kernels: Any, x: np.ndarray, dy: np.ndarray, groups: int, window: Window) -> np.ndarray:
+    """Return the gradient of the weight by groups, in float64. The channels of `x` and `dy` are `_transposed`."""
+    dy, total = dy.reshape(*dy.shape[:-1], -1, groups), None
+    for part, windows in _padded_windows(kernels, x, window):
+        windows, slopes = windows.reshape(*windows.shape[:-1], -1, groups), dy[part]
+        sums = empty((dy.shape[3], *windows.shape[3:]), np.float64)
+        for output in range(len(sums)):
+            kernels.depthwise_weight_gradient(windows, slopes[..., output, :], sums[output])
+        total = sums if total is None else np.add(total, sums, out=sums)
+    assert total is not None
+    return total.swapaxes(0, 4)
+
+
+def _has_groups_in_lanes(weight: np.ndarray) -> bool:
+    """Return whether a weight `_by_group` is depthwise, or has many groups of few outputs."""
+    groups, _, _, inputs, outputs = weight.shape
+    return (groups > 1 and inputs == outputs == 1) or (groups >= 8 and outputs <= 4 and inputs <= 16)
+
+
+def _transposed(kernels: Any, x: np.ndarray, rows: int) -> np.ndarray:
+    """Return `x` with the channels of each pixel transposed, as a matrix of so many `rows`."""
+    if rows in (1, channels := x.shape[-1]):
+        return x
+    y = empty(x.shape, x.dtype)
+    kernels.transpose(x.reshape(-1, rows, channels // rows), y.reshape(-1, channels // rows, rows))
+    return y
 
 
 def _numbers(modes: tuple[str, ...]) -> Iterator[int]:
@@ -117,8 +153,11 @@ def _is_thin(weight: np.ndarray) -> bool:
 def _convolve(kernels: Any, windows: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray) -> None:
     """`weight` is (groups, kernel down, kernel across, inputs of a group, outputs of a group)."""
     groups = len(weight)
-    if groups > 1 and weight.shape[3:] == (1, 1):
-        kernels.depthwise(windows, np.ascontiguousarray(weight[..., 0, 0].transpose(1, 2, 0)), bias, out)
+    if _has_groups_in_lanes(weight):
+        windows = windows.reshape(*windows.shape[:-1], -1, groups)
+        for output, own in enumerate(np.ascontiguousarray(weight.swapaxes(0, 4))):
+            lanes = slice(output * groups, (output + 1) * groups)
+            kernels.depthwise(windows, own, None if bias is None else bias[lanes], out[..., lanes])
     elif groups == 1 and _is_thin(weight[0]):
         kernels.thin_convolution(windows, np.ascontiguousarray(weight[0].swapaxes(2, 3)), bias, out)
     else:
@@ -129,7 +168,7 @@ def _by_group(array: np.ndarray, groups: int) -> np.ndarray:
     """Return the view (groups, ..., channels of a group) of (..., channels)."""
     if groups == 1:
         return array[np.newaxis]
-    return np.moveaxis(array.reshape(*array.shape[:-1], groups, -1), -2, 0)
+    return array.reshape(*array.shape[:-1], groups, -1).transpose(array.ndim - 1, *range(array.ndim - 1), array.ndim)
 
 
 def _windows(

@@ -13,6 +13,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.bias_activation import bias_activation
+from mpitrain.ops.cast import cast, copy_rounded, is_half, widened
 from mpitrain.ops.convolution import (
     ZEROS,
     Window,
@@ -24,12 +25,14 @@ from mpitrain.ops.convolution import (
     direct_weight_gradient,
     images_at_once,
     part_of,
+    parts,
     source_of,
     turned,
 )
 from mpitrain.ops.matmul import matmul, rows_product
 
 FEW = 8  # channels of a group, whose products are too thin for a GPU's matrix product
+WIDENED = 1 << 20  # elements of images of a half type that are float32 at a time
 
 
 def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Array | None = None) -> Array:
@@ -37,6 +40,12 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
     if x.size and (kernels := compiled(x, weight, strided=True)) and compiled(bias):
         return compiled_convolution.correlate(kernels, np.ascontiguousarray(x), weight, window, bias)
     xp, outputs = namespace(x), weight.shape[-1]
+    if _is_widened(x):
+        y = empty((len(x), *window.sides(x.shape[1:3]), outputs), x.dtype)
+        weight, bias = widened(weight), None if bias is None else widened(bias)
+        for images in parts(max(x, y, key=np.size), WIDENED):
+            cast(correlate(widened(x[images]), weight, window, groups, bias), y[images])
+        return y
     if _goes_direct(x, weight, groups):
         y = direct(x, weight, window)
         if bias is not None:
@@ -62,6 +71,11 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
 
 def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
     """The gradient of x, of this shape, from that of the result; linear in dy, so also a transposed convolution."""
+    if _is_widened(dy):
+        dx, weight = empty(shape, dy.dtype), widened(weight)
+        for images in parts(max(dx, dy, key=np.size), WIDENED):
+            cast(input_gradient(widened(dy[images]), weight, window, groups, dx[images].shape), dx[images])
+        return dx
     back = turned(window)
     if window.mode != ZEROS:
         if back is None:
@@ -117,6 +131,12 @@ def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, gr
         x, dy = np.ascontiguousarray(x), np.ascontiguousarray(dy)
         compiled_convolution.add_weight_gradient(kernels, x, dy, gradient, window, bool(accumulate))
         return
+    if _is_widened(x):
+        total = empty(gradient.shape, np.float32)
+        for images in parts(max(x, dy, key=np.size), WIDENED):
+            add_weight_gradient(widened(x[images]), widened(dy[images]), total, window, groups, images.start > 0)
+        copy_rounded(np.add(total, widened(gradient), out=total) if accumulate else total, gradient)
+        return
     if _goes_direct(dy, gradient, groups):
         direct_weight_gradient(x, dy, gradient, window, accumulate)
         return
@@ -135,6 +155,11 @@ def swapped(weight: Array, groups: int) -> Array:
     *kernel, inputs, outputs = weight.shape
     by_group = weight.reshape(*kernel, inputs, groups, outputs // groups)
     return by_group.swapaxes(-3, -1).reshape(*kernel, outputs // groups, groups * inputs)
+
+
+def _is_widened(images: Array) -> bool:
+    """Return whether images are of a half type, and go through the compiled kernels as float32, a few at a time."""
+    return bool(is_half(images.dtype) and images.size and compiled(halves=(images,)))
 
 
 def _goes_direct(images: Array, weight: Array, groups: int) -> bool:

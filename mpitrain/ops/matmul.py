@@ -287,10 +287,9 @@ def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
     if xp is not np:
         _on_gpu(matrix, out, accumulate)
         return
-    matrix = widened(matrix)
-    if kernels := compiled(matrix):
+    if kernels := compiled(halves=(matrix,)) or compiled(matrix := widened(matrix)):
         sums = empty((1, matrix.shape[1]), np.float64)
-        kernels.column_sums(matrix, None, None, sums)
+        kernels.column_sums(for_kernel(matrix), None, None, sums)
         out[...] = out + sums[0] if accumulate else sums[0]
         return
     ones = empty((len(matrix),), matrix.dtype)

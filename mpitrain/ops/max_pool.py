@@ -12,6 +12,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
+from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.convolution import Window, bordered, pad, parts, places, window_numbers
 from mpitrain.ops.launch import launch, over_rows, type_name
 
@@ -25,8 +26,8 @@ def max_pool(x: Array, window: Window) -> tuple[Array, Array]:
     if xp is not np:
         _launch("max_pool", (x, y, winner), y, window, x.shape)
         return y, winner
-    if window.dilation == (1, 1) and (kernels := compiled(x)):
-        kernels.max_pool(x, y, winner, _numbers(window))
+    if window.dilation == (1, 1) and (kernels := compiled(halves=(x,))):
+        kernels.max_pool(for_kernel(x), for_kernel(y), winner, _numbers(window))
         return y, winner
     with np.errstate(invalid="ignore"):  # Of all types only bfloat16 complains of comparing what is not a number.
         for images in parts(x, TILE):
@@ -50,8 +51,8 @@ def max_pool_gradient(dy: Array, winner: Array, window: Window, shape: tuple[int
     if xp is not np:
         _launch("max_pool_gradient", (dy, winner, dx), dx, window, shape)
         return dx
-    if window.dilation == (1, 1) and (kernels := compiled(dy)):
-        kernels.max_pool_gradient(dx, dy, winner, _numbers(window))
+    if window.dilation == (1, 1) and (kernels := compiled(halves=(dy,))):
+        kernels.max_pool_gradient(for_kernel(dx), for_kernel(dy), winner, _numbers(window))
         return dx
     _, height, width, _ = shape
     # Then every pixel belongs to one window: write each once.

@@ -25,7 +25,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
-from mpitrain.ops.cast import wide_type
+from mpitrain.ops.cast import for_kernel, wide_type, widened
 from mpitrain.ops.launch import NULL, in_packs, int32s, launch, type_name, units_of
 
 FILE = "layer_norm.cu"
@@ -59,8 +59,10 @@ def normalise(
     (rows, width), wide = x.shape, wide_type(x.dtype)
     rstd = empty((rows,), wide)
     mean = empty((rows,), wide) if centred else None
-    if kernels := compiled(x, gain, bias):
-        kernels.layer_norm(x, gain, bias, y, mean, rstd, eps)
+    if kernels := compiled(halves=(x, gain, bias)):
+        kernels.layer_norm(
+            for_kernel(x), widened(gain), None if bias is None else widened(bias), for_kernel(y), mean, rstd, eps
+        )
         return y, mean, rstd
     gain, bias = gain.astype(wide, copy=False), None if bias is None else bias.astype(wide, copy=False)
     average = np.full(width, 1 / width, wide)
@@ -94,9 +96,9 @@ def normalise_backward(
     rows, width = x.shape
     wide = rstd.dtype
     dx = empty(x.shape, x.dtype) if of_input else None
-    if kernels := compiled(x, mean, rstd, gain, dy):
+    if kernels := compiled(mean, rstd, halves=(x, gain, dy)):
         sums = empty((2, width), np.float64)
-        kernels.layer_norm_backward(x, mean, rstd, gain, dy, dx, sums)
+        kernels.layer_norm_backward(for_kernel(x), mean, rstd, widened(gain), for_kernel(dy), for_kernel(dx), sums)
         return Slopes(dx, *sums.astype(wide)) if of_weights else Slopes(dx, None, None)
     sums = empty((2, width), wide)
     sums[...] = 0

@@ -14,6 +14,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.indices import Site, checked_indices
+from mpitrain.ops.rows import compiled_softmax
 from mpitrain.replay import CAPTURE, one_call, with_effects
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
@@ -71,13 +72,19 @@ def _shifted(x: Array, axes: Axes) -> tuple[Array, Array, Array]:
 
 
 def _compute_softmax(x: Array, axes: Axes) -> Array:
+    if (y := compiled_softmax(x, axes, False)) is not None:
+        return y
     _, powers, sums = _shifted(x, axes)
     powers /= namespace(x).where(sums == 0, 1, sums)
     return _like(powers, x)
 
 
 def _softmax_rule(y: Array, x: Array, axes: Axes) -> Pull:
-    return lambda dy: multiply(y, subtract(dy, sum_(multiply(dy, y), axes, keepdims=True)))
+    def pull(dy: Array) -> Array:
+        dx = compiled_softmax(y, axes, False, dy)
+        return multiply(y, subtract(dy, sum_(multiply(dy, y), axes, keepdims=True))) if dx is None else dx
+
+    return pull
 
 
 def _compute_logsumexp(x: Array, axes: Axes) -> Array:
@@ -87,6 +94,8 @@ def _compute_logsumexp(x: Array, axes: Axes) -> Array:
 
 
 def _compute_log_softmax(x: Array, axes: Axes) -> Array:
+    if (y := compiled_softmax(x, axes, True)) is not None:
+        return y
     xp = namespace(x)
     top, y, sums = _shifted(x, axes)
     xp.subtract(_floats(x), top, out=y)
@@ -95,7 +104,11 @@ def _compute_log_softmax(x: Array, axes: Axes) -> Array:
 
 
 def _log_softmax_rule(y: Array, x: Array, axes: Axes) -> Pull:
-    return lambda dy: subtract(dy, multiply(exp(y), sum_(dy, axes, keepdims=True)))
+    def pull(dy: Array) -> Array:
+        dx = compiled_softmax(y, axes, True, dy)
+        return subtract(dy, multiply(exp(y), sum_(dy, axes, keepdims=True))) if dx is None else dx
+
+    return pull
 
 
 _softmax = primitive(_compute_softmax, (_softmax_rule,))

@@ -289,7 +289,7 @@ class Batches:
         if is_named(self._of_step[0].targets):
             return self._totals_of_graphs(sharing)
         own = np.sum([(count_samples(one), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = sharing.allreduce(own.astype(float)).tolist()
+        count, targets = (own.astype(float) if sharing.size == 1 else sharing.allreduce(own.astype(float))).tolist()
         return Totals(round(count) // self.mesh.sides["space"], targets)
 
     def _totals_of_graphs(self, together: World) -> Totals:

@@ -75,7 +75,7 @@ def test_without_a_backward_no_slope_is_kept():
 
 
 def test_the_exact_gelu_in_float32_is_right_to_the_last_digits(monkeypatch):
-    monkeypatch.setattr(bias_activation, "compiled", lambda *arrays: None)
+    monkeypatch.setattr(bias_activation, "compiled", lambda *arrays, **_: None)
     x = np.linspace(-6, 6, 10_001, dtype=np.float32)
     y, slope = ExactGELU().forward(x, Call(True))
     np.testing.assert_allclose(y, [FORMULAS[ExactGELU](number) for number in x.tolist()], rtol=5e-7, atol=2e-8)

@@ -76,3 +76,13 @@ def test_plain_arrays_of_a_device_mix_with_traced_ones():
 )
 def test_what_has_no_gradient_is_refused(function, options, given, words):
     assert words in refused(grad(function, **options), given)
+
+
+@pytest.mark.parametrize("exponent", [3, 4, 5.0, 6, 7, 8])
+def test_whole_powers_and_their_first_two_derivatives(exponent):
+    x = np.linspace(-2, 2, 5003)
+    first = grad(lambda x: (x**exponent).sum())
+    np.testing.assert_allclose(value_and_grad(lambda x: (abs(x) ** exponent).sum())(x)[0], sum(abs(x) ** exponent))
+    np.testing.assert_allclose(first(x), exponent * x ** (exponent - 1), 1e-14)
+    second = grad(lambda x: first(x).sum())(x)
+    np.testing.assert_allclose(second, exponent * (exponent - 1) * x ** (exponent - 2), 1e-14)

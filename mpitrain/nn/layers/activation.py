@@ -14,7 +14,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, activation_backward, bias_activation, keeps_slope
+from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, activation_backward, bias_activation, keeps_slope, leaky
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
@@ -85,17 +85,11 @@ class LeakyReLU(Activation):
         self.negative_slope = float(negative_slope)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        xp, wide = namespace(x), widened(x)
-        y = xp.multiply(wide, self.negative_slope, out=empty(x.shape, wide.dtype, xp))
-        y = xp.maximum(wide, y, out=y).astype(x.dtype, copy=False)
+        y = leaky(x, x, self.negative_slope)
         return y, y
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        xp, wide = namespace(dy), widened(dy)
-        dx = xp.greater(widened(context), 0, out=empty(dy.shape, wide.dtype, xp))
-        xp.maximum(dx, self.negative_slope, out=dx)  # `where` would mispredict every second branch
-        dx *= wide
-        return dx.astype(dy.dtype, copy=False)
+        return leaky(context, dy, self.negative_slope)
 
     def _declare(self) -> Declaration:
         return _elementwise(self._define)

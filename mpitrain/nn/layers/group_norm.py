@@ -1,7 +1,7 @@
 """Group normalisation: groups of channels brought to mean 0 and variance 1 in each sample (Wu and He 2018).
 
 To one sample it is a batch normalisation of the positions, in which the channels of a group share their sums. So the
-arithmetic is that of ops/batch_norm.py, one sample at a time.
+arithmetic is that of ops/batch_norm.py, one sample at a time. The twin for CPUs is kernels/native/group_norm.c.
 """
 
 import math
@@ -12,6 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.nn.declaration import GAIN_AND_BIAS, Declaration, Scope
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
@@ -19,6 +20,7 @@ from mpitrain.nn.layers.layer_norm import normalised
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops import batch_norm as ops
+from mpitrain.ops.cast import for_kernel, widened
 from mpitrain.ops.matmul import as_rows
 
 
@@ -26,7 +28,7 @@ class GroupNormContext(NamedTuple):
     """What the backward needs."""
 
     x: Array  # (batch, positions, channels)
-    moments: list[ops.Moments]  # of each sample
+    moments: Any  # for each sample the two `ops.Moments`; from the compiled kernel as one array
     positions: Positions | None = None  # if other ranks have the other positions
     sums: Array | None = None  # (batch, 2, channels) from `ops.slope_sums`, once the backward has begun
 
@@ -62,6 +64,11 @@ class GroupNorm(Layer):
             raise ValueError(f"{self.path or 'GroupNorm'}: expected (batch, ..., {self.channels}), found {x.shape}")
         samples = _by_sample(x)
         y = empty(samples.shape, x.dtype, namespace(x))
+        gain, bias = self.values["gain"], self.values["bias"]
+        if call.positions is None and x.size and (kernels := compiled(halves=(samples, gain, bias))):
+            found, weights = empty((len(x), 2, self.channels), np.float64), (widened(gain), widened(bias))
+            kernels.group_norm(for_kernel(samples), *weights, for_kernel(y), found, self.groups, self.eps)
+            return y.reshape(x.shape), GroupNormContext(samples, found)
         moments = []
         every: Iterable[Array] = map(ops.column_sums, samples)  # one by one, while each sample is in the cache
         if call.positions is not None and len(x):
@@ -69,15 +76,18 @@ class GroupNorm(Layer):
         for sample, sums, out in zip(samples, every, y, strict=True):
             sums[1:] = self._group_means(sums[1:])
             moments.append(ops.moments(sums, self.eps, None, 0))
-            ops.normalise(sample, moments[-1], self.values["gain"], self.values["bias"], out)
+            ops.normalise(sample, moments[-1], gain, bias, out)
         return y.reshape(x.shape), GroupNormContext(samples, moments, call.positions)
 
     def prepare_backward(self, context: GroupNormContext, dy: Array) -> tuple[Any, Array]:
         """Sum the gradient over the positions of each sample."""
         if context.sums is None:
             sums = empty((len(dy), 2, self.channels), np.float64, namespace(dy))
-            for number, given in enumerate(_by_sample(dy)):
-                sums[number] = ops.slope_sums(context.x[number], given, context.moments[number])
+            if kernels := _kernels_for(context, slopes := _by_sample(dy)):
+                kernels.group_norm_sums(for_kernel(context.x), for_kernel(slopes), context.moments, sums)
+            else:
+                for number, given in enumerate(slopes):
+                    sums[number] = ops.slope_sums(context.x[number], given, ops.Moments(*context.moments[number]))
             context = context._replace(sums=sums)
         return context, dy
 
@@ -91,15 +101,19 @@ class GroupNorm(Layer):
     def backward_input(self, context: GroupNormContext, dy: Array) -> Array:
         xp, gain = namespace(dy), self.values["gain"]
         sums, given = self.prepare_backward(context, dy)[0].sums, _by_sample(dy)
+        dx = empty(given.shape, dy.dtype, xp)
+        if kernels := _kernels_for(context, given):
+            x, given, out = for_kernel(context.x), for_kernel(given), for_kernel(dx)
+            kernels.group_norm_backward(x, given, context.moments, sums, widened(gain), out, self.groups)
+            return dx.reshape(dy.shape)
         count = xp.full(1, given.shape[1], np.float64)
         if context.positions is not None and len(dy):
             total = context.positions.sum(xp.concatenate([sums.reshape(-1), count]))
             sums, count = total[:-1].reshape(sums.shape), total[-1:]
         if self.groups < self.channels:  # the gains of a group differ, so they must come before its sums
             sums, given, gain = self._group_means(sums * gain.astype(np.float64)), given * gain, xp.ones_like(gain)
-        dx = empty(given.shape, dy.dtype, xp)
         for number, moments in enumerate(context.moments):
-            ops.gradient(context.x[number], given[number], moments, gain, sums[number], count, dx[number])
+            ops.gradient(context.x[number], given[number], ops.Moments(*moments), gain, sums[number], count, dx[number])
         return dx.reshape(dy.shape)
 
     def _group_means(self, sums: Array) -> Array:
@@ -119,6 +133,11 @@ class GroupNorm(Layer):
         groups = x.reshape(*x.shape[:-1], self.groups, self.channels // self.groups)
         y = normalised(groups, (*range(1, x.ndim - 1), x.ndim), self.eps).reshape(x.shape)
         return (y * gain + self.values["bias"]).astype(gain.dtype, copy=False)
+
+
+def _kernels_for(context: GroupNormContext, dy: Array) -> Any:
+    """Return the compiled kernels if they have done the forward, and take this gradient; else None."""
+    return compiled(halves=(dy,)) if isinstance(context.moments, np.ndarray) else None
 
 
 def _by_sample(x: Array) -> Array:

@@ -236,9 +236,30 @@ _unary(np.rad2deg, _times(lambda x: 180 / math.pi))
 FUNCTIONS[np.radians], FUNCTIONS[np.degrees] = FUNCTIONS[np.deg2rad], FUNCTIONS[np.rad2deg]
 
 
+def _compute_whole_power(x: Array, exponent: int) -> Array:
+    """Return a power from 3 on, by repeated squaring. Half types are rounded once."""
+    wide = y = widened(x)
+    out = empty(x.shape, wide.dtype, xp := namespace(x))
+    for digit in bin(exponent)[3:]:
+        y = xp.multiply(y, y, out=out)
+        if digit == "1":
+            xp.multiply(y, wide, out=y)
+    return y if wide is x else y.astype(x.dtype)
+
+
+def _whole_power_rule(y: Array, x: Array, exponent: int) -> Pull:
+    return lambda dy: multiply(dy, multiply(power(x, exponent - 1), exponent))
+
+
+_whole_power: Function = primitive(_compute_whole_power, (_whole_power_rule, _exponent_rule))
+UFUNCS[_whole_power] = np.power
+
+
 @implements(np.power)
 def power(a: Any, b: Any) -> Array:
-    """Return a ** b. A square needs no general power."""
+    """Return a ** b. Small whole powers are products: NumPy's general power is ten times as slow."""
+    if type(b) in (int, float) and b in range(3, 9) and is_inexact(a.dtype) and a.dtype.kind != "c" and a.ndim:
+        return _whole_power(a, int(b))
     return square(a) if type(b) is int and b == 2 and a.dtype.kind != "b" else _power(a, b)
 
 

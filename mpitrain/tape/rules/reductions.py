@@ -7,10 +7,9 @@ import numpy as np
 from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 
 from mpitrain.array import Array, namespace
-from mpitrain.memory import SMALLEST, empty
-from mpitrain.native import compiled
+from mpitrain.memory import SMALLEST
 from mpitrain.ops.cast import is_half, widened
-from mpitrain.ops.matmul import row_sum
+from mpitrain.ops.rows import compiled_sum
 from mpitrain.tape.primitive import Function, bound, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import astype, divide, multiply, square, subtract, where
@@ -38,9 +37,7 @@ def kept_shape(shape: tuple[int, ...], axes: Axes) -> tuple[int, ...]:
 def _compute_sum(x: Array, axes: Axes, keepdims: bool, count: int = 1) -> Array:
     """Return the sum over `count`. Half types are summed in float32."""
     wide = widened(x)
-    if x.nbytes >= SMALLEST and axes == tuple(range(len(axes))) and 0 < len(axes) < x.ndim and compiled(wide):
-        y = empty(x.shape[len(axes) :], wide.dtype)
-        row_sum(wide.reshape(-1, y.size), y.reshape(-1))
+    if x.nbytes >= SMALLEST and (y := compiled_sum(wide, axes)) is not None:
         y = y.reshape(kept_shape(x.shape, axes)) if keepdims else y
     else:
         y = wide.sum(axis=axes, keepdims=keepdims)

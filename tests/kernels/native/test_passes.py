@@ -263,3 +263,33 @@ def test_casts_of_all_half_numbers_and_of_those_around_their_midpoints(path, dty
             nan = np.isnan(expected)
             assert np.isnan(one[nan]).all()
         assert_same_bits([one[~nan]], [expected[~nan]])
+
+
+@pytest.mark.parametrize("half", [np.float16, ml_dtypes.bfloat16])
+@pytest.mark.parametrize(("rows", "width"), [(0, 3), (1, 1), (MANY, 131), (3, 70_001)])
+def test_half_types_get_the_rounded_results_of_float32(path, half, rows, width):
+    def compute(dtype):
+        x, dy = np.random.default_rng(0).standard_normal((2, rows, width)).astype(half).astype(dtype)
+        gain, bias = np.random.default_rng(1).standard_normal((2, width)).astype(half).astype(dtype)
+        y, slope, dx, total = np.zeros((4, rows, width), dtype)
+        bias_activation(x, bias, "gelu_exact", y, slope)
+        activation_backward(x, dy, "tanh", dx)
+        normal, mean, rstd = normalise(x, gain, bias, 1e-5, True)
+        back = normalise_backward(x, mean, rstd, gain, dy, of_input=True, of_weights=True)
+        by = batch_norm.Moments(np.full(width, 0.25), np.full(width, 1.5))
+        scaled = batch_norm.normalise(x, by, gain, bias), batch_norm.gradient(x, dy, by, gain, np.ones((2, width)), 7)
+        images, window = x.reshape(rows, width, 1, 1), Window((min(3, width), 1), (2, 1))
+        pooled, winner = max_pool(images, window)
+        rounded = [y, slope, dx, add(x, dy, total), normal, back.x, *scaled, pooled]
+        rounded.append(max_pool_gradient(pooled, winner, window, images.shape))
+        sums = back.gain, back.bias, batch_norm.column_sums(x), batch_norm.slope_sums(x, dy, by)
+        return [one.astype(half) for one in rounded], sums
+
+    with forced(path):
+        expected, exact = compute(np.float32)
+    with forced(path) as called:
+        found, sums = compute(half)
+    assert_same_bits(found, expected)
+    for one, other in zip(sums, exact, strict=True):
+        np.testing.assert_allclose(one, other, rtol=1e-5, atol=1e-4)
+    assert not rows or called >= {"bias_activation", "add", "layer_norm", "scale_columns", "column_sums", "max_pool"}
