@@ -8,9 +8,13 @@ bring down a shared file system. So:
 
 A module keeps the path of its source, so tracebacks show their lines. Extensions, and modules that rank 0 had not
 loaded, come from the disk. So does everything on a rank with another installation, or which the code does not reach.
+
+A few ranks on one host share its cache of files. So they all import at once, and no code is sent.
 """
 
+import gc
 import marshal
+import os
 import sys
 import threading
 import time
@@ -21,12 +25,15 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoade
 from types import CodeType
 
 from mpitrain.garbage import collector_paused
-from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
+from mpitrain.launch.environment import LaunchedRank, extra_start_seconds, ranks_on_host
 from mpitrain.launch.installation import fingerprint
 from mpitrain.launch.library import NoMpi
 
 DEADLINE = 20.0
 """Seconds in which the code must have reached all ranks of a small job."""
+
+FEW_RANKS = 16
+"""So many on one host import side by side."""
 
 OF_A_WORLD = tuple(f"mpitrain.engines.mpi.{name}" for name in ("world", "watchdog", "preflight"))
 """Modules that can only be imported once MPI runs."""
@@ -45,13 +52,15 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     An exception in the block ends the job.
     """
     at_hand, failure, modules = set(sys.modules), None, Modules()
+    is_sent = not launched.size == ranks_on_host(os.environ) <= FEW_RANKS
     try:
         with collector_paused():
-            for name in names if launched.rank == 0 else ():
+            for name in names if launched.rank == 0 or not is_sent else ():
                 import_module(name)  # before MPI starts, so that the limit for the start counts this time
-            modules = _pack(sys.modules.keys() - at_hand) if launched.rank == 0 else {}
+            modules = _pack(sys.modules.keys() - at_hand) if launched.rank == 0 and is_sent else {}
+            gc.freeze()  # modules are no garbage
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
-        failure = error
+        failure = error if launched.rank == 0 else None  # the others meet it again, unless rank 0 has reported it
     try:
         from mpitrain.engines.mpi.start import MPI
     except NoMpi:  # the command meets it again, and reports it
@@ -65,7 +74,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     try:
         if failure is not None:
             raise failure
-        finder.modules = _broadcast(modules, at_hand)
+        finder.modules = _broadcast(modules, at_hand if is_sent else sys.modules)
         yield
     except (Exception, KeyboardInterrupt) as error:
         if not LOADING.is_set():

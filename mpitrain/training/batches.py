@@ -288,8 +288,10 @@ class Batches:
         sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
         if is_named(self._of_step[0].targets):
             return self._totals_of_graphs(sharing)
-        own = np.sum([(count_samples(one), self.own_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = (own.astype(float) if sharing.size == 1 else sharing.allreduce(own.astype(float))).tolist()
+        count: float = sum(map(count_samples, self._of_step))
+        targets = float(sum(self.own_targets(one, self.predictions) for one in self._of_step))
+        if sharing.size > 1:
+            count, targets = sharing.allreduce(np.array([count, targets])).tolist()
         return Totals(round(count) // self.mesh.sides["space"], targets)
 
     def _totals_of_graphs(self, together: World) -> Totals:

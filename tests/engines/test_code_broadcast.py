@@ -29,6 +29,9 @@ notes = open(f"opened-{rank}", "w", buffering=1)
 sys.addaudithook(lambda event, given: event == "open" and print(given[0], file=notes))
 """
 
+AS_ON_MANY_HOSTS = "from mpitrain.engines import code_broadcast; code_broadcast.FEW_RANKS = 0\n"
+both_ways = pytest.mark.parametrize("way", [AS_ON_MANY_HOSTS, ""], ids=["sent", "side by side"])
+
 
 @pytest.fixture
 def job(launch, tmp_path):
@@ -49,27 +52,36 @@ def modules_read(folder, rank):
 
 @pytest.mark.parametrize("ranks", [2, 5, pytest.param(3, marks=pytest.mark.gate)])
 def test_one_rank_reads_the_modules_and_the_installation(job, tmp_path, ranks):
-    code, said = job(ranks, NOTING, *SHORT, "--preflight", MPI4PY_RC_RECV_MPROBE="0")
+    code, said = job(ranks, AS_ON_MANY_HOSTS + NOTING, *SHORT, "--preflight", MPI4PY_RC_RECV_MPROBE="0")
     assert code == 0 and f"preflight: {ranks} ranks on one node are alike" in said, said
     assert len(modules_read(tmp_path, 0)) > 1000
     for rank in range(1, ranks):
         assert len(set(modules_read(tmp_path, rank))) < 80, modules_read(tmp_path, rank)
 
 
-def test_a_rank_with_another_installation_runs_its_own_and_the_preflight_names_it(job, tmp_path):
+def test_a_few_ranks_on_one_host_import_before_mpi_starts(job):
+    late = "on_import('mpitrain.nn', lambda: 'mpi4py.MPI' in sys.modules and os._exit(9))"
+    assert [job(2, way + late, *SHORT)[0] for way in ("", AS_ON_MANY_HOSTS)] == [0, 9]
+
+
+@both_ways
+def test_a_rank_with_another_installation_runs_its_own_and_the_preflight_names_it(job, tmp_path, way):
     shutil.copytree(PACKAGE, tmp_path / "other/mpitrain")
     with open(tmp_path / "other/mpitrain/training/batches.py", "a") as source:
         source.write("open('edited', 'w').close()\n")
-    code, said = job(3, "rank == 2 and sys.path.insert(0, os.path.abspath('other'))", *SHORT, "--preflight")
+    code, said = job(3, "rank == 2 and sys.path.insert(0, os.path.abspath('other'))\n" + way, *SHORT, "--preflight")
     assert code == 2 and re.search(r"the ranks differ in mpitrain: .* on ranks 0, 1, .* on rank 2;", said), said
     assert (tmp_path / "edited").exists()
 
 
-@pytest.mark.parametrize("failing", [0, 1])
-def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, failing):
-    code, said = job(3, f"rank == {failing} and on_import('mpitrain.nn.layers.linear', lambda: 1 / 0)", *SHORT)
+@both_ways
+@pytest.mark.parametrize("failing", [[0], [1], [0, 1, 2]], ids=str)
+def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, failing, way):
+    code, said = job(3, f"{way}rank in {failing} and on_import('mpitrain.nn.layers.linear', lambda: 1 / 0)", *SHORT)
     assert code == 1 and said.count("ZeroDivisionError") == 1, said
-    assert f"mpitrain: rank {failing} of 3 failed:\n" in said and "    from mpitrain.nn.layers.linear import " in said
+    assert (
+        f"mpitrain: rank {failing[0]} of 3 failed:\n" in said and "    from mpitrain.nn.layers.linear import " in said
+    )
 
 
 @pytest.mark.parametrize(
@@ -84,7 +96,7 @@ def test_a_rank_that_is_stuck_while_it_loads_ends_the_job(job, stuck):
 def test_a_rank_that_the_code_does_not_reach_reads_its_own(job, tmp_path):
     lost = "from mpitrain.engines import code_broadcast; code_broadcast.DEADLINE = 0.1 if rank else 1\n"
     late = "rank == 0 and on_import('mpitrain.engines.mpi.library', lambda: time.sleep(2))"
-    code, said = job(2, NOTING + lost + late, *SHORT)
+    code, said = job(2, AS_ON_MANY_HOSTS + NOTING + lost + late, *SHORT)
     is_buffered = name_of(description()) == "Intel MPI"  # within a node, it ends a long send without the receiver
     assert code == 0, said
     assert is_buffered or "mpitrain: rank 0 could not send its code to rank 1 within 1 s\n" in said, said

@@ -94,3 +94,16 @@ def test_signs_have_the_mean_size_of_their_parameter():
     compressor.add(compressor.pack(vector(0)), sent, 1.0)
     for slot in LAYOUT.slots:
         np.testing.assert_allclose(np.abs(sent[slot.span]), np.abs(vector(0)[slot.span]).mean(), rtol=1e-6)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", ["bf16", "fp16", "topk", "qsgd", "sign", "powersgd"])
+def test_the_error_of_idle_weights_does_not_stay_subnormal(name):
+    def program(world):
+        feedback = ErrorFeedback(world, compressor_named(name)(LAYOUT, 0), first := vector(0) * np.float32(1e-20))
+        for step in range(1500):
+            mean = feedback.mean(first * (step == 0))
+        numbers = np.concatenate([mean, *(one for one in feedback.state().values() if one.dtype == np.float32)])
+        return np.count_nonzero(numbers[abs(numbers) < np.finfo(np.float32).smallest_normal])
+
+    assert virtual.run(program, 1).results == [0]

@@ -108,6 +108,8 @@ class DatasetSamples:
         if self.collate is not None:
             return as_batch(self.collate([items.read(number) for number in numbers]), self.name)
         found = [items.read(number) for number in numbers]
+        if self.length is None and (pairs := self._stacked_pairs(found)) is not None:
+            return as_batch(pairs, self.name)
         if all(isinstance(item, tuple | list) and len(item) == 2 and isinstance(item[0], Graph) for item in found):
             if self.length is not None:
                 raise UsageError(f"{self.name}: length {self.length}: expected none for graphs, which are not padded")
@@ -126,6 +128,21 @@ class DatasetSamples:
         if self.length is not None and batch.targets.ndim == 2 and batch.targets.dtype.kind == "f":
             return batch._replace(target_mask=np.ones(len(rows), bool))  # they are not padded, whatever their length
         return batch
+
+    def _stacked_pairs(self, items: list[Any]) -> tuple[np.ndarray, np.ndarray] | None:
+        """Stack the usual items, an array and a target, and check them all at once. Return None for any others."""
+        if not all(type(item) is tuple and len(item) == 2 and type(item[0]) is np.ndarray for item in items):
+            return None
+        inputs, targets = zip(*items, strict=True)
+        if len({*map(type, targets)}) > 1 or not isinstance(targets[0], np.ndarray | np.generic | int | float):
+            return None
+        try:
+            x, y = np.array(inputs), np.array(targets)
+        except ValueError:  # of different shapes
+            return None
+        if x.dtype.kind not in "biuf" or y.dtype.kind not in "biuf" or (x.shape[1:], y.shape[1:]) != self._first_shapes:
+            return None
+        return x, y.astype(np.int64) if y.dtype.kind in "iu" else y
 
     @cached_property
     def _first_shapes(self) -> Any:
