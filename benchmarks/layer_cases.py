@@ -104,7 +104,7 @@ def layer_sides(
 
 
 def _recurrent_in_torch(arrays: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return the weights of an LSTM or a GRU by PyTorch's names. Its second bias is 0 where it only adds to the first."""
+    """Return the weights of an LSTM or a GRU by PyTorch's names. Our bias becomes its first."""
     order = (0, 1, 2) if "state_bias" in arrays else (0, 1, 3, 2)
     names = {"weight_ih_l0": "input_weight", "weight_hh_l0": "state_weight", "bias_ih_l0": "bias"}
     gates = {theirs: np.split(arrays[ours].T, len(order)) for theirs, ours in names.items()}

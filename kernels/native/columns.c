@@ -12,11 +12,12 @@ INLINE float *part_of(const PartialSums *job, Size start) {
 }
 
 /* Run `work` on all rows; it adds to its part_of(). Then write the totals of the parts into `sums`, float64. */
-static const char *sum_over_rows(Work *work, const void *given, Size rows, Size grain, const Argument *sums) {
+static const char *sum_with_scratch(Work *work, const void *given, Size rows, Size grain, const Argument *sums,
+                                    size_t scratch) {
     PartialSums job = {given, grain, divide_up(rows, grain), sums->size};
     job.parts = calloc(job.tasks * (job.width + CACHE_LINE) + 1, sizeof(float));
     if (!job.parts) return OUT_OF_MEMORY;
-    const char *fault = run_tasks(work, &job, rows, grain, 0);
+    const char *fault = run_tasks(work, &job, rows, grain, scratch);
     for (Size j = 0; j < job.width; j++) sums->doubles[j] = 0;
     for (Size start = 0; start < rows; start += grain) {
         const float *part = part_of(&job, start);
@@ -24,6 +25,10 @@ static const char *sum_over_rows(Work *work, const void *given, Size rows, Size 
     }
     free(job.parts);
     return fault;
+}
+
+static const char *sum_over_rows(Work *work, const void *given, Size rows, Size grain, const Argument *sums) {
+    return sum_with_scratch(work, given, rows, grain, sums, 0);
 }
 
 /* Without `centre`: the sums of x. With it: the sums of d = x - centre and of d * d, or of dy and of dy * d. */

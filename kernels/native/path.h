@@ -33,6 +33,7 @@ PRAGMA(GCC target(TARGET))
 #include "columns.c"
 #include "convolution.c"
 #include "cross_entropy.c"
+#include "depthwise.c"
 #include "embedding.c"
 #include "group_norm.c"
 #include "last_query.c"

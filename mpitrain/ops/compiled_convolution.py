@@ -12,7 +12,7 @@ a phase, and each phase is a convolution of its own, without a stride. So no zer
 
 Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c. Those with up to four outputs
 have kernels/native/thin_convolution.c. Groups of few outputs would leave the vectors of a product half empty. There
-each lane takes a group, as in a depthwise convolution; for that the channels are sorted by their place in the group.
+each lane takes a group (kernels/native/depthwise.c); for that the channels are sorted by their place in the group.
 """
 
 import math
@@ -41,11 +41,13 @@ def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, b
         kernels.winograd(x, weight, bias, y, *window.padding, *_numbers(window.mode))
         return y
     weight = _by_group(weight, groups := x.shape[-1] // weight.shape[2])
-    if by_lanes := _has_groups_in_lanes(weight):
-        x, bias = _transposed(kernels, x, groups), None if bias is None else _transposed(kernels, bias, groups)
+    if _has_groups_in_lanes(weight):
+        bias = None if bias is None else _transposed(kernels, bias, groups)
+        _convolve_by_lanes(kernels, _in_lanes(kernels, x, groups), weight, bias, y, _geometry(window))
+        return _transposed(kernels, y, weight.shape[4])
     for part, windows in _padded_windows(kernels, x, window):
         _convolve(kernels, windows, weight, bias, y[part])
-    return _transposed(kernels, y, weight.shape[4]) if by_lanes else y
+    return y
 
 
 def input_gradient(
@@ -60,10 +62,15 @@ def input_gradient(
     downs, acrosses = (_phases(shape[1 + axis], *(option[axis] for option in window[:4])) for axis in (0, 1))
     if (len(downs), len(acrosses)) != tuple(map(min, window.stride, shape[1:3])):
         dx[...] = 0  # some pixels lie in no window
-    before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
     transposed = _by_group(weight, shape[-1] // weight.shape[2]).swapaxes(3, 4)
-    if by_lanes := _has_groups_in_lanes(transposed):
-        dy = _transposed(kernels, dy, len(transposed))
+    if _has_groups_in_lanes(transposed):
+        dy = _in_lanes(kernels, dy, len(transposed))
+        for down, across in product(downs, acrosses):
+            flipped, out = transposed[:, down.places, across.places], dx[:, down.pixels, across.pixels]
+            geometry = 1, 1, down.apart, across.apart, -down.first, -across.first, *_numbers(ZEROS)
+            _convolve_by_lanes(kernels, dy, flipped, None, out, geometry)
+        return _transposed(kernels, dx, transposed.shape[4])
+    before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
     rows = -(-shape[1] // window.stride[0])  # of the longest phase
     reach = before[0] + (window.padding[0] + window.stride[0] - 1) // window.stride[0] + 1
     for (images, band), padded in _bordered(kernels, dy, before, after, ZEROS, Rows(rows, 1, reach)):
@@ -74,7 +81,7 @@ def input_gradient(
             origin = (before[0] + down.first, before[1] + across.first)
             windows = _windows(padded, origin, out.shape[1:3], flipped.shape[1:3], (1, 1), (down.apart, across.apart))
             _convolve(kernels, windows, flipped, None, out)
-    return _transposed(kernels, dx, transposed.shape[4]) if by_lanes else dx
+    return dx
 
 
 def add_weight_gradient(
@@ -86,10 +93,11 @@ def add_weight_gradient(
         return
     groups = x.shape[-1] // gradient.shape[2]
     if _has_groups_in_lanes(by_group := _by_group(gradient, groups)):
-        sums = _sums_by_lanes(
-            kernels, _transposed(kernels, x, groups), _transposed(kernels, dy, groups), groups, window
-        )
-        by_group[...] = by_group + sums if accumulate else sums
+        x, dy = _in_lanes(kernels, x, groups), _in_lanes(kernels, dy, groups)
+        sums = empty(by_group.swapaxes(0, 4).shape, np.float64)
+        for output in range(len(sums)):
+            kernels.depthwise_weight_gradient(x, sums[output], dy[..., output, :], *_geometry(window))
+        by_group[...] = by_group + sums.swapaxes(0, 4) if accumulate else sums.swapaxes(0, 4)
         return
     for number, (part, windows) in enumerate(_padded_windows(kernels, x, window)):
         adds = accumulate or number > 0
@@ -103,17 +111,22 @@ def add_weight_gradient(
             stacked_product(kernels, transposed, dy_part, out, accumulate=adds)
 
 
-def _sums_by_lanes(kernels: Any, x: np.ndarray, dy: np.ndarray, groups: int, window: Window) -> np.ndarray:
-    """Return the gradient of the weight by groups, in float64. The channels of `x` and `dy` are `_transposed`."""
-    dy, total = dy.reshape(*dy.shape[:-1], -1, groups), None
-    for part, windows in _padded_windows(kernels, x, window):
-        windows, slopes = windows.reshape(*windows.shape[:-1], -1, groups), dy[part]
-        sums = empty((dy.shape[3], *windows.shape[3:]), np.float64)
-        for output in range(len(sums)):
-            kernels.depthwise_weight_gradient(windows, slopes[..., output, :], sums[output])
-        total = sums if total is None else np.add(total, sums, out=sums)
-    assert total is not None
-    return total.swapaxes(0, 4)
+def _convolve_by_lanes(
+    kernels: Any, x: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray, geometry: tuple[int, ...]
+) -> None:
+    """Convolve images `_in_lanes` with a weight `_by_group`. The channels of `bias` and `out` are `_transposed`."""
+    for output, own in enumerate(np.ascontiguousarray(weight.swapaxes(0, 4))):
+        lanes = slice(output * len(weight), (output + 1) * len(weight))
+        kernels.depthwise(x, own, out[..., lanes], *geometry, None if bias is None else bias[lanes])
+
+
+def _geometry(window: Window) -> tuple[int, ...]:
+    return *window.stride, *window.dilation, *window.padding, *_numbers(window.mode)
+
+
+def _in_lanes(kernels: Any, images: np.ndarray, groups: int) -> np.ndarray:
+    """Return images as (batch, height, width, channels of a group, groups)."""
+    return _transposed(kernels, images, groups).reshape(*images.shape[:-1], -1, groups)
 
 
 def _has_groups_in_lanes(weight: np.ndarray) -> bool:
@@ -153,12 +166,7 @@ def _is_thin(weight: np.ndarray) -> bool:
 def _convolve(kernels: Any, windows: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray) -> None:
     """`weight` is (groups, kernel down, kernel across, inputs of a group, outputs of a group)."""
     groups = len(weight)
-    if _has_groups_in_lanes(weight):
-        windows = windows.reshape(*windows.shape[:-1], -1, groups)
-        for output, own in enumerate(np.ascontiguousarray(weight.swapaxes(0, 4))):
-            lanes = slice(output * groups, (output + 1) * groups)
-            kernels.depthwise(windows, own, None if bias is None else bias[lanes], out[..., lanes])
-    elif groups == 1 and _is_thin(weight[0]):
+    if groups == 1 and _is_thin(weight[0]):
         kernels.thin_convolution(windows, np.ascontiguousarray(weight[0].swapaxes(2, 3)), bias, out)
     else:
         stacked_product(kernels, _by_group(windows, groups), weight, _by_group(out, groups), bias)

@@ -158,10 +158,10 @@ def test_a_convolution_with_any_window(path, batch, image, window, groups, chann
     assert not batch or called & {"matmul", "depthwise", "thin_convolution"}
 
 
-@pytest.mark.parametrize(("groups", "kernels"), [(1, {"matmul"}), (24, {"depthwise", "depthwise_weight_gradient"})])
-def test_a_batch_that_gets_its_border_in_parts(path, groups, kernels, monkeypatch):
+@pytest.mark.parametrize("groups", [1, 3])
+def test_a_batch_that_gets_its_border_in_parts(path, groups, monkeypatch):
     monkeypatch.setattr(compiled_convolution, "BORDERED", 60_000)
-    assert compare(path, convolution((7, 29, 31, 24), 24, Window.of(5, 2, 2), groups)) == {"pad", *kernels}
+    assert compare(path, convolution((7, 29, 31, 24), 24, Window.of(5, 2, 2), groups)) == {"pad", "matmul"}
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -82,7 +82,7 @@ def test_many_small_groups_take_a_lane_each(path, groups, inputs, outputs, strid
         correlation.add_weight_gradient(x, dy, weight, window, groups, accumulate)
         return y, dx, weight
 
-    assert compare(path, compute) - {"pad", "transpose"} == {"depthwise", "depthwise_weight_gradient"}
+    assert compare(path, compute) - {"transpose"} == {"depthwise", "depthwise_weight_gradient"}
 
 
 @few
