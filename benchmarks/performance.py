@@ -100,6 +100,7 @@ def sections() -> dict[str, Section]:
     found["memory"] = on_two(f"{bench} memory --model {{}}", networks, tables.memory, ranks=1)
     if importlib.util.find_spec("torch") is not None:
         versus, models = "benchmarks/versus_torch.py --model {}", ("mlp", "cnn", "resnet20", "gpt", "gpt-small")
+        found["layers"] = single(Command(1, "benchmarks/layers.py"), tables.layers)
         found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
         found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
         found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
@@ -166,6 +167,29 @@ def measure(commands: Sequence[Command], jobs: int) -> Results:
     return results
 
 
+def draw_layers(ratios: Mapping[str, Mapping[str, float]], processor: str) -> None:
+    """Write the picture with a dot for each case of layers.py: a row for each group."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7.5, 3), layout="constrained")
+    axes = figure.subplots()
+    for row, own in enumerate(ratios.values()):
+        found = sorted(own.values())
+        heights = [row + (place * 3 % 7 - 3) / 11 for place in range(len(found))]  # so that neighbours do not overlap
+        axes.scatter(found, heights, 16, ["#0072b2" if ratio >= 1 else "#d55e00" for ratio in found], linewidths=0)
+    axes.axvline(1, color="0.3", linewidth=0.8)
+    axes.set_xscale("log")
+    axes.set_xticks(ticks := [0.25, 0.5, 1, 2, 4, 8, 16, 32], [f"{tick:g}" for tick in ticks])
+    axes.minorticks_off()
+    axes.set_yticks(range(len(ratios)), [f"{group} ({len(own)})" for group, own in ratios.items()])
+    axes.invert_yaxis()
+    axes.set_xlabel(f"PyTorch's time over ours, on one core ({processor}). Right of the line, ours is faster")
+    axes.spines[["top", "right"]].set_visible(False)
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "layers"}):
+        figure.savefig(PAGE.with_name("layer_speed.svg"), metadata={"Date": None, "Creator": None})
+
+
 def main(
     *, jobs: int = 3, only: Annotated[tuple[str, ...], cyclopts.Parameter(consume_multiple=True, negative="")] = ()
 ) -> None:
@@ -188,6 +212,8 @@ def main(
     for name, (shown, commands, table) in chosen.items():
         column = table({title: results[command] for title, command in commands.items()})
         page = tables.renewed(page, name, shown, processor, column)
+    if "layers" in chosen:
+        draw_layers(tables.ratios_of_layers(results[chosen["layers"].commands[1]]), processor)
     if not only:
         facts = results[known["allreduce"].commands[2]][-1]["environment"]
         page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%d %B %Y"), jobs))

@@ -14,6 +14,7 @@ Result = dict[str, Any]
 Cells = dict[tuple[str, ...], str]
 
 COUNTED_FROM = 1 << 16  # bytes from which on a size counts in means
+SLOW = 0.8  # of PyTorch's speed: cases below it are named
 MEASURED = ("median_us", "library_median_us", "busbw", "ratio")
 
 
@@ -162,6 +163,26 @@ def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> Column:
         found = [job[name] for job in jobs]
         cells[name,] = f"{_median(found, 'ratio'):.2f}"
     return Column(("job",), cells)
+
+
+def ratios_of_layers(jobs: Sequence[Result]) -> dict[str, dict[str, float]]:
+    """Return the median ratio of each case of layers.py, by its group and its name."""
+    return {
+        group: {name: _median([job[group] for job in jobs], name) for name in own} for group, own in jobs[0].items()
+    }
+
+
+def layers(by_title: Mapping[str, Sequence[Result]]) -> Column:
+    """Return for each group of layers.py the geometric mean and the smallest ratio, and the cases below `SLOW`."""
+    (jobs,) = by_title.values()
+    cells: Cells = {}
+    for group, own in ratios_of_layers(jobs).items():
+        cells[group, "geometric mean; smallest"] = (
+            f"{statistics.geometric_mean(own.values()):.2f}; {min(own.values()):.2f}"
+        )
+        slow = sorted((name for name in own if own[name] < SLOW), key=own.__getitem__)
+        cells[group, f"below {SLOW}"] = "; ".join(slow) or "none"
+    return Column(("cases", ""), cells)
 
 
 def memory(by_model: Mapping[str, Sequence[Result]]) -> Column:

@@ -43,11 +43,16 @@ def test_a_page_without_its_markers_is_refused(page):
 
 def test_the_pages_have_a_place_for_every_section():
     names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
-    names |= {"hosts", "hosts_ddp", "hosts_peers"}
+    names |= {"hosts", "hosts_ddp", "hosts_peers", "layers"}
     page = performance.PAGE.read_text()
     for name in names:
         tables.renewed(page, name, "", "EPYC", COLUMN)
     assert page.count("<!-- make bench: ") == len(names)
+
+
+def test_the_table_of_layers_names_the_slow_cases():
+    jobs = [{"tape": {"a": a, "b": 8.0, "c": 0.25}, "float32": {"d": 1.0}} for a in (0.1, 0.5, 9.0)]
+    assert [*tables.layers({1: jobs}).cells.values()] == ["1.00; 0.25", "c; a", "1.00; 1.00", "none"]
 
 
 def record(nbytes, us, library, way="shared direct", **more):
