@@ -133,6 +133,8 @@ def _fields(record: Definition) -> ast.arguments:
                 default = next((one.value for one in default.keywords if one.arg == "default"), ast.Constant(...))
             if node.target.id == "_":  # KW_ONLY
                 by_keyword = True
+            elif node.target.id.startswith("_"):
+                continue
             elif by_keyword:
                 arguments.kwonlyargs.append(ast.arg(node.target.id, node.annotation))
                 arguments.kw_defaults.append(default)

@@ -49,22 +49,41 @@ INLINE void sum_rows(const float *x, const float *centre, const float *dy, Size 
     });
 }
 
-static void column_sums_work(const void *job, Size start, Size stop, void *scratch) {
+/* Rows that are shorter than a vector are taken LANES at a time, as one row. Write `count` vectors for such a row. */
+static void repeat_columns(const float *vectors, Size count, Size width, float *repeated) {
+    for (Size i = 0; i < count * LANES; i++)
+        memcpy(repeated + i * width, vectors + i / LANES * width, width * sizeof(float));
+}
+
+/* Add to the `sums` of the columns. */
+static void add_rows(const float *x, const float *centre, const float *dy, Size rows, Size width, float *sums) {
     enum { AT_ONCE = 8 }; /* rows that are summed in registers */
-    const ColumnSums *p = ((const PartialSums *)job)->given;
-    Size width = p->x.shape[1];
-    float *sums = part_of(job, start);
-    for (Size row = start; row < stop; row += AT_ONCE) {
-        const float *x = p->x.floats + row * width;
-        Size rows = smaller(AT_ONCE, stop - row);
-        if (!p->centre.floats) {
-            sum_rows(x, NULL, NULL, rows, width, sums);
-        } else if (!p->dy.floats) {
-            sum_rows(x, p->centre.floats, NULL, rows, width, sums);
+    Size row = 0;
+    if (width && width < LANES && rows >= 4 * LANES) {
+        float centres[LANES * LANES], wide[2 * LANES * LANES] = {0};
+        if (centre) repeat_columns(centre, 1, width, centres);
+        add_rows(x, centre ? centres : NULL, dy, rows / LANES, LANES * width, wide);
+        for (Size i = 0; i < (centre ? 2 : 1) * LANES; i++)
+            for (Size j = 0; j < width; j++) sums[i / LANES * width + j] += wide[i * width + j];
+        row = rows - rows % LANES;
+    }
+    for (; row < rows; row += AT_ONCE) {
+        Size count = smaller(AT_ONCE, rows - row), at = row * width;
+        if (!centre) {
+            sum_rows(x + at, NULL, NULL, count, width, sums);
+        } else if (!dy) {
+            sum_rows(x + at, centre, NULL, count, width, sums);
         } else {
-            sum_rows(x, p->centre.floats, p->dy.floats + row * width, rows, width, sums);
+            sum_rows(x + at, centre, dy + at, count, width, sums);
         }
     }
+}
+
+static void column_sums_work(const void *job, Size start, Size stop, void *scratch) {
+    const ColumnSums *p = ((const PartialSums *)job)->given;
+    Size width = p->x.shape[1], at = start * width;
+    const float *dy = p->dy.floats ? p->dy.floats + at : NULL;
+    add_rows(p->x.floats + at, p->centre.floats, dy, stop - start, width, part_of(job, start));
 }
 
 static const char *column_sums(const void *arguments) {
@@ -88,7 +107,14 @@ typedef struct {
 } ScaleColumns;
 
 static void scale_rows(const float *x, const float *dy, const float *factors, Size rows, Size width, float *out) {
-    for (Size at = 0; at < rows * width; at += width) {
+    Size at = 0;
+    if (width && width < LANES && rows >= 4 * LANES) {
+        float repeated[3 * LANES * LANES];
+        repeat_columns(factors, dy ? 3 : 2, width, repeated);
+        scale_rows(x, dy, repeated, rows / LANES, LANES * width, out);
+        at = (rows - rows % LANES) * width;
+    }
+    for (; at < rows * width; at += width) {
         FOR_VECTORS(j, n, width, {
             Vector sum = load(x + at + j, n) * load(factors + width + j, n) + load(factors + j, n);
             if (dy) sum += load(dy + at + j, n) * load(factors + 2 * width + j, n);

@@ -16,15 +16,15 @@ INLINE OfChannels of_channels(void *scratch, Size width) {
     return (OfChannels){scratch, (float *)scratch + 4 * width, (float *)scratch + 6 * width};
 }
 
-/* Write the two sums of `sum_rows` for a whole sample into `totals`. */
+/* Write the two sums of `add_rows` for a whole sample into `totals`. */
 INLINE void sum_sample(const float *x, const float *centre, const float *dy, Size rows, Size width, float *sums,
                        double *totals) {
-    enum { AT_ONCE = 8, IN_FLOAT32 = 256 }; /* rows */
+    enum { IN_FLOAT32 = 256 }; /* rows */
     memset(totals, 0, 2 * width * sizeof(double));
     for (Size first = 0; first < rows; first += IN_FLOAT32) {
         memset(sums, 0, 2 * width * sizeof(float));
-        for (Size row = first; row < smaller(first + IN_FLOAT32, rows); row += AT_ONCE)
-            sum_rows(x + row * width, centre, dy ? dy + row * width : NULL, smaller(AT_ONCE, rows - row), width, sums);
+        Size at = first * width;
+        add_rows(x + at, centre, dy ? dy + at : NULL, smaller(IN_FLOAT32, rows - first), width, sums);
         for (Size j = 0; j < 2 * width; j++) totals[j] += sums[j];
     }
 }
@@ -39,7 +39,7 @@ static void group_norm_work(const void *job, Size start, Size stop, void *scratc
         double *means = p->moments.doubles + sample * 2 * width, *scales = means + width;
         float *shifts = own.factors + 2 * width; /* the mean of a few rows: squares of the rest do not cancel */
         memset(shifts, 0, width * sizeof(float));
-        sum_rows(x, NULL, NULL, few, width, shifts);
+        add_rows(x, NULL, NULL, few, width, shifts);
         for (Size j = 0; j < width; j++) shifts[j] /= few;
         sum_sample(x, shifts, NULL, rows, width, own.sums, own.totals);
         for (Size first = 0; first < width; first += size) {

@@ -58,9 +58,13 @@ static const char *run_step(const Step *p, void (*formula)(Piece), Size numbers)
     return run_tasks(step_work, &(StepJob){p, formula}, p->values.size, NORM_TILE, 0);
 }
 
-/* Return a state that decays, rounded so that it never becomes subnormal. See `keep_normal` in mpitrain/ops/flat.py. */
-INLINE Vector kept_normal(Vector x) { return (x + 0x1p-70f) - 0x1p-70f; }
-INLINE Vector square_kept_normal(Vector x) { return (x + 0x1p-100f) - 0x1p-100f; }
+/* What keeps states that decay from becoming subnormal. See the same names in mpitrain/ops/flat.py. */
+INLINE Vector drop_tiny(Vector x) { return unless_below(x, 0x1p-100f); }
+
+INLINE Vector hold_tiny(Vector x, Vector unless) {
+    Integers is_held = (minus_absolute(x) > splat(-0x1p-120f)) & (x != splat(0)) & (unless == splat(0));
+    return where(is_held, (Vector)(((Words)x & 0x80000000u) | (Words)splat(0x1p-120f)), x);
+}
 
 /* Return scale * gradient + decay * value. */
 INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
@@ -71,7 +75,7 @@ INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
 static void sgd_formula(Piece p) {
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2], nesterov = p.numbers[3];
     FOR_VECTORS(i, n, p.count, {
-        Vector slope = slope_of(p, i, n, decay), velocity = kept_normal(load(p.first + i, n) * momentum + slope);
+        Vector slope = slope_of(p, i, n, decay), velocity = drop_tiny(load(p.first + i, n) * momentum + slope);
         store(p.first + i, velocity, n);
         store(p.values + i, load(p.values + i, n) - (nesterov ? slope + velocity * momentum : velocity) * rate, n);
     });
@@ -80,7 +84,7 @@ static void sgd_formula(Piece p) {
 static void lars_formula(Piece p) {
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2];
     FOR_VECTORS(i, n, p.count, {
-        Vector velocity = kept_normal(load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate);
+        Vector velocity = drop_tiny(load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate);
         store(p.first + i, velocity, n);
         store(p.values + i, load(p.values + i, n) - velocity, n);
     });
@@ -91,7 +95,8 @@ static void adagrad_formula(Piece p) {
     FOR_VECTORS(i, n, p.count, {
         Vector slope = slope_of(p, i, n, decay), total = load(p.first + i, n) + slope * slope;
         store(p.first + i, total, n);
-        store(p.values + i, load(p.values + i, n) - slope / (square_root(total) + floor) * rate, n);
+        Vector value = load(p.values + i, n) - slope / (square_root(total) + floor) * rate;
+        store(p.values + i, decay ? drop_tiny(value) : value, n);
     });
 }
 
@@ -110,14 +115,14 @@ static void lion_formula(Piece p) {
         Vector blend = mean * shares.keep1 + slope * shares.take1;
         Vector sign = where(blend > splat(0), splat(1), where(blend < splat(0), splat(-1), blend + 0.0f));
         store(p.values + i, load(p.values + i, n) * shrink - sign * rate, n);
-        store(p.first + i, kept_normal(mean * shares.keep2 + slope * shares.take2), n);
+        store(p.first + i, hold_tiny(mean * shares.keep2 + slope * shares.take2, splat(0)), n);
     });
 }
 
 /* Move Adam's moments by a step, and return mean / (sqrt(square) + floor). */
 INLINE Vector move_moments(Piece p, Size i, Size n, Vector slope, Shares shares, float floor) {
-    Vector mean = kept_normal(load(p.first + i, n) * shares.keep1 + slope * shares.take1);
-    Vector square = square_kept_normal(load(p.second + i, n) * shares.keep2 + slope * slope * shares.take2);
+    Vector mean = drop_tiny(load(p.first + i, n) * shares.keep1 + slope * shares.take1);
+    Vector square = hold_tiny(load(p.second + i, n) * shares.keep2 + slope * slope * shares.take2, mean);
     store(p.first + i, mean, n);
     store(p.second + i, square, n);
     return mean / (square_root(square) + floor);
@@ -157,7 +162,7 @@ static void average_formula(Piece p) {
     float take = p.numbers[0];
     FOR_VECTORS(i, n, p.count, {
         Vector average = load(p.values + i, n);
-        store(p.values + i, kept_normal(average + (load(p.gradients + i, n) - average) * take), n);
+        store(p.values + i, drop_tiny(average + (load(p.gradients + i, n) - average) * take), n);
     });
 }
 

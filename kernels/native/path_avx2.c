@@ -10,6 +10,7 @@
 #define LANES 8
 #define TILE_VECTORS 2
 #define FUSED_MULTIPLY_ADD _mm256_fmadd_ps
+#define LOAD_FIRST(from, n) _mm256_maskload_ps(from, (__m256i)((Integers){0, 1, 2, 3, 4, 5, 6, 7} < (int32_t)(n)))
 
 #include "path.h"
 #endif

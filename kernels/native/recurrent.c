@@ -22,7 +22,7 @@ typedef struct {
 
 INLINE Vector gate_of(Vector x) { return sigmoid(x, WEIGHT_CUTOFF); }
 
-INLINE Vector unless_vanished(Vector x) { return where(minus_absolute(x) > splat(-VANISHED), splat(0), x); }
+INLINE Vector unless_vanished(Vector x) { return unless_below(x, VANISHED); }
 
 static const char *multiply_step(const Argument *panels, float *x, float *out, Size rows, Size depth, Size columns,
                                  bool adds) {

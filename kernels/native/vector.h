@@ -139,6 +139,11 @@ INLINE Vector exponential(Vector x, float cutoff) {
 
 INLINE Vector minus_absolute(Vector x) { return (Vector)((Words)x | 0x80000000u); }
 
+/* Return x, and a 0 of its sign where it is smaller than `least`. */
+INLINE Vector unless_below(Vector x, float least) {
+    return (Vector)((Words)x & ~((Words)(minus_absolute(x) > splat(-least)) >> 1));
+}
+
 INLINE Vector sigmoid(Vector x, float cutoff) {
     Vector small = exponential(minus_absolute(x), cutoff);
     return where(x < splat(0), small, splat(1)) / (1.0f + small);

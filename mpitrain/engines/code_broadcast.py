@@ -52,7 +52,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     An exception in the block ends the job.
     """
     at_hand, failure, modules = set(sys.modules), None, Modules()
-    is_sent = not launched.size == ranks_on_host(os.environ) <= FEW_RANKS
+    is_sent = launched.size is None or launched.size > min(FEW_RANKS, ranks_on_host(os.environ))
     try:
         with collector_paused():
             for name in names if launched.rank == 0 or not is_sent else ():
@@ -60,7 +60,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
             modules = _pack(sys.modules.keys() - at_hand) if launched.rank == 0 and is_sent else {}
             gc.freeze()  # modules are no garbage
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
-        failure = error if launched.rank == 0 else None  # the others meet it again, unless rank 0 has reported it
+        failure = error
     try:
         from mpitrain.engines.mpi.start import MPI
     except NoMpi:  # the command meets it again, and reports it
@@ -72,9 +72,10 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     sys.meta_path.insert(0, finder)
     LOADING.set()
     try:
+        if failure is None or launched.rank != 0:  # if all have failed, only rank 0 says so
+            finder.modules = _broadcast(modules, at_hand if is_sent else sys.modules)
         if failure is not None:
             raise failure
-        finder.modules = _broadcast(modules, at_hand if is_sent else sys.modules)
         yield
     except (Exception, KeyboardInterrupt) as error:
         if not LOADING.is_set():

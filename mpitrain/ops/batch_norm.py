@@ -20,6 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel, wide_type, widened
+from mpitrain.ops.flat import drop_tiny
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, launch, over_rows, type_name, units_of
 from mpitrain.ops.matmul import as_rows
 
@@ -84,6 +85,7 @@ def moments(sums: Array, epsilon: float, running: Running | None, momentum: floa
     if running is not None and count:
         for kept, latest in zip(running, (mean, variance * (rows / np.maximum(rows - 1, 1))), strict=True):
             kept += momentum * (latest - kept)
+            drop_tiny(kept)
     return Moments(mean, 1 / np.sqrt(variance + epsilon))
 
 

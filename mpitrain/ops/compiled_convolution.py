@@ -67,7 +67,7 @@ def input_gradient(
         dy = _in_lanes(kernels, dy, len(transposed))
         for down, across in product(downs, acrosses):
             flipped, out = transposed[:, down.places, across.places], dx[:, down.pixels, across.pixels]
-            geometry = 1, 1, down.apart, across.apart, -down.first, -across.first, *_numbers(ZEROS)
+            geometry = Geometry(1, 1, down.apart, across.apart, -down.first, -across.first, *_numbers(ZEROS))
             _convolve_by_lanes(kernels, dy, flipped, None, out, geometry)
         return _transposed(kernels, dx, transposed.shape[4])
     before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
@@ -95,8 +95,9 @@ def add_weight_gradient(
     if _has_groups_in_lanes(by_group := _by_group(gradient, groups)):
         x, dy = _in_lanes(kernels, x, groups), _in_lanes(kernels, dy, groups)
         sums = empty(by_group.swapaxes(0, 4).shape, np.float64)
+        x, geometry = _with_wide_border(kernels, x, window.kernel[1], dy.shape[2], _geometry(window))
         for output in range(len(sums)):
-            kernels.depthwise_weight_gradient(x, sums[output], dy[..., output, :], *_geometry(window))
+            kernels.depthwise_weight_gradient(x, sums[output], dy[..., output, :], *geometry)
         by_group[...] = by_group + sums.swapaxes(0, 4) if accumulate else sums.swapaxes(0, 4)
         return
     for number, (part, windows) in enumerate(_padded_windows(kernels, x, window)):
@@ -112,16 +113,44 @@ def add_weight_gradient(
 
 
 def _convolve_by_lanes(
-    kernels: Any, x: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray, geometry: tuple[int, ...]
+    kernels: Any, x: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray, geometry: "Geometry"
 ) -> None:
     """Convolve images `_in_lanes` with a weight `_by_group`. The channels of `bias` and `out` are `_transposed`."""
+    x, geometry = _with_wide_border(kernels, x, weight.shape[2], out.shape[2], geometry)
     for output, own in enumerate(np.ascontiguousarray(weight.swapaxes(0, 4))):
         lanes = slice(output * len(weight), (output + 1) * len(weight))
         kernels.depthwise(x, own, out[..., lanes], *geometry, None if bias is None else bias[lanes])
 
 
-def _geometry(window: Window) -> tuple[int, ...]:
-    return *window.stride, *window.dilation, *window.padding, *_numbers(window.mode)
+class Geometry(NamedTuple):
+    """Where the windows of kernels/native/depthwise.c lie. The first begins `top` and `left` before the image."""
+
+    stride_down: int
+    stride_across: int
+    dilation_down: int
+    dilation_across: int
+    top: int
+    left: int
+    mode_down: int
+    mode_across: int
+
+
+def _geometry(window: Window) -> Geometry:
+    return Geometry(*window.stride, *window.dilation, *window.padding, *_numbers(window.mode))
+
+
+def _with_wide_border(
+    kernels: Any, x: np.ndarray, kernel: int, windows: int, geometry: Geometry
+) -> tuple[np.ndarray, Geometry]:
+    """Pad images `_in_lanes` on the left and right, if many of a row's `windows` reach out of them: each is slow."""
+    left, width = max(0, geometry.left), x.shape[2]
+    reach = (windows - 1) * geometry.stride_across + (kernel - 1) * geometry.dilation_across + 1
+    right = max(0, reach - geometry.left - width)
+    if left + right <= max(2, width // 8):
+        return x, geometry
+    padded = empty((*x.shape[:2], left + width + right, x.shape[3] * x.shape[4]), x.dtype)
+    kernels.pad(x.reshape(*x.shape[:3], -1), padded, 0, left, geometry.mode_down, geometry.mode_across)
+    return padded.reshape(*padded.shape[:3], *x.shape[3:]), geometry._replace(left=geometry.left - left)
 
 
 def _in_lanes(kernels: Any, images: np.ndarray, groups: int) -> np.ndarray:
@@ -130,9 +159,9 @@ def _in_lanes(kernels: Any, images: np.ndarray, groups: int) -> np.ndarray:
 
 
 def _has_groups_in_lanes(weight: np.ndarray) -> bool:
-    """Return whether a weight `_by_group` is depthwise, or has many groups of few outputs."""
+    """Return whether a weight `_by_group` is depthwise, or has groups of few outputs that fill whole vectors."""
     groups, _, _, inputs, outputs = weight.shape
-    return (groups > 1 and inputs == outputs == 1) or (groups >= 8 and outputs <= 4 and inputs <= 16)
+    return (groups > 1 and inputs == outputs == 1) or (groups % 8 == 0 and outputs <= 4 and inputs <= 16)
 
 
 def _transposed(kernels: Any, x: np.ndarray, rows: int) -> np.ndarray:

@@ -235,18 +235,26 @@ def scalars(dtype: Any, *numbers: float) -> list[Array]:
     return [np.asarray(number, dtype).reshape(()) for number in numbers]
 
 
-def keep_normal(state: Array, is_square: bool = False) -> None:
-    """Round a `state` that decays, in place, so that it never becomes subnormal, which is slow on many processors.
+TINY = 2.0**-100
+"""A state of float32 that decays is 0 below this. It would become subnormal, which is slow on many processors."""
 
-    It gets multiples of 2^-94, or for a square of 2^-123. Numbers above 1e-14 keep their bits, and none changes its
-    sign. Only float32 on the host needs that: a GPU flushes such numbers.
+HELD = 2.0**-120
+
+
+def drop_tiny(state: Array, least: float = TINY) -> None:
+    """Set the numbers of a `state` to 0 that are below `least`. Only float32 on the host needs that."""
+    if isinstance(state, np.ndarray) and state.dtype == np.float32:
+        np.multiply(state, np.abs(state) >= least, out=state)
+
+
+def hold_tiny(state: Array, unless: Array | None = None) -> None:
+    """Keep the numbers of a `state` that are not 0 from falling below `HELD`, except where `unless` is not 0.
+
+    That is for a divisor, and for a state of which only the sign counts.
     """
     if isinstance(state, np.ndarray) and state.dtype == np.float32:
-        np.add(state, _OFFSETS[is_square], out=state)
-        np.subtract(state, _OFFSETS[is_square], out=state)
-
-
-_OFFSETS = scalars(np.float32, 2.0**-70, 2.0**-100)
+        is_held = state != 0 if unless is None else (state != 0) & (unless == 0)
+        np.copysign(np.maximum(np.abs(state), is_held * np.float32(HELD)), state, out=state)
 
 
 def read(gradient: Array, scale: Array, out: Array) -> Array:

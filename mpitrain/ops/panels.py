@@ -26,7 +26,7 @@ class Panels:
         self.numbers: Array = matrix
         if self._kernels is not None:
             self.numbers = for_kernel(empty((self.depth * -(-self.columns // WIDEST) * WIDEST,), matrix.dtype))
-            self.numbers[...] = 0
+            self.numbers[self.depth * (self.columns // WIDEST * WIDEST) :] = 0  # the panels that are not full
             self._kernels.to_panels(for_kernel(matrix), self.numbers)
 
     def product(

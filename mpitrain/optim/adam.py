@@ -46,8 +46,8 @@ def take(slope: Array, mean: Array, square: Array, numbers: Sequence[Array], spa
     np.multiply(slope, slope, out=spare)
     np.multiply(spare, numbers[3], out=spare)
     np.add(square, spare, out=square)
-    flat.keep_normal(mean)
-    flat.keep_normal(square, is_square=True)
+    flat.drop_tiny(mean)
+    flat.hold_tiny(square, unless=mean)  # so no step changes, whatever eps is
 
 
 def direction(mean: Array, square: Array, floor: Array, out: Array) -> None:

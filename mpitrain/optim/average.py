@@ -54,7 +54,7 @@ class Average:
             way = np.subtract(values[tile], own, out=scratch[: len(own)])
             np.multiply(way, take, out=way)
             np.add(own, way, out=own)
-            flat.keep_normal(own)
+            flat.drop_tiny(own)
 
     def read(self, out: Array) -> None:
         """Write the averaged weights into `out`, a vector like the values. Before any update these are the values."""

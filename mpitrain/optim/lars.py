@@ -93,7 +93,7 @@ class LARS(Optimiser):
             np.multiply(slope, rate, out=out)
             np.multiply(speed, keep, out=speed)
             np.add(speed, out, out=speed)
-            flat.keep_normal(speed)
+            flat.drop_tiny(speed)
             np.subtract(value, speed, out=value)
             if copy is not None:
                 copy[tile] = value

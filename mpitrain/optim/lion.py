@@ -69,4 +69,4 @@ class Lion(Optimiser):
             np.multiply(mean, keep, out=mean)
             np.multiply(slope, take, out=spare)
             np.add(mean, spare, out=mean)
-            flat.keep_normal(mean)
+            flat.hold_tiny(mean)

@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array, namespace
-from mpitrain.ops.flat import Spans, keep_normal
+from mpitrain.ops.flat import Spans, drop_tiny
 from mpitrain.ops.matmul import reproducible_product
 from mpitrain.optim.adam import AdamW
 from mpitrain.optim.groups import GroupedOptimiser
@@ -107,7 +107,7 @@ class Muon(AdamW):
         scaled = gradients[own].astype(self.values.dtype) * scale
         mean = self.mean[own]
         mean += (1 - beta) * (scaled - mean)
-        keep_normal(mean)
+        drop_tiny(mean)
         return scaled + beta * (mean - scaled)
 
     def _apply_here(

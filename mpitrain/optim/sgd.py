@@ -71,7 +71,7 @@ class SGD(Optimiser):
                 slope = flat.add_decay(slope, value, decay, self.decayed, tile, out, move)
             np.multiply(speed, keep, out=speed)
             np.add(speed, slope, out=speed)
-            flat.keep_normal(speed)
+            flat.drop_tiny(speed)
             if self.nesterov:
                 np.multiply(speed, keep, out=move)
                 np.add(slope, move, out=move)

@@ -12,7 +12,7 @@ from mpitrain.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
 from mpitrain.ops.cast import widened
-from mpitrain.ops.flat import keep_normal
+from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK, without_later_copies
 from mpitrain.world import World
 
@@ -35,7 +35,7 @@ class ErrorFeedback:
         if not (vector.size and getattr(layout, "size", 1)):  # a stage or a shard without parameters
             return vector
         self.error += widened(vector)
-        keep_normal(self.error)  # that of idle weights shrinks with each step
+        drop_tiny(self.error)  # that of idle weights shrinks with each step
         if layout is not None:
             without_later_copies(self.error, layout)
         return self.compressor.mean(self.world, self.error)

@@ -84,6 +84,12 @@ def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, 
     )
 
 
+def test_an_import_that_fails_only_once_is_the_cause_that_is_named(job):
+    once = "left = [0]; rank == 1 and on_import('numpy._core.numeric', lambda: left and 1 / left.pop())"
+    code, said = job(2, once, *SHORT)
+    assert code == 1 and "rank 1 of 2 failed" in said and said.count("ZeroDivisionError") == 1, said
+
+
 @pytest.mark.parametrize(
     "stuck", ["rank == 0 and time.sleep(3600)", "rank == 2 and on_import('numpy', lambda: time.sleep(3600))"]
 )

@@ -134,13 +134,16 @@ class DatasetSamples:
         if not all(type(item) is tuple and len(item) == 2 and type(item[0]) is np.ndarray for item in items):
             return None
         inputs, targets = zip(*items, strict=True)
-        if len({*map(type, targets)}) > 1 or not isinstance(targets[0], np.ndarray | np.generic | int | float):
+        if not all(isinstance(target, np.ndarray | np.generic | int | float) for target in targets):
+            return None
+        if len({getattr(target, "dtype", type(target)) for target in targets}) > 1:
             return None
         try:
             x, y = np.array(inputs), np.array(targets)
         except ValueError:  # of different shapes
             return None
-        if x.dtype.kind not in "biuf" or y.dtype.kind not in "biuf" or (x.shape[1:], y.shape[1:]) != self._first_shapes:
+        are_numbers = all(one.dtype.kind in "biuf" and one.dtype.isnative for one in (x, y))
+        if not are_numbers or (x.shape[1:], y.shape[1:]) != self._first_shapes:
             return None
         return x, y.astype(np.int64) if y.dtype.kind in "iu" else y
 

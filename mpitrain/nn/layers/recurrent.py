@@ -14,8 +14,6 @@ Half types: products in their own way, states and gates in float32. The twin of 
 import math
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
@@ -25,6 +23,7 @@ from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.recurrent_padding import skipped_positions
 from mpitrain.ops.cast import widened
+from mpitrain.ops.flat import drop_tiny
 from mpitrain.ops.matmul import as_rows, matmul
 from mpitrain.ops.panels import Panels
 
@@ -157,7 +156,7 @@ class LSTM(Recurrent):
         xp, hidden = namespace(gates), self.hidden
         cells = empty(states.shape, states.dtype, xp)
         cells[0] = 0
-        if gates.size and (kernels := compiled(gates)):
+        if kernels := _kernels_for(gates, weight):
             kernels.recurrence(gates, states, cells, Panels(weight).numbers, _flags(skipped), None, None)
             return cells
         product = empty(gates.shape[1:], gates.dtype, xp)
@@ -178,7 +177,7 @@ class LSTM(Recurrent):
         _, states, gates, cells, skipped = context
         xp, hidden = namespace(gates), self.hidden
         gradients = empty(gates.shape, gates.dtype, xp)
-        if gates.size and (kernels := compiled(gates, slopes)):
+        if kernels := _kernels_for(gates, weight, slopes):
             spare = empty((2, *states.shape[1:]), states.dtype)
             given = gates, states, cells, Panels(weight).numbers, _flags(skipped), spare, slopes
             kernels.recurrence_back(*given, gradients, None)
@@ -240,7 +239,7 @@ class GRU(Recurrent):
         xp, hidden = namespace(gates), self.hidden
         offers = empty(states[1:].shape, states.dtype, xp)  # U h + d, before the gate r lets it in
         product = empty(gates.shape[1:], gates.dtype, xp)
-        if gates.size and (kernels := compiled(gates, bias := widened(self.values["state_bias"]))):
+        if kernels := _kernels_for(gates, weight, bias := widened(self.values["state_bias"])):
             kernels.recurrence(gates, states, offers, Panels(weight).numbers, None, product, bias)
             return offers
         for now, before, after, offer in zip(gates, states, states[1:], offers, strict=False):
@@ -260,7 +259,7 @@ class GRU(Recurrent):
         _, states, gates, offers, _ = context
         xp, hidden = namespace(gates), self.hidden
         of_inputs, of_states = (empty(gates.shape, gates.dtype, xp) for _ in range(2))
-        if gates.size and (kernels := compiled(gates, slopes)):
+        if kernels := _kernels_for(gates, weight, slopes):
             spare = empty((2, *states.shape[1:]), states.dtype)
             given = gates, states, offers, Panels(weight).numbers, None, spare, slopes
             kernels.recurrence_back(*given, of_inputs, of_states)
@@ -306,9 +305,15 @@ def _flags(skipped: Array | None) -> Array | None:
 
 def _drop_vanished(step: int, *gradients: Array) -> None:
     """Set the numbers of some gradients to 0 that are below `VANISHED`. Every eighth `step` is often enough."""
-    for one in gradients if step % 8 == 0 else ():
-        if namespace(one) is np and one.dtype == np.float32:
-            one *= abs(one) >= VANISHED
+    if step % 8 == 0:
+        for one in gradients:
+            drop_tiny(one, VANISHED)
+
+
+def _kernels_for(gates: Array, weight: Array, *others: Array) -> Any:
+    """Return the compiled kernels, or None. For a few steps they would not repay the panels of a large `weight`."""
+    is_worth_it = gates.size and (len(gates) >= 8 or weight.size <= 1 << 16)
+    return compiled(gates, *others) if is_worth_it and compiled(weight, strided=True) else None
 
 
 def _squash(gates: Array, sigmoids: int) -> None:

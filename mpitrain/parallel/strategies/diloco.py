@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.nn.layout import Layout
-from mpitrain.ops.flat import keep_normal
+from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import ShardLayout, held_before
@@ -112,7 +112,7 @@ class DiLoCo(OwnModels):
             difference, velocity, start = self.message[span], self.velocity[span], self.start[span]
             velocity *= self.momentum
             velocity += difference
-            keep_normal(velocity)
+            drop_tiny(velocity)
             start -= self.outer_lr * (difference + self.momentum * velocity)
             self.masters[span] += start - self.sent[span]
 

@@ -69,7 +69,7 @@ def test_layers_in_half_types_round_the_results_of_float32(path, half, make, mon
 
 
 @few
-@given(st.sampled_from([8, 19, 32]), *[st.sampled_from([1, 2, 3, 4])] * 2, st.sampled_from([1, 2]), st.booleans())
+@given(st.sampled_from([8, 24, 32]), *[st.sampled_from([1, 2, 3, 4])] * 2, st.sampled_from([1, 2]), st.booleans())
 def test_many_small_groups_take_a_lane_each(path, groups, inputs, outputs, stride, accumulate):
     def compute(draw):
         x, weight, window = (

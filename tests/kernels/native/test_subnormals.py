@@ -8,6 +8,7 @@ from mpitrain import nn, optim
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cross_entropy import cross_entropy
+from mpitrain.optim.muon import Matrix
 
 pytestmark = [pytest.mark.kernels, pytest.mark.parametrize("path", [*every_path.args[1], "numpy"])]
 
@@ -66,6 +67,27 @@ def test_the_state_of_idle_weights_stays_normal(path, name):
     assert subnormals(values, average.average, *optimiser.state().values()) == 0
 
 
+def test_idle_weights_that_decay_and_idle_matrices_come_to_rest(path):
+    values, gradients = np.random.default_rng(0).standard_normal((2, 2, 36), np.float32)
+    with forced(path):
+        adagrad = optim.Adagrad(values[0], weight_decay=0.01)
+        muon = optim.Muon(values[1], 0.9, matrices=[Matrix(slice(0, 36), 0, (6, 6))])
+        for step in range(1500):
+            adagrad.step(0 * gradients[0], 1.0)
+            muon.step(gradients[1] * (step == 0), 1e-3)
+    assert not values[0].any() and not muon.mean.any()  # a tiny momentum would have subnormal squares
+
+
+@pytest.mark.parametrize("eps", [0, 1e-30, 1e-20])
+def test_adam_steps_by_its_rate_however_small_gradients_and_eps_are(path, eps):
+    values = np.ones(19, np.float32)
+    with forced(path):
+        optimiser = optim.Adam(values, eps=eps)
+        for _ in range(100):
+            optimiser.step(np.full(19, 3e-18, np.float32), 1e-3)
+    np.testing.assert_allclose(values, 0.9, 1e-3)
+
+
 def passes(kind, shape, hidden, dtype=np.float32, last=False, mask=None):
     """Return the outputs of a recurrent layer, the gradient of its inputs, and those of its weights."""
     layer, random = kind(shape[-1], hidden, last), np.random.default_rng(0)
@@ -85,7 +107,9 @@ def test_gradients_through_a_long_time_stay_normal(path, kind):
 
 
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
-@pytest.mark.parametrize(("shape", "hidden"), [((1, 1, 1), 1), ((1, 7, 3), 131), ((101, 5, 2), 37), ((3, 11, 5), 16)])
+@pytest.mark.parametrize(
+    ("shape", "hidden"), [((1, 1, 1), 1), ((1, 7, 3), 131), ((101, 5, 2), 37), ((3, 11, 5), 16), ((2, 9, 2), 134)]
+)
 @pytest.mark.parametrize("has_holes", [False, True])
 def test_recurrent_layers_compute_what_they_do_in_float64(path, kind, shape, hidden, has_holes):
     mask = np.random.default_rng(1).random(shape[:2]) < 0.7 if has_holes else None
