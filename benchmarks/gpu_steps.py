@@ -157,7 +157,8 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
 
 def make_cuda_idle(folder: Path) -> None:
     """Replace the mock's functions that a step calls by C functions that do nothing."""
-    from mock_cuda.linking import binding, redirect, retarget
+    from mock_cuda import RUNTIME
+    from mock_cuda.linking import retarget
 
     path = folder / f"idle-{os.getpid()}.so"
     subprocess.run(["gcc", "-shared", "-fPIC", "-xc", "-", "-o", path], input=IDLE, text=True, check=True)
@@ -171,7 +172,7 @@ def make_cuda_idle(folder: Path) -> None:
         StreamWaitEvent StreamSynchronize MemsetAsync GraphLaunch"""
     others = {"cudaGetDevice": first, "cudaStreamIsCapturing": second, "cudaMemcpyAsync": copy, "cudaMemcpy": copy}
     others["cudaPointerGetAttributes"] = pageable
-    redirect(binding("runtime"), {f"cuda{name}": nothing for name in runtime.split()} | others)
+    retarget(RUNTIME, {f"cuda{name}": nothing for name in runtime.split()} | others)
     retarget("libcuda.so.1", {"cuLaunchKernel": nothing})
     retarget("libcublas.so.13", {"cublasGemmStridedBatchedEx": nothing})
 

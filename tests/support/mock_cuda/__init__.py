@@ -24,7 +24,7 @@ from mock_cuda.cublas import Cublas
 from mock_cuda.driver import Driver
 from mock_cuda.gpu import GPUs
 from mock_cuda.libraries import replace_libraries
-from mock_cuda.linking import address_of, binding, imported, load_library, redirect
+from mock_cuda.linking import address_of, imported, load_library, offer
 from mock_cuda.nccl import Nccl
 from mock_cuda.runtime import Runtime
 
@@ -32,6 +32,8 @@ DEFAULTS = {"computes": 1, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
 
 # Without importing mpitrain, which is left to the program, and may be another version.
 BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/emulated/_limits.py"))["BY_CAPABILITY"]
+
+RUNTIME = "libmock_runtime.so"
 
 INVALID = 1
 """The status of a call that is refused."""
@@ -60,20 +62,22 @@ def install(**options):
     gpus = GPUs(options["computes"], options["aware"], BY_CAPABILITY[options["capability"]])
     runtime = Runtime(gpus, options["capability"], options["gpus"])
     libraries = {
+        RUNTIME: (runtime, "cuda", []),
         "libcuda.so.1": (Driver(gpus, cache()), "cu", []),
         "libcublasLt.so.13": (None, "", ["cublasLtCreate"]),  # which is looked for first
-        "libcublas.so.13": (Cublas(gpus), "cublas", imported("cublas")),
+        "libcublas.so.13": (Cublas(gpus), "cublas", []),
     }
     if options["nccl"]:
         libraries["libnccl.so.2"] = Nccl(gpus), "nccl", imported("nccl")
     for library, (mock, prefix, others) in libraries.items():
         load_library(cache(), library, _functions(mock, prefix, others))
-    os.environ["CUPY_ACCELERATORS"] = ""  # CUB has a runtime of its own
+    for module, library in (("cyruntime", RUNTIME), ("cydriver", "libcuda.so.1")):
+        offer(f"cuda.bindings.{module}", library, dir(libraries[library][0]))
+    os.environ["CUPY_ACCELERATORS"] = "nvmath"  # the default also has CUB, which has a runtime of its own
     os.environ["CUPY_COMPILE_WITH_PTX"] = "1"
     os.environ["CUPY_CACHE_DIR"] = str(cache() / "kernels")
     import cupy
 
-    redirect(binding("runtime"), _functions(runtime, "cuda", []))
     replace_libraries(cupy, gpus)
     if gpus.computes:
         runtime.in_each_thread = lambda: _watch_pool(cupy)

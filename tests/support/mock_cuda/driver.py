@@ -30,6 +30,9 @@ class Driver:
         self._gpus, self._modules, self._functions = gpus, {}, {}
         self._compiler = Compiler(cache) if gpus.computes else None
 
+    def cuDriverGetVersion(self, out):
+        put(out, 13000, c_int)
+
     def cuModuleLoadData(self, out, image):
         self._modules[self._gpus.new_handle(out)] = ptx.Module(ctypes.string_at(image).decode())
 

@@ -43,6 +43,19 @@ def _replace_plans(cupy, mock):
     cufft = SimpleNamespace(Plan1d=Plan1d, get_current_plan=lambda: None, **constants)
     cupy.cuda.cufft = sys.modules["cupy.cuda.cufft"] = cufft
 
+    def by_nvmath(x, sides, axes, norm, fft_type, fft_direction):
+        """Stand for nvmath, which serves outside of captures, and leaves none of CuPy's own plans."""
+        if cupy.cuda.get_current_stream().is_capturing():
+            return None
+        cache, module = cupy.fft.config.get_plan_cache(), cupy.fft._fft
+        known, direction = {key for key, _ in cache}, forward if fft_direction == "forward" else -forward
+        found = module._fft(x, sides, axes, norm, direction, fft_type)
+        for key in {key for key, _ in cache} - known:
+            del cache[key]
+        return found
+
+    cupy.fft._fft._try_use_nvmath = by_nvmath
+
 
 def _replace_sorting(cupy, gpus):
     """Sort along the last axis, in the stream's order. Thrust itself still refuses bfloat16, before it needs a GPU."""
@@ -51,13 +64,15 @@ def _replace_sorting(cupy, gpus):
 
     def give(dtype, work):
         if dtype == "bfloat16":
-            refuse(dtype, 0, 0, (0,))
+            refuse(dtype, 0, 0, (0,), False)
         gpus.give("sort", cupy.cuda.get_current_stream().ptr, work)
 
-    def sort(dtype, values, keys, shape):
+    def sort(dtype, values, keys, shape, descending):
+        assert not descending, "the mock sorts only upwards"
         give(dtype, lambda: view(values, shape, dtype).sort())
 
-    def argsort(dtype, order, values, keys, shape):
+    def argsort(dtype, order, values, keys, shape, descending):
+        assert not descending, "the mock sorts only upwards"
         give(dtype, lambda: np.copyto(view(order, shape, np.int64), view(values, shape, dtype).argsort(kind="stable")))
 
     thrust.sort, thrust.argsort = sort, argsort

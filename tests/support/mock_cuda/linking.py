@@ -2,31 +2,20 @@
 
 import ctypes
 import hashlib
-import mmap
 import os
 import subprocess
-from functools import cache
+from importlib import import_module
 from importlib.metadata import files
 from pathlib import Path
 
 _callbacks = []  # which C may call as long as the process lives
 
 
-@cache
-def binding(name):
-    """Return the path of one of CuPy's compiled modules, without importing it."""
-    return str(next(file.locate() for file in files("cupy-cuda13x") if file.match(f"cupy_backends/*/*/{name}.*.so")))
-
-
 def imported(library):
     """Return the names of the functions that CuPy's binding imports from a library, such as "nccl"."""
-    return [name for _, name in _symbols(binding(library), "-D", "--undefined-only") if name.startswith(library)]
-
-
-def _symbols(path, *options):
-    """Return the lines of nm as (address, name); the address of what the file imports is None."""
-    lines = [line.split() for line in subprocess.check_output(["nm", *options, path], text=True).splitlines()]
-    return [(int(line[0], 16) if len(line) == 3 else None, line[-1].partition("@")[0]) for line in lines]
+    path = next(file.locate() for file in files("cupy-cuda13x") if file.match(f"cupy_backends/*/*/{library}.*.so"))
+    lines = subprocess.check_output(["nm", "-D", "--undefined-only", path], text=True).splitlines()
+    return [name for line in lines if (name := line.split()[-1].partition("@")[0]).startswith(library)]
 
 
 def address_of(function, count):
@@ -62,17 +51,14 @@ def _build_library(path, names):
     draft.replace(path)
 
 
-def redirect(path, functions):
-    """Make `functions` that are linked into a loaded module jump to these addresses: CuPy has its own CUDA runtime."""
-    maps = Path("/proc/self/maps").read_text().splitlines()
-    resolved = str(Path(path).resolve())
-    base = min(int(line.partition("-")[0], 16) for line in maps if line.endswith(resolved))
-    protect = ctypes.CDLL(None).mprotect
-    protect.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
-    for offset, name in _symbols(path, "--defined-only"):
-        if name in functions:
-            start = base + offset
-            code = b"\x48\xb8" + functions[name].to_bytes(8, "little") + b"\xff\xe0"  # mov rax, address; jmp rax
-            everything = mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC
-            assert protect(start - start % mmap.PAGESIZE, 2 * mmap.PAGESIZE, everything) == 0
-            ctypes.memmove(start, code, len(code))
+def offer(module, library, names):
+    """Let Cython's code that is imported from now on call some functions of our `library`, instead of `module`'s.
+
+    CuPy takes CUDA's runtime and driver from the capsules of such modules of cuda-bindings.
+    """
+    capsules, api = import_module(module).__pyx_capi__, ctypes.pythonapi
+    signature_of = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCapsule_GetName", api))
+    new = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(("PyCapsule_New", api))
+    for name in capsules.keys() & names:
+        address = ctypes.cast(getattr(ctypes.CDLL(library), name), ctypes.c_void_p)
+        capsules[name] = new(address, signature_of(capsules[name]), None)
