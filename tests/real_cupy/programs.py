@@ -4,6 +4,7 @@ import gc
 import json
 import shlex
 import sys
+import tempfile
 import time
 
 import ml_dtypes
@@ -144,6 +145,30 @@ def graphs_make_room():
     for side in (2, 2, 3, 3, 3):
         graphs.run(work, np.ones((side, side), np.float32), ())
     say(sum(what == "graph" for what, _ in GPUS.log))
+
+
+def plain_passes_beside_graphs(purpose):
+    """How a training ends on a GPU that has room for one pass and a half, if a pass must run outside its graph."""
+    from mpitrain import data, models, nn
+
+    class Large(nn.Linear):
+        def forward(self, x, call):
+            _activations = [cupy.empty(1 << 26, np.uint8) for _ in range(16 * call.training)]
+            return super().forward(x, call)
+
+    GPUS.memory.total = 3 << 29
+    x, y = np.ones((80, 2), np.float32), np.arange(80) % 2
+    if purpose == "search":
+        x[data.epoch_order(80, 0, 0)[40], 0] = np.nan
+    options = {"lr": 0.1, "global_batch": 8, "epochs": 1, "device": DEVICE, "graphs": True}
+    samples = data.from_dataset(list(zip(x, y, strict=True)), [(np.ones(2, np.float32), 0)])
+    trainer = mpitrain.Trainer(reach_devices(WORLD, DEVICE), Large(2, 2), models.CLASSES, samples, **options)
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            mpitrain.fit(trainer, f"{folder}/run", progress="none", profile=purpose == "profile")
+    except mpitrain.Diverged as error:
+        return say(str(error).split(": ")[:2])
+    return say("finished")
 
 
 def graphs_end_with_their_trainer():

@@ -56,6 +56,8 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
         (0, "many_classes", T4, [True] * 7),
         (0, "widest_heads", T4, True),
         (0, "graphs_make_room", COUNTING, 3),
+        (0, "plain_passes_beside_graphs profile", {}, "finished"),
+        (0, "plain_passes_beside_graphs search", {}, ["step 6", "NaN first in the data"]),
         (0, "graphs_end_with_their_trainer", COUNTING, 64 << 20),  # cuBLAS's workspaces for two streams
         (0, "graphs_survive_a_full_gpu", {}, ["graphs: the GPU has no room for 9,437,184 more bytes", [2]]),
         (0, "graphs_keep_their_plans", {}, [[True] * 3, 16]),

@@ -100,6 +100,9 @@ class GraphedPasses(Passes):
             self.replica.mark_trained()  # which would else change the layers after this step
             self._settings = Settings(roots_of(self.replica), only_ours=True)
 
+    def _make_room(self) -> None:
+        self.graphs.make_room()
+
     def _follow_settings(self, step: int) -> None:
         """Drop the graphs if an attribute of a layer has changed. Warn once if that happens in every step."""
         if not (changed := self._settings.changed() if self._settings else ""):
@@ -222,13 +225,16 @@ class Graphs:
         if len(self._recorded) >= KEPT:
             oldest = next(iter(self._recorded))
             del self._recorded[oldest], self._plans[oldest]
-        self._recorded[kind], xp = None, self._device.xp
-        self._plans[kind] = {}
-        free = xp.cuda.runtime.memGetInfo()[0] + xp.get_default_memory_pool().free_bytes()
-        if free < self._pool.total_bytes():  # the work that runs as it is may need as much again
-            _forget(self._device, self._recorded, self._pool)
+        self._recorded[kind], self._plans[kind] = None, {}
+        self.make_room()
         with _keeping_plans(self._device, self._plans[kind]):
             return work(nested(placed))
+
+    def make_room(self) -> None:
+        """Drop the graphs unless a pass fits beside them: it may need as much again. They are recorded anew."""
+        xp = self._device.xp
+        if xp.cuda.runtime.memGetInfo()[0] + xp.get_default_memory_pool().free_bytes() < self._pool.total_bytes():
+            _forget(self._device, self._recorded, self._pool)
 
     def clear(self) -> None:
         """Drop all graphs. The next call of each kind runs as it is, since it may need other kernels now."""
@@ -289,7 +295,7 @@ def _keeping_plans(device: Device, plans: dict[Any, Any]) -> Iterator[None]:
     """Let Fourier transforms use these `plans` of cuFFT, and add the plans that they make.
 
     A graph works on the memory of its plans, but CuPy's cache destroys all but the latest 16. And cuFFT may crash if it
-    makes a plan while a graph is recorded.
+    makes a plan while a graph is recorded. From CuPy 14.3 on, other transforms would take nvmath, with other plans.
     """
     if device.name == "emulated":
         yield
@@ -298,11 +304,15 @@ def _keeping_plans(device: Device, plans: dict[Any, Any]) -> Iterator[None]:
     count, nbytes = cache.get_size(), cache.get_memsize()
     cache.set_size(-1)
     cache.set_memsize(-1)
+    core = device.xp._core
+    accelerators, nvmath = core.get_routine_accelerators(), getattr(core._accelerator, "ACCELERATOR_NVMATH", None)
+    core.set_routine_accelerators([one for one in accelerators if one != nvmath])
     try:
         for key, plan in plans.items():
             cache[key] = plan
         yield
         plans.update((key, node.plan) for key, node in cache)
     finally:
+        core.set_routine_accelerators(accelerators)
         cache.set_size(count)
         cache.set_memsize(nbytes)

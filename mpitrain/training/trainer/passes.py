@@ -94,6 +94,7 @@ class Passes:
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
+        self._make_room()
         replica, numbers = self.replica, range(batches.microbatches)
         scale = self._scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
@@ -120,6 +121,9 @@ class Passes:
         if self.replay is not None and step + 1 == batches.last:
             self.replay.check_soon()
         self._run(microbatches, step, counted)
+
+    def _make_room(self) -> None:
+        """Free what would keep a pass from fitting into memory, unless it runs as a CUDA graph."""
 
     def _scale(self, counted: Totals) -> float:
         """Return the factor of the loss's gradient."""
