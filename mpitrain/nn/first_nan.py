@@ -224,8 +224,9 @@ class NanSearch(PassObserver):
         is_wrong = to_host(~namespace(result).isfinite(result))
         if is_wrong.shape != cells.shape:
             is_wrong = is_wrong.reshape(len(cells), -1).any(axis=1).reshape(-1, *[1] * (cells.ndim - 1))
-        if observed.note.error:
-            made = np.where(cells, 0, to_host(result)) if result.shape == cells.shape else result
+        is_alike = result.shape == cells.shape
+        if observed.note.error or (is_alike and _maps_each_number(observed) and (is_wrong & ~cells).any()):
+            made = namespace(result).where(namespace(result).asarray(cells), 0, result) if is_alike else result
             rival = self._new_source(observed, [made])
         if not (left := cells & is_wrong).any():
             return rival or source
@@ -244,7 +245,9 @@ class NanSearch(PassObserver):
             source.overflows = kind == "inf" or (is_built_in and source.site is None)
         if observed.method and layer is not None:
             source.stored = _wrong_array_of(layer)
-        source.is_mask = not message and isinstance(wrong[0], np.ndarray) and all(map(_has_only_minus_inf, wrong))
+        # NumPy reports a -inf that arithmetic makes. A device does not: there the call must have been given one.
+        is_given = not message if isinstance(wrong[0], np.ndarray) else _holds_minus_inf(observed.inputs)
+        source.is_mask = is_given and all(map(_has_only_minus_inf, wrong))
         self._learn_sample(source, wrong)
         huge, samples = self._microbatch.huge, max(self._microbatch.samples.values(), key=len, default=())
         if source.overflows and not are_usual(len({one.sample for one in huge}), len(np.unique(samples))):
@@ -322,6 +325,19 @@ def _place_of(role: str, array: np.ndarray, index: tuple[Any, ...], by_rows: Map
 def _has_only_minus_inf(array: Array) -> bool:
     """Return whether all numbers of an array that are not finite are -inf."""
     return not bool((namespace(array).isnan(array) | (array == math.inf)).any())
+
+
+def _maps_each_number(observed: Observed) -> bool:
+    """Return whether a call is a function such as `np.log`, which carries no number to another place."""
+    return not observed.method and any(
+        isinstance(one, np.ufunc) and one.nin == 1 for one in flattened(observed.inputs)[0]
+    )
+
+
+def _holds_minus_inf(nested: Any) -> bool:
+    """Return whether some numbers or arrays have a -inf."""
+    numbers = [one for one in flattened(nested)[0] if isinstance(one, float | np.floating)]
+    return -math.inf in numbers or any(bool((one == -math.inf).any()) for one in float_arrays(nested))
 
 
 def _is_finite(array: Array) -> bool:

@@ -13,11 +13,27 @@ import pytest
 import mpitrain
 from mpitrain import Diverged, Learner, StepTrainer, Trainer, data, models, nn, optim, virtual
 from mpitrain.data import Batch
+from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.parallel.mesh import sides_of
 
 COUNT, ROWS, WIDTH = 23, 6, 4
 ADVICE = "smaller learning rate"
+
+
+@pytest.fixture(autouse=True, params=["cpu", pytest.param("emulated", marks=pytest.mark.thorough)])
+def device(request, monkeypatch):
+    """Puts the trainers of this file on a device. There no arithmetic reports what it makes."""
+    device = find(request.param)
+
+    def trainer(kind, world, *arguments, **options):
+        return kind(reach_devices(world, device), *arguments, device=device, **options)
+
+    if request.param != "cpu":
+        for kind in (Trainer, StepTrainer):
+            monkeypatch.setitem(globals(), kind.__name__, partial(trainer, kind))
+    return device
 
 
 class Fields:
@@ -131,7 +147,7 @@ def error_of(folder, fields, mesh="data=1", network=model, *given, **options):
 
 @pytest.mark.thorough(except_for=["seed0", "seed5"])
 @pytest.mark.parametrize("seed", [f"seed{number}" for number in range(45)])
-def test_planted_faults_are_named_on_random_meshes(tmp_path, seed):
+def test_planted_faults_are_named_on_random_meshes(tmp_path, seed, device):
     draw, name = random.Random(seed), list(FAULTS)[int(seed[4:]) % len(FAULTS)]
     mesh, fields = draw.choice(MESHES), Fields()
     network = partial(model, "space" not in mesh)
@@ -140,11 +156,14 @@ def test_planted_faults_are_named_on_random_meshes(tmp_path, seed):
         options["pipeline"] = draw.choice(["1f1b", "gpipe", "zero_bubble"])
     elif set(sides_of(mesh)) == {"data"}:
         options |= draw.choice([{"shard": "parameters"}, {"strategy": "local(every=2)"}, {"reproducible": True}])
+        options["reproducible"] = "reproducible" in options and device.name == "cpu"
     if name == "divergence":
         text = error_of(tmp_path, fields, mesh, network, lr=1e9, **options)
         assert f"{ADVICE} (lr=)" in text and "--" not in text, (mesh, options, text)
         return
     array, column, value, expected = FAULTS[name]
+    if name == "fill value" and "sequence" in mesh and device.name != "cpu":
+        expected = "{sample}"  # the first overflow may be on a rank that has other positions
     sample = draw.randrange(1, COUNT + 5 * ("backward" not in name and name != "fill value"))
     getattr(fields, array)[sample + (sample == COUNT), draw.randrange(ROWS), column] = value
     sample = f"sample {sample}" if sample < COUNT else f"held-out sample {sample - COUNT or 1}"
@@ -214,6 +233,8 @@ class InPlace(nn.Layer):
 MASK = np.float32([0, 0, 0, -np.inf])
 BESIDE_HARMLESS = {
     "mask": (1, -1, lambda x, mix: nn.softmax((mix(x) + MASK) + np.log(x)), r"\(np.log\), from sample 7"),
+    "masked by where": (1, -1, lambda x, mix: nn.softmax(np.where(MASK == 0, mix(x), -np.inf) + np.log(x)), r"np.log"),
+    "log of 0": (1, 0, lambda x, mix: nn.softmax(mix(x) + MASK) + np.log(x), r"inf first .* \(np.log\), from sample 7"),
     "filled after": (np.nan, -1, lambda x, mix: np.where(np.isnan(x), 0, np.log(x)), r"\(np.log\), from sample 7"),
     "filled, not inf": (np.nan, np.inf, lambda x, mix: np.where(np.isnan(x), 0, x), "data: sample 7, column 2 "),
     "time stamps": (1.7e9, 200, lambda x, mix: np.exp(x * np.float32([1e-9, 1, 1, 1])), r"\(np.exp\), from sample 7"),
@@ -359,6 +380,7 @@ def test_graphs_and_a_step_of_the_program_are_searched(tmp_path):
         mpitrain.fit(StepTrainer(SoloWorld(), {"net": learner}, step, fields, global_batch=11), tmp_path / "own")
 
 
+@pytest.mark.parametrize("device", ["cpu"], indirect=True)
 @pytest.mark.parametrize("mesh", ["data=1", "space=2"])
 @pytest.mark.parametrize(("column", "value"), [(0, -6), (2, -8)], ids=["on the tape", "in a layer"])
 def test_seterr_holds_for_the_users_code_alone(tmp_path, mesh, column, value):
