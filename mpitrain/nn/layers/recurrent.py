@@ -12,7 +12,10 @@ Half types: products in their own way, states and gates in float32. The twin of 
 """
 
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
@@ -22,8 +25,9 @@ from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.recurrent_padding import skipped_positions
-from mpitrain.ops.cast import widened
+from mpitrain.ops.cast import converted, widened
 from mpitrain.ops.flat import drop_tiny
+from mpitrain.ops.launch import NULL, THREADS, int32s, launch, type_name
 from mpitrain.ops.matmul import as_rows, matmul
 from mpitrain.ops.panels import Panels
 
@@ -113,6 +117,7 @@ class Recurrent(Layer):
             slopes[-1:] = dy
         else:
             slopes = widened(time_first(dy))
+        slopes = namespace(slopes).ascontiguousarray(slopes, states.dtype)
         of_inputs, of_states = self._run_back(context[:-1], slopes, widened(self.values["state_weight"]).T)
         of_inputs, of_states = of_inputs.astype(x.dtype, copy=False), of_states.astype(x.dtype, copy=False)
         return GateGradients(of_inputs, of_states, x, states), dy
@@ -159,6 +164,11 @@ class LSTM(Recurrent):
         if kernels := _kernels_for(gates, weight):
             kernels.recurrence(gates, states, cells, Panels(weight).numbers, _flags(skipped), None, None)
             return cells
+        if step := _device_step("lstm_step", (gates, states, cells, skipped), states):
+            for t, now in enumerate(gates):
+                matmul(states[t], weight, now, accumulate=True)
+                step(t)
+            return cells
         product = empty(gates.shape[1:], gates.dtype, xp)
         for t, now in enumerate(gates):
             now += matmul(states[t], weight, out=product)
@@ -183,6 +193,12 @@ class LSTM(Recurrent):
             kernels.recurrence_back(*given, gradients, None)
             return gradients, gradients
         of_state, of_cell = (xp.zeros(states.shape[1:], states.dtype) for _ in range(2))
+        given = gates, cells, skipped, slopes, of_state, of_cell, gradients
+        if step := _device_step("lstm_back", given, states):
+            for t in reversed(range(len(gates))):
+                step(t)
+                matmul(gradients[t], weight, of_state, accumulate=True)
+            return gradients, gradients
         for t in reversed(range(len(gates))):
             of_state += slopes[t]
             _drop_vanished(t, of_state, of_cell)
@@ -239,8 +255,14 @@ class GRU(Recurrent):
         xp, hidden = namespace(gates), self.hidden
         offers = empty(states[1:].shape, states.dtype, xp)  # U h + d, before the gate r lets it in
         product = empty(gates.shape[1:], gates.dtype, xp)
-        if kernels := _kernels_for(gates, weight, bias := widened(self.values["state_bias"])):
+        bias = converted(self.values["state_bias"], gates.dtype)
+        if kernels := _kernels_for(gates, weight, bias):
             kernels.recurrence(gates, states, offers, Panels(weight).numbers, None, product, bias)
+            return offers
+        if step := _device_step("gru_step", (gates, states, offers, product, bias), states):
+            for t in range(len(gates)):
+                matmul(states[t], weight, product)
+                step(t)
             return offers
         for now, before, after, offer in zip(gates, states, states[1:], offers, strict=False):
             matmul(before, weight, out=product)
@@ -265,6 +287,12 @@ class GRU(Recurrent):
             kernels.recurrence_back(*given, of_inputs, of_states)
             return of_inputs, of_states
         of_state = xp.zeros(states.shape[1:], states.dtype)
+        given = gates, states, offers, slopes, of_state, of_inputs, of_states
+        if step := _device_step("gru_back", given, states):
+            for t in reversed(range(len(gates))):
+                step(t)
+                matmul(of_states[t], weight, of_state, accumulate=True)
+            return of_inputs, of_states
         product = empty(of_state.shape, of_state.dtype, xp)
         for t in reversed(range(len(gates))):
             r, z, n = _columns(gates[t], hidden)
@@ -308,6 +336,15 @@ def _drop_vanished(step: int, *gradients: Array) -> None:
     if step % 8 == 0:
         for one in gradients:
             drop_tiny(one, VANISHED)
+
+
+def _device_step(kernel: str, arrays: tuple[Any, ...], states: Array) -> Callable[[int], None] | None:
+    """Return what launches a kernel of kernels/recurrent.cu for one step; None for `states` on the host."""
+    if (xp := namespace(states)) is np:
+        return None
+    name, (_, batch, hidden) = f"{kernel}_{type_name(states.dtype)}", states.shape
+    arrays, grid = tuple(NULL if one is None else one for one in arrays), -(-batch * hidden // THREADS)
+    return lambda t: launch(xp, "recurrent.cu", name, grid, THREADS, (*arrays, *int32s(t, batch, hidden)))
 
 
 def _kernels_for(gates: Array, weight: Array, *others: Array) -> Any:
