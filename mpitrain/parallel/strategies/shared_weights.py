@@ -65,6 +65,7 @@ class SharedWeights(Strategy):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
         self.header, self.gradients = world.empty(HEADER, wide(dtype)), world.empty(layout.count, dtype)
+        self.header[...] = 0
         self._memory = world.empty(layout.count if world.rank == 0 else 0, dtype)  # rank 0's, as long as it lives
         self.values = world.reach(self._memory)[0]
         self._everyones = world.reach(self.gradients)
