@@ -1,7 +1,7 @@
-"""What a training step asks of a GPU, and what it costs the host: python benchmarks/gpu_steps.py --against 931fe60f
+"""What a training step asks of a GPU, and what it costs the host: python benchmarks/gpu_steps.py --against ba891077
 
 It needs no GPU, but the extra `test-cuda`: steps in bf16 run at their full size on the real CuPy, over the mock of CUDA
-in tests/support, which here only counts. So this says nothing about the GPU's own time.
+in tests/support, which here only counts. So nothing here is a time that was measured on a GPU.
 
 - launches: kernels, products, graphs, and copies and fills within the GPU. "copies" are those that only copy.
 - moved: the bytes of all arrays that a launch is given; of CuPy's kernels, its threads times the types in its name.
@@ -12,11 +12,19 @@ in tests/support, which here only counts. So this says nothing about the GPU's o
 - ratio: the median over the rounds of that time, divided by the first version's.
 - memory: what CuPy's pools have reserved.
 
+With --kernels it prints the counters of each kernel instead, and an ESTIMATE of its time on an A100:
+
+- sectors, banks: the sectors of global memory and the wavefronts of shared memory, over the ideal.
+- width: the mean bytes of a thread's access to global memory.
+- float64: the share of these among the instructions.
+- occupancy, limit: those of the kernel's longest launch. The limit is the resource that takes longest.
+
 With --compile it measures the first step of GPT-2 instead: the CPU time in NVRTC, for sm_90 and with an empty cache.
 """
 
 import argparse
 import ctypes
+import itertools
 import json
 import os
 import re
@@ -24,20 +32,17 @@ import subprocess
 import sys
 import tempfile
 import time
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from gpu_models import TITLES, trainer_for, write_files
+
+from mpitrain.device import find
 
 ROOT = Path(__file__).parents[1]
 sys.path.append(str(ROOT / "tests" / "support"))
 
-GPT2 = {
-    "model_type": "gpt2", "architectures": ["GPT2LMHeadModel"], "vocab_size": 50257, "n_embd": 768, "n_head": 12,
-    "n_layer": 12, "n_positions": 1024,
-}  # fmt: skip
-STEPS = {"gpt2": "GPT-2 124M, 16 x 1,024", "resnet20": "resnet20, batch 128", "qwen3": "Qwen3-0.6B, LoRA, 4 x 1,024"}
 COLUMNS = {
     "launches": "{launches}",
     "copies": "{copies}",
@@ -58,46 +63,6 @@ int second_is_zero(void *stream, int *out) { return *out = 0; }
 int pageable(void *out) { return !memset(out, 0, 24); }
 int copy(void *target, void *source, size_t size, int kind) { return kind == 2 && !memset(target, 0, size); }
 """
-
-
-def with_files(name: str, parent: Path) -> Path:
-    """Return the folder of a step. If its model is a pretrained one, write that there first, with random weights."""
-    from pretrained_memory import QWEN3
-
-    from mpitrain.models import pretrained, save_pretrained
-
-    (folder := parent / name).mkdir(parents=True, exist_ok=True)
-    if name != "resnet20" and not (folder / "model").exists():
-        (folder / "config.json").write_text(json.dumps(GPT2 if name == "gpt2" else QWEN3))
-        save_pretrained(pretrained(folder, from_scratch=True), folder / "model", dtype="bfloat16")
-    return folder
-
-
-def trainer_for(name: str, folder: Path, graphs: bool) -> Any:
-    from published import OneBatch
-
-    import mpitrain
-    from mpitrain.cli.options import train_options
-    from mpitrain.data import Batch
-    from mpitrain.device import find
-    from mpitrain.engines.devices.transport import reach_devices
-    from mpitrain.models import CLASSES, pretrained
-    from mpitrain.optim import AdamW
-    from mpitrain.training.command.build import build
-
-    device = find("cuda")
-    world = reach_devices(mpitrain.init(), device)
-    if name == "resnet20":
-        options = "--device cuda --model resnet20 --precision bf16 --global-batch 128" + " --graphs" * graphs
-        config = train_options(options.split()).config
-        return build(world, config, config.load(), device)
-    model = pretrained(folder / "model", dropout=0.0, **({"lora": 8} if name == "qwen3" else {}))
-    ids = np.random.default_rng(0).integers(50_000, size=(16 if name == "gpt2" else 4, 1025))
-    samples = OneBatch(Batch(ids[:, :-1].copy(), ids[:, 1:].copy()))
-    how: dict[str, Any] = {"device": device, "precision": "bf16", "graphs": graphs}
-    return mpitrain.Trainer(
-        world, model, CLASSES, samples, AdamW, lr=1e-3, global_batch=len(ids), epochs=999, clip=1.0, **how
-    )
 
 
 class Counting:
@@ -138,8 +103,7 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
             moved += threads * (sum(int(bits) // 8 for bits in re.findall(r"(?:float|int)(\d+)", kernel)) or 4)
     operations = aligned = 0
     for product in gpus.products:
-        shapes = zip(product.stored_shapes, product.itemsizes, strict=True)
-        moved += product.sizes[3] * sum(rows * columns * size for (rows, columns), size in shapes)
+        moved += product.nbytes
         operations += (own := int(np.prod(product.sizes)))
         aligned += own * product.is_aligned
     pools = [trainer.device.xp.get_default_memory_pool()]
@@ -149,7 +113,7 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
         "launches": sum(name not in ("transfer", "host waits") for name in names),
         "copies": sum(name == "copy" or name.startswith("cupy_copy") for name in names),
         "moved": moved / 1e9,
-        "waits": sum(name == "host waits" for name, _ in groupby(names)),
+        "waits": sum(name == "host waits" for name, _ in itertools.groupby(names)),
         "aligned": 100 * aligned / operations if operations else 100,
         "memory": sum(pool.total_bytes() for pool in pools) / 1e9,
     }
@@ -200,7 +164,7 @@ def serve(name: str, folder: Path, mode: str) -> None:
 
     gpus = mock_cuda.install(computes=0)
     seconds = time_compiler() if mode == "compile" else []
-    trainer = trainer_for(name, folder, mode == "graphs")
+    trainer = trainer_for(name, folder, find("cuda"), mode == "graphs")
     for _ in range(3):
         trainer.step()
     print(json.dumps(count(trainer, gpus) | {"compilations": len(seconds), "compiling": sum(seconds)}), flush=True)
@@ -214,16 +178,47 @@ def serve(name: str, folder: Path, mode: str) -> None:
     mock_cuda.leave()
 
 
+def print_kernels(name: str, folder: Path) -> None:
+    """Print the counters of each kernel in a step, and the estimates."""
+    import mock_cuda
+    from mock_cuda.estimates import MOST_WARPS, limits
+    from mock_cuda.profiler import by_kernel
+
+    profiler = mock_cuda.install(profiles=1).profiler
+    trainer = trainer_for(name, folder, find("cuda"), graphs=False)
+    trainer.step()
+    with profiler.recording() as launches:
+        trainer.step()
+    total = sum(counted["seconds"] for _, counted in launches)
+    print(f"{TITLES[name]}: an estimated {1e3 * total:.1f} ms on an A100\n")
+    print(f"{'kernel':40} launches  est. ms      MB  instr., M sectors banks width float64 occupancy limit")
+    longest = dict(sorted(launches, key=lambda launch: launch[1]["seconds"]))
+    for kernel, sums in sorted(by_kernel(launches).items(), key=lambda item: -item[1]["seconds"]):
+        line = f"{kernel[:40]:40} {sums['launches']:8} {1e3 * sums['seconds']:8.3f} {sums['bytes'] / 1e6:7.0f}"
+        if sums["requests"]:
+            one, seconds = longest[kernel], limits(longest[kernel])
+            line += f" {sums['issued'] / 1e6:10.1f} {sums['sectors'] / sums['ideal_sectors']:7.2f}"
+            line += f" {sums['wavefronts'] / sums['ideal_wavefronts'] if sums['wavefronts'] else 1:5.2f}"
+            line += f" {sums['widths'] / sums['requests']:5.1f} {sums['doubles'] / sums['issued']:7.0%}"
+            line += f" {one['resident'] * one['warps'] / MOST_WARPS:9.0%} {max(seconds, key=seconds.__getitem__)}"
+        print(line)
+    print()
+    mock_cuda.leave()
+
+
+def start_worker(name: str, folder: Path, mode: str, root: Path, **pipes: Any) -> subprocess.Popen[str]:
+    """Start this program for one step, with the version of mpitrain that is in `root`."""
+    command = [sys.executable, __file__, "--serve", mode, "--folder", str(folder), name]
+    environment = os.environ | {"PYTHONPATH": str(root), "MPITRAIN_KERNELS": "numpy", "OPENBLAS_NUM_THREADS": "1"}
+    return subprocess.Popen(command, env=environment, text=True, bufsize=1, **pipes)
+
+
 def measure(name: str, folder: Path, mode: str, versions: dict[str, Path]) -> dict[str, dict[str, float]]:
     """Return the figures of a step for each version of mpitrain, which is in its own folder."""
     workers = {
-        version: subprocess.Popen(
-            [sys.executable, __file__, "--serve", mode, "--folder", folder, name],
-            env=os.environ | {"PYTHONPATH": str(root), "MPITRAIN_KERNELS": "numpy", "OPENBLAS_NUM_THREADS": "1"},
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1,
-        )
+        version: start_worker(name, folder, mode, root, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         for version, root in versions.items()
-    }  # fmt: skip
+    }
     pipes: dict[str, Any] = {version: (worker.stdin, worker.stdout) for version, worker in workers.items()}
     found = {version: json.loads(answers.readline()) for version, (_, answers) in pipes.items()}
     times = np.empty((len(pipes), ROUNDS))
@@ -250,30 +245,39 @@ def checked_out(commit: str, folder: Path) -> Path:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("steps", nargs="*", default=list(STEPS), help=f"some of {', '.join(STEPS)}")
+    parser.add_argument("steps", nargs="*", default=list(TITLES), help=f"some of {', '.join(TITLES)}")
     parser.add_argument("--against", metavar="COMMIT", help="measure this version, too")
+    parser.add_argument("--kernels", action="store_true", help="print counters and estimated times instead")
     parser.add_argument("--compile", action="store_true", help="measure the time in NVRTC instead")
     parser.add_argument("--folder", type=Path, help="where the models' files stay, 1.5 GB; default: a temporary one")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.serve == "kernels":
+        print_kernels(options.steps[0], options.folder)
     if options.serve:
         serve(options.steps[0], options.folder, options.serve)
     with tempfile.TemporaryDirectory() as temporary:
         folder = options.folder or Path(temporary)
         versions = {options.against: checked_out(options.against, folder / options.against)} if options.against else {}
         versions["this"] = ROOT
+        if options.kernels:
+            for name, (version, root) in itertools.product(options.steps, versions.items()):
+                print(f"{version}: ", end="", flush=True)
+                if start_worker(name, write_files(name, folder), "kernels", root).wait():
+                    sys.exit(1)
+            return
         if options.compile:
-            for version, found in measure("gpt2", with_files("gpt2", folder), "compile", versions).items():
+            for version, found in measure("gpt2", write_files("gpt2", folder), "compile", versions).items():
                 print(f"{version}: {found['compilations']} compilations, {found['compiling']:.1f} s")
             return
         print("| step | graphs | version |", " | ".join(COLUMNS), "|")
         print("| --- " * (3 + len(COLUMNS)) + "|")
         for name in options.steps:
             for mode in ("plain", "graphs"):
-                for version, found in measure(name, with_files(name, folder), mode, versions).items():
+                for version, found in measure(name, write_files(name, folder), mode, versions).items():
                     row = " | ".join(COLUMNS.values())
                     graphs = "yes" if mode == "graphs" else "no"
-                    print(f"| {STEPS[name]} | {graphs} | {version} | {row.format_map(found)} |", flush=True)
+                    print(f"| {TITLES[name]} | {graphs} | {version} | {row.format_map(found)} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ import math
 from ctypes import c_int, c_uint64
 from dataclasses import dataclass
 
+from mock_cuda import estimates
 from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.interpreter import ptx
 from mock_cuda.interpreter.compiler import Compiler
@@ -28,7 +29,7 @@ class Function:
 class Driver:
     def __init__(self, gpus, cache):
         self._gpus, self._modules, self._functions = gpus, {}, {}
-        self._compiler = Compiler(cache) if gpus.computes else None
+        self._compiler = Compiler(cache) if gpus.computes or gpus.profiler else None
 
     def cuDriverGetVersion(self, out):
         put(out, 13000, c_int)
@@ -41,7 +42,7 @@ class Driver:
 
     def cuModuleGetFunction(self, out, module, name):
         name = ctypes.string_at(name).decode()
-        code = Kernel(self._modules[module], name, self._compiler) if self._gpus.computes else None
+        code = Kernel(self._modules[module], name, self._compiler) if self._compiler else None
         static = code.static if code else 0
         self._functions[self._gpus.new_handle(out)] = Function(name, code, static, SHARED - static)
 
@@ -54,6 +55,12 @@ class Driver:
         if as_int(attribute) != MOST_DYNAMIC_BYTES or function.static + as_int(nbytes) > self._gpus.most_shared:
             raise Refused(f"{function.name}: {as_int(nbytes)} bytes of shared memory")
         function.most_dynamic = as_int(nbytes)
+
+    def cuOccupancyMaxActiveBlocksPerMultiprocessor(self, out, handle, threads, shared):
+        """Answer for an A100. Only the profiler knows the registers."""
+        function, profiler = self._functions[handle], self._gpus.profiler
+        registers = profiler.registers(function.name) if profiler else 1
+        put(out, estimates.resident_blocks(as_int(threads), registers, function.static + shared), c_int)
 
     def cuLaunchKernel(self, handle, across, down, deep, x, y, z, shared, stream, pointers):
         function, shape, shared = (
@@ -76,6 +83,8 @@ class Driver:
             self._gpus.counters.update({(function.name, name): count for name, count in counted.items()})
 
         self._gpus.counters[function.name, "threads"] += math.prod(shape)
+        if self._gpus.profiler:
+            self._gpus.profiler.kernel(code, shape, shared, arguments)
         self._gpus.give(function.name, stream, run)
 
     def cuGetErrorName(self, error, out):

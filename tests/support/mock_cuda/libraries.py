@@ -65,6 +65,8 @@ def _replace_sorting(cupy, gpus):
     def give(dtype, work):
         if dtype == "bfloat16":
             refuse(dtype, 0, 0, (0,), False)
+        if gpus.profiler:
+            work()
         gpus.give("sort", cupy.cuda.get_current_stream().ptr, work)
 
     def sort(dtype, values, keys, shape, descending):

@@ -1,0 +1,87 @@
+"""The training steps that gpu_steps.py counts without a GPU, and that gpu_check measures on one. All are in bf16."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from pretrained_memory import QWEN3
+
+import mpitrain
+from mpitrain import nn
+from mpitrain.data import Batch
+from mpitrain.device import Device
+from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.models import CLASSES, pretrained, save_pretrained
+from mpitrain.models.resnet import resnet
+from mpitrain.optim import AdamW
+
+TITLES = {
+    "gpt2": "GPT-2 124M, 16 x 1,024",
+    "resnet20": "resnet20, batch 128",
+    "resnet50": "ResNet-50, batch 256",
+    "lstm": "LSTM of 512, 64 x 100",
+    "gru": "GRU of 512, 64 x 100",
+    "qwen3": "Qwen3-0.6B with LoRA, 4 x 1,024",
+}
+CONFIGS = {
+    "gpt2": {
+        "model_type": "gpt2",
+        "architectures": ["GPT2LMHeadModel"],
+        "vocab_size": 50257,
+        "n_embd": 768,
+        "n_head": 12,
+        "n_layer": 12,
+        "n_positions": 1024,
+    },
+    "resnet50": {"model_type": "resnet", "architectures": ["ResNetForImageClassification"], "num_labels": 1000},
+    "qwen3": QWEN3,
+}
+IMAGES = {"resnet20": (128, 32, 32, 3), "resnet50": (256, 224, 224, 3), "tiny": (2, 4, 4, 3)}
+TEXTS = {"gpt2": (16, 1024), "lstm": (64, 100), "gru": (64, 100), "qwen3": (4, 1024)}
+WORDS = 10_000
+
+
+class OneBatch:
+    """Samples that are one batch."""
+
+    def __init__(self, batch: Batch):
+        self.count = self.test_count = len(batch.targets)
+        self.batch = self.test_batch = batch.rows
+
+
+def write_files(name: str, parent: Path) -> Path:
+    """Return the folder of a step. If its model is a pretrained one, write that there first, with random weights."""
+    (folder := parent / name).mkdir(parents=True, exist_ok=True)
+    if name in CONFIGS and not (folder / "model").exists():
+        (folder / "config.json").write_text(json.dumps(CONFIGS[name]))
+        save_pretrained(pretrained(folder, from_scratch=True), folder / "model", dtype="bfloat16")
+    return folder
+
+
+def trainer_for(name: str, folder: Path, device: Device, graphs: bool) -> mpitrain.Trainer:
+    """Return the trainer of a step of `TITLES`, or of "tiny", which is for tests. `folder` is from `write_files`."""
+    world, batch = reach_devices(SoloWorld(), device), _batch_for(name)
+    options: dict[str, Any] = {"device": device, "precision": "bf16", "graphs": graphs, "lr": 1e-3, "clip": 1.0}
+    options |= {"global_batch": len(batch.targets), "epochs": 1 << 20}
+    return mpitrain.Trainer(world, _model_for(name, folder), CLASSES, OneBatch(batch), AdamW, **options)
+
+
+def _model_for(name: str, folder: Path) -> nn.Layer:
+    if name in CONFIGS:
+        changes: dict[str, Any] = {"gpt2": {"dropout": 0.0}, "qwen3": {"dropout": 0.0, "lora": 8}}.get(name, {})
+        return pretrained(folder / "model", **changes)
+    if name in IMAGES:
+        return resnet(8 if name == "tiny" else 20, IMAGES[name][1:], 10)
+    recurrent = nn.LSTM if name == "lstm" else nn.GRU
+    return nn.Sequential(nn.Embedding(WORDS, 512), recurrent(512, 512), nn.Linear(512, WORDS))
+
+
+def _batch_for(name: str) -> Batch:
+    generator = np.random.default_rng(0)
+    if name in IMAGES:
+        return Batch(generator.standard_normal(IMAGES[name], np.float32), generator.integers(10, size=IMAGES[name][0]))
+    count, length = TEXTS[name]
+    ids = generator.zipf(1.2, (count, length + 1)) % WORDS  # as in real text, a few words are most of it
+    return Batch(ids[:, :-1].copy(), ids[:, 1:].copy())
