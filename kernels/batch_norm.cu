@@ -6,107 +6,155 @@
 // added in float64, in a fixed order: no atomics, so the same input gives the same bits.
 
 #include "entry.cuh"
+#include "group.cuh"
 #include "numbers.cuh"
-#include "warp.cuh"
 
 constexpr int SAMPLE = 8;      // rows whose mean is taken off
 constexpr int THREADS = 256;   // of a block, x times y; y is a power of two
+constexpr int WIDEST = 64;     // x at most
 
-// Of both sums, the block's total for each column, in the threads y == 0.
-template <typename W, int length>
-__device__ void over_rows(W (&first)[length], W (&second)[length]) {
-    __shared__ W sums[2 * length][THREADS];
+// Add up each of the `sums` over the rows of a block. The threads y == 0 get the totals.
+template <typename W, int kinds, int length>
+__device__ void over_rows(W (&sums)[kinds][length]) {
+    __shared__ W passed[kinds * length][THREADS];
     const int thread = threadIdx.y * blockDim.x + threadIdx.x;
     for (int half = blockDim.y / 2; half; half /= 2) {
         if (threadIdx.y >= half && threadIdx.y < 2 * half)
-            for (int k = 0; k < length; ++k) {
-                sums[k][thread] = first[k];
-                sums[length + k][thread] = second[k];
-            }
+            for (int k = 0; k < kinds * length; ++k)
+                passed[k][thread] = sums[k / length][k % length];
         __syncthreads();
         if (threadIdx.y < half)
-            for (int k = 0; k < length; ++k) {
-                first[k] += sums[k][thread + half * blockDim.x];
-                second[k] += sums[length + k][thread + half * blockDim.x];
-            }
+            for (int k = 0; k < kinds * length; ++k)
+                sums[k / length][k % length] += passed[k][thread + half * blockDim.x];
     }
 }
 
+using Numbers = Group<double, 4>;  // of one column; as many of them as a table has kinds
+
+// Some `kinds` of numbers for each column of a block, in shared memory. Over the rows, a thread has `length` columns;
+// but what is computed in float64 is computed once, by one thread for each column. This passes it from one to the other.
+template <typename W, int kinds, int length>
+struct Table {
+    W numbers[kinds][length][WIDEST + 128 / sizeof(W) / length];  // padded, so that neither way has bank conflicts
+
+    // Call visit(column of the block, column of all) once for each column of this block.
+    template <typename Visit>
+    __device__ static void each(int width, Visit visit) {
+        const int first = blockIdx.x * blockDim.x * length, count = min(int(blockDim.x * length), width - first);
+        for (int column = threadIdx.y * blockDim.x + threadIdx.x; column < count; column += THREADS)
+            visit(column, first + column);
+    }
+
+    // Give each thread the numbers of its columns, as compute(column) returns them. All threads of a block call this.
+    template <typename Compute>
+    __device__ static void spread(W (&own)[kinds][length], int width, Compute compute) {
+        __shared__ Table table;
+        each(width, [&](int place, int column) {
+            const Numbers computed = compute(column);
+            for (int kind = 0; kind < kinds; ++kind)
+                table.numbers[kind][place % length][place / length] = computed[kind];
+        });
+        __syncthreads();
+        if ((blockIdx.x * blockDim.x + threadIdx.x) * length < width)
+            for (int k = 0; k < kinds * length; ++k)
+                own[k / length][k % length] = table.numbers[k / length][k % length][threadIdx.x];
+    }
+
+    // The other way: call finish(column, numbers) with those of the threads y == 0. All threads of a block call this.
+    template <typename Finish>
+    __device__ static void collect(const W (&own)[kinds][length], int width, Finish finish) {
+        __shared__ Table table;
+        if (threadIdx.y == 0)
+            for (int k = 0; k < kinds * length; ++k)
+                table.numbers[k / length][k % length][threadIdx.x] = own[k / length][k % length];
+        __syncthreads();
+        each(width, [&](int place, int column) {
+            Numbers found = {};
+            for (int kind = 0; kind < kinds; ++kind)
+                found[kind] = table.numbers[kind][place % length][place / length];
+            finish(column, found);
+        });
+    }
+};
+
 // parts[blockIdx.y]: of the block's rows the sums of x and of x^2, each (width,).
-template <typename T, typename Unit>
+template <typename T, int length>
 __device__ void column_sums(const T *x, double *parts, unsigned rows, int width) {
-    constexpr int length = sizeof(Unit) / sizeof(T);
+    using Unit = Group<T, length>;
     const int unit = blockIdx.x * blockDim.x + threadIdx.x, units = width / length;
     const unsigned stride = gridDim.y * blockDim.y, sampled = rows < SAMPLE ? rows : SAMPLE;
-    wide<T> shift[length] = {}, first[length] = {}, second[length] = {};
+    wide<T> shift[length] = {}, sums[2][length] = {};
     if (unit < units) {
         const Unit *const column = (const Unit *)x + unit;
+        const wide<T> share = wide<T>(1) / sampled;
         for (unsigned row = 0; row < sampled; ++row) {
             const Unit found = column[(long long)row * units];
             for (int k = 0; k < length; ++k)
-                shift[k] += widen(((const T *)&found)[k]) / sampled;
+                shift[k] += widen(found[k]) * share;
         }
         for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += stride) {
             const Unit found = column[(long long)row * units];
             for (int k = 0; k < length; ++k) {
-                const wide<T> deviation = widen(((const T *)&found)[k]) - shift[k];
-                first[k] += deviation;
-                second[k] += deviation * deviation;
+                const wide<T> deviation = widen(found[k]) - shift[k];
+                sums[0][k] += deviation;
+                sums[1][k] += deviation * deviation;
             }
         }
     }
-    over_rows(first, second);
-    if (threadIdx.y == 0 && unit < units) {
+    over_rows(sums);
+    wide<T> all[3][length];
+    for (int k = 0; k < length; ++k) {
+        all[0][k] = sums[0][k];
+        all[1][k] = sums[1][k];
+        all[2][k] = shift[k];
+    }
+    Table<wide<T>, 3, length>::collect(all, width, [&](int column, Numbers of) {
         const unsigned before = blockIdx.y * blockDim.y, left = rows % stride;
         const double count = rows / stride * blockDim.y + (left < before ? 0 : min(left - before, blockDim.y));
-        for (int k = 0; k < length; ++k) {
-            const double taken = shift[k], sum = first[k];
-            double *const part = parts + 2ll * blockIdx.y * width + unit * length + k;
-            part[0] = sum + count * taken;
-            part[width] = second[k] + taken * (2 * sum + count * taken);
-        }
-    }
+        const double sum = of[0], squares = of[1], taken = of[2];
+        parts[2ll * blockIdx.y * width + column] = sum + count * taken;
+        parts[2ll * blockIdx.y * width + width + column] = squares + taken * (2 * sum + count * taken);
+    });
 }
 
 // The same for dy and dy * xhat.
-template <typename T, typename Unit>
+template <typename T, int length>
 __device__ void slope_sums(const T *x, const T *dy, const double *mean, const double *scale, double *parts,
                            unsigned rows, int width) {
-    constexpr int length = sizeof(Unit) / sizeof(T);
+    using Unit = Group<T, length>;
     const int unit = blockIdx.x * blockDim.x + threadIdx.x, units = width / length;
-    wide<T> middle[length], first[length] = {}, second[length] = {};
-    if (unit < units) {
-        for (int k = 0; k < length; ++k)
-            middle[k] = mean[unit * length + k];
+    wide<T> middle[1][length], sums[2][length] = {};
+    Table<wide<T>, 1, length>::spread(middle, width, [&](int column) { return Numbers{mean[column]}; });
+    if (unit < units)
         for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += gridDim.y * blockDim.y) {
             const Unit found = ((const Unit *)x)[(long long)row * units + unit];
             const Unit slopes = ((const Unit *)dy)[(long long)row * units + unit];
             for (int k = 0; k < length; ++k) {
-                const wide<T> slope = widen(((const T *)&slopes)[k]);
-                first[k] += slope;
-                second[k] += slope * (widen(((const T *)&found)[k]) - middle[k]);
+                const wide<T> slope = widen(slopes[k]);
+                sums[0][k] += slope;
+                sums[1][k] += slope * (widen(found[k]) - middle[0][k]);
             }
         }
-    }
-    over_rows(first, second);
-    if (threadIdx.y == 0 && unit < units)
-        for (int k = 0; k < length; ++k) {
-            double *const part = parts + 2ll * blockIdx.y * width + unit * length + k;
-            part[0] = first[k];
-            part[width] = second[k] * scale[unit * length + k];
-        }
+    over_rows(sums);
+    Table<wide<T>, 2, length>::collect(sums, width, [&](int column, Numbers of) {
+        parts[2ll * blockIdx.y * width + column] = of[0];
+        parts[2ll * blockIdx.y * width + width + column] = of[1] * scale[column];
+    });
 }
 
-// totals[first + blockIdx.x] = sum over the parts of their number blockIdx.x; each part has gridDim.x numbers. If
-// `first` is 1, the number of `rows` comes before them.
-ENTRY(add_parts)(const double *parts, double *totals, int count, int first, unsigned rows) {
-    double sum = 0;
-    for (int part = threadIdx.x; part < count; part += blockDim.x)
-        sum += parts[(long long)part * gridDim.x + blockIdx.x];
-    sum = over_block<Sum>(sum);
-    if (threadIdx.x == 0)
-        totals[first + blockIdx.x] = sum;
-    if (threadIdx.x == 0 && blockIdx.x < first)
+// Write the sums of the columns of `parts`, (count, width), into `totals`, from `first` on. If that is 1, the number of
+// `rows` comes before them. Threads lie along columns (x) and along parts (y).
+ENTRY(add_parts)(const double *parts, double *totals, int count, int width, int first, unsigned rows) {
+    const int column = blockIdx.x * blockDim.x + threadIdx.x;
+    double sum[1][1] = {};
+    if (column < width)
+#pragma unroll 4  // so that several loads are on their way at once
+        for (int part = threadIdx.y; part < count; part += blockDim.y)
+            sum[0][0] += parts[(long long)part * width + column];
+    over_rows(sum);
+    if (threadIdx.y == 0 && column < width)
+        totals[first + column] = sum[0][0];
+    if (threadIdx.y == 0 && column < first)
         totals[0] = rows;
 }
 
@@ -139,60 +187,56 @@ ENTRY(moments)(const double *sums, double *mean, double *scale, float *running_m
 }
 
 // y = factor * x + constant
-template <typename T, typename Unit>
+template <typename T, int length>
 __device__ void normalise(const T *x, T *y, const double *mean, const double *scale, const T *gain, const T *bias,
                           unsigned rows, int width) {
-    constexpr int length = sizeof(Unit) / sizeof(T);
+    using Unit = Group<T, length>;
     const int unit = blockIdx.x * blockDim.x + threadIdx.x, units = width / length;
+    wide<T> terms[2][length];
+    Table<wide<T>, 2, length>::spread(terms, width, [&](int column) {
+        const double factor = widen(gain[column]) * scale[column];
+        return Numbers{factor, widen(bias[column]) - mean[column] * factor};
+    });
     if (unit >= units)
         return;
-    wide<T> factor[length], constant[length];
-    for (int k = 0; k < length; ++k) {
-        const int column = unit * length + k;
-        const double by_x = widen(gain[column]) * scale[column];
-        factor[k] = by_x;
-        constant[k] = widen(bias[column]) - mean[column] * by_x;
-    }
+    const wide<T> *const factor = terms[0], *const constant = terms[1];
     for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += gridDim.y * blockDim.y) {
         const Unit found = ((const Unit *)x)[(long long)row * units + unit];
         Unit result;
         for (int k = 0; k < length; ++k)
-            ((T *)&result)[k] = narrow<T>(factor[k] * widen(((const T *)&found)[k]) + constant[k]);
+            result[k] = narrow<T>(factor[k] * widen(found[k]) + constant[k]);
         ((Unit *)y)[(long long)row * units + unit] = result;
     }
 }
 
 // dx = by_dy * dy + by_x * x + constant, where the moments are of `count` rows; without a count they are constants.
-template <typename T, typename Unit>
+template <typename T, int length>
 __device__ void gradient(const T *x, const T *dy, T *dx, const double *mean, const double *scale, const T *gain,
                          const double *sums, const double *count, unsigned rows, int width) {
-    constexpr int length = sizeof(Unit) / sizeof(T);
+    using Unit = Group<T, length>;
     const int unit = blockIdx.x * blockDim.x + threadIdx.x, units = width / length;
-    if (unit >= units)
-        return;
-    const double share = !count ? 0 : 1 / (*count > 1 ? *count : 1);
-    wide<T> by_dy[length], by_x[length], constant[length];
-    for (int k = 0; k < length; ++k) {
-        const int column = unit * length + k;
+    wide<T> terms[3][length];
+    Table<wide<T>, 3, length>::spread(terms, width, [&](int column) {
+        const double share = !count ? 0 : 1 / (*count > 1 ? *count : 1);
         const double factor = widen(gain[column]) * scale[column];
         const double stretch = -factor * scale[column] * sums[width + column] * share;
-        by_dy[k] = factor;
-        by_x[k] = stretch;
-        constant[k] = -factor * sums[column] * share - mean[column] * stretch;
-    }
+        return Numbers{factor, stretch, -factor * sums[column] * share - mean[column] * stretch};
+    });
+    if (unit >= units)
+        return;
+    const wide<T> *const by_dy = terms[0], *const by_x = terms[1], *const constant = terms[2];
     for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += gridDim.y * blockDim.y) {
         const long long at = (long long)row * units + unit;
         const Unit found = ((const Unit *)x)[at], slopes = ((const Unit *)dy)[at];
         Unit result;
         for (int k = 0; k < length; ++k)
-            ((T *)&result)[k] = narrow<T>(by_dy[k] * widen(((const T *)&slopes)[k]) +
-                                          (by_x[k] * widen(((const T *)&found)[k]) + constant[k]));
+            result[k] = narrow<T>(by_dy[k] * widen(slopes[k]) + (by_x[k] * widen(found[k]) + constant[k]));
         ((Unit *)dx)[at] = result;
     }
 }
 
 // `packed` says that units of 16 bytes fit.
-#define EITHER(T, kernel, ...) packed ? kernel<T, Pack<T>>(__VA_ARGS__) : kernel<T, T>(__VA_ARGS__)
+#define EITHER(T, kernel, ...) packed ? kernel<T, Pack<T>::length>(__VA_ARGS__) : kernel<T, 1>(__VA_ARGS__)
 #define KERNELS(T, NAME)                                                                                               \
     ENTRY(column_sums_##NAME)(const T *x, double *parts, unsigned rows, int width, int packed) {                       \
         EITHER(T, column_sums, x, parts, rows, width);                                                                 \

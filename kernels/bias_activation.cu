@@ -17,9 +17,12 @@ __device__ void forward(const T *x, const T *bias, T *out, T *slope, long long r
     const long long column = (blockIdx.x * (long long)blockDim.x + threadIdx.x) * length;
     if (column >= width)
         return;
-    wide<T> offset[length];
-    for (int k = 0; k < length; ++k)
-        offset[k] = bias ? widen(bias[column + k]) : wide<T>(0);
+    wide<T> offset[length] = {};
+    if (bias) {
+        const Group<T, length> given = *(const Group<T, length> *)(bias + column);
+        for (int k = 0; k < length; ++k)
+            offset[k] = widen(given[k]);
+    }
     for (long long row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += gridDim.y * blockDim.y) {
         const long long start = row * width + column;
         const Group<T, length> numbers = *(const Group<T, length> *)(x + start);

@@ -11,6 +11,16 @@
 #include "numbers.cuh"
 #include "window.cuh"
 
+// A thread copies its column of so many neighbouring windows at a time: they share the divisions that find their
+// place, and their loads are on their way together.
+constexpr int RUN = 4;
+
+// Whether the RUN windows from `at` on are in one row, and their places `b` across are all within the image's width.
+__device__ __forceinline__ bool stays_inside(const Window &w, const Place &at, int b) {
+    const int first = at.across * w.stride_across - w.padding_across + b * w.dilation_across;
+    return at.across + RUN <= w.windows_across && first >= 0 && first + (RUN - 1) * w.stride_across < w.width;
+}
+
 template <typename T, typename Unit>
 __device__ void im2col(const T *x, T *matrix, Window window, int groups, unsigned count) {
     constexpr int length = sizeof(Unit) / sizeof(T);
@@ -21,10 +31,27 @@ __device__ void im2col(const T *x, T *matrix, Window window, int groups, unsigne
     const int place = column / units, unit = column - place * units, group = unit / of_group;
     const int a = place / window.kernel_across, b = place - a * window.kernel_across;
     Unit *const out = (Unit *)matrix + ((long long)group * count * places + place) * of_group + unit - group * of_group;
-    for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < count; row += gridDim.y * blockDim.y) {
-        const Place at(row, window.windows_down, window.windows_across);
-        const long long pixel = pixel_of(window, at, a, b);
-        out[(long long)row * places * of_group] = pixel < 0 ? Unit{} : ((const Unit *)x)[pixel * units + unit];
+    const unsigned stride = RUN * gridDim.y * blockDim.y;
+    for (unsigned row = RUN * (blockIdx.y * blockDim.y + threadIdx.y); row < count; row += stride) {
+        Place at(row, window.windows_down, window.windows_across);
+        Unit found[RUN] = {};
+        if (length == 1 && stays_inside(window, at, b)) {  // single numbers cannot pay for a search each
+            const long long pixel = pixel_of(window, at, a, b);
+            const Unit *const first = (const Unit *)x + pixel * units + unit;
+#pragma unroll
+            for (int k = 0; k < RUN; ++k)
+                if (pixel >= 0)
+                    found[k] = first[k * window.stride_across * units];
+        } else {
+#pragma unroll
+            for (int k = 0; k < RUN; ++k, at.advance(window.windows_down, window.windows_across))
+                if (const long long pixel = pixel_of(window, at, a, b); pixel >= 0 && row + k < count)
+                    found[k] = ((const Unit *)x)[pixel * units + unit];
+        }
+#pragma unroll
+        for (int k = 0; k < RUN; ++k)
+            if (row + k < count)
+                out[(long long)(row + k) * (places * of_group)] = found[k];
     }
 }
 

@@ -34,11 +34,12 @@ __device__ void dropout(const T *x, const long long *counters, T *out, unsigned 
 #pragma unroll
             for (int first = 0; first < BLOCK; first += Pack<T>::length) {
                 if (in_row(first)) {
-                    Pack<T> pack = *(const Pack<T> *)(x + start + first);
+                    const long long at = (unsigned long long)(start + first) / Pack<T>::length;
+                    Pack<T> pack = ((const Pack<T> *)x)[at];
 #pragma unroll
                     for (int k = 0; k < Pack<T>::length; ++k)
                         pack.numbers[k] = taken(pack.numbers[k], first + k);
-                    *(Pack<T> *)(out + start + first) = pack;
+                    ((Pack<T> *)out)[at] = pack;  // by the address of a number, NVRTC 13 stores them one by one
                 }
             }
         } else {

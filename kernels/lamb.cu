@@ -13,6 +13,7 @@
 
 #include "entry.cuh"
 #include "layers.cuh"
+#include "squares.cuh"
 
 template <typename T>
 struct Move {
@@ -31,8 +32,8 @@ struct Moments {
     T keep1, take1, keep2, take2;  // beta and 1 - beta of both moments
     Move<T> move;
     T factor;
-    bool inside;                // of a layer, whose norms are wanted
-    double *lengths, *moves;    // of this thread
+    bool inside;                    // of a layer, whose norms are wanted
+    SumOfSquares *lengths, *moves;  // of this thread
 
     template <int N>
     __device__ __forceinline__ void at(long long i) const {
@@ -47,11 +48,11 @@ struct Moments {
         if (!inside)
             return;
         const Group<T, N> value = read<N>(values, i);
-        for (int k = 0; k < N; ++k) {
-            const double v = value[k], m = move(value[k], first[k], second[k]);
-            *lengths += v * v;
-            *moves += m * m;
-        }
+        Group<T, N> moved;
+        for (int k = 0; k < N; ++k)
+            moved[k] = move(value[k], first[k], second[k]);
+        lengths->add(value);
+        moves->add(moved);
     }
 
     __device__ bool packed() const {
@@ -67,11 +68,11 @@ struct Moments {
         const float *scale_here) {                                                                                    \
         const Chunks chunks{edges, layer};                                                                            \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                        \
-        double lengths = 0, moves = 0;                                                                                \
+        SumOfSquares lengths, moves;                                                                                  \
         const Moments<T, G> step{values, gradients, mean,  square, keep1, take1, keep2, take2,                        \
                                  Move<T>{correct, floor, decay}, factor, chunks.own() >= 0, &lengths, &moves};        \
         walk_chunk<16 / sizeof(T)>(step, step.packed(), chunks);                                                      \
-        leave(lengths, moves, partial);                                                                               \
+        leave(lengths.sum, moves.sum, partial);                                                                       \
     }
 LAMB_MOMENTS(float64, double, double)
 LAMB_MOMENTS(float32, float, float)

@@ -12,22 +12,18 @@
 
 #include "entry.cuh"
 #include "layers.cuh"
+#include "squares.cuh"
 
 template <typename T, typename G>
 struct Norms {
     const T *values;
     const G *gradients;
-    double *lengths, *slopes;  // of this thread
+    SumOfSquares *lengths, *slopes;  // of this thread
 
     template <int N>
     __device__ __forceinline__ void at(long long i) const {
-        const Group<T, N> value = read<N>(values, i);
-        const Group<G, N> gradient = read<N>(gradients, i);
-        for (int k = 0; k < N; ++k) {
-            const double v = value[k], g = widen(gradient[k]);
-            *lengths += v * v;
-            *slopes += g * g;
-        }
+        lengths->add(read<N>(values, i));
+        slopes->add(read<N>(gradients, i));
     }
 };
 
@@ -35,12 +31,12 @@ struct Norms {
     ENTRY(lars_norms_##SUFFIX)(const T *values, const G *gradients, const long long *edges,                          \
                                const int *layer, double *partial) {                                                  \
         constexpr int N = 16 / sizeof(T);                                                                            \
-        double lengths = 0, slopes = 0;                                                                              \
+        SumOfSquares lengths, slopes;                                                                                \
         const Norms<T, G> norms{values, gradients, &lengths, &slopes};                                               \
         const Chunks chunks{edges, layer};                                                                           \
         if (chunks.own() >= 0)                                                                                       \
             walk_chunk<N>(norms, fits<N>(values) && fits<N>(gradients), chunks);                                     \
-        leave(lengths, slopes, partial);                                                                             \
+        leave(lengths.sum, slopes.sum, partial);                                                                     \
     }
 LARS_NORMS(float64, double, double)
 LARS_NORMS(float32, float, float)

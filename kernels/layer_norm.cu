@@ -116,7 +116,7 @@ template <typename T, int N>
 __device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial, Rows rows) {
     using W = wide<T>;
     constexpr int WARPS = 8;
-    __shared__ W of_warp[WARPS][2][32 * N + 1];
+    __shared__ W of_warp[WARPS][2][N][32 + 128 / sizeof(W) / N];  // padded: no bank conflicts by lanes or by columns
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, first = (blockIdx.x * 32 + lane) * N;
     const int width = rows.width;
     const long long share = (rows.count + gridDim.y - 1) / gridDim.y, begin = blockIdx.y * share;
@@ -136,8 +136,8 @@ __device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const
         }
     }
     for (int n = 0; n < N; ++n) {
-        of_warp[warp][0][n * 32 + lane] = gains[n];
-        of_warp[warp][1][n * 32 + lane] = biases[n];
+        of_warp[warp][0][n][lane] = gains[n];
+        of_warp[warp][1][n][lane] = biases[n];
     }
     __syncthreads();
     for (int which = threadIdx.x; which < 2 * 32 * N; which += blockDim.x) {
@@ -145,7 +145,7 @@ __device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const
         const int at = blockIdx.x * 32 * N + column;
         W total = 0;
         for (int other = 0; other < WARPS; ++other)
-            total += of_warp[other][kind][column % N * 32 + column / N];
+            total += of_warp[other][kind][column % N][column / N];
         if (at < width)
             partial[(blockIdx.y * 2ll + kind) * width + at] = total;
     }

@@ -3,32 +3,31 @@
 //
 // A block leaves one partial sum, and a second launch adds them up in their order. So the result depends on the number
 // of blocks, which the launch fixes, and on nothing else: no atomic addition, whose order changes from run to run.
+//
+// Rounds after each operation: --fmad=false
 
 #include "entry.cuh"
 #include "flat.cuh"
+#include "squares.cuh"
 #include "warp.cuh"
 
 template <typename T>
 struct Squares {
     const T *vector;
-    double *sum;  // of this thread
+    SumOfSquares *squares;  // of this thread
 
     template <int N>
     __device__ __forceinline__ void at(long long i) const {
-        const Group<T, N> numbers = read<N>(vector, i);
-        for (int k = 0; k < N; ++k) {
-            const double number = widen(numbers[k]);
-            *sum += number * number;
-        }
+        squares->add(read<N>(vector, i));
     }
 };
 
 #define SUM_OF_SQUARES(NAME, T)                                                                                  \
     ENTRY(sum_of_squares_##NAME)(const T *vector, double *partial, long long count) {                            \
         constexpr int N = 16 / sizeof(T);                                                                        \
-        double sum = 0;                                                                                          \
-        walk_all<N>(Squares<T>{vector, &sum}, fits<N>(vector), count);                                           \
-        sum = over_block<Sum>(sum);                                                                              \
+        SumOfSquares squares;                                                                                    \
+        walk_all<N>(Squares<T>{vector, &squares}, fits<N>(vector), count);                                       \
+        const double sum = over_block<Sum>(squares.sum);                                                         \
         if (threadIdx.x == 0)                                                                                    \
             partial[blockIdx.x] = sum;                                                                           \
     }

@@ -8,6 +8,7 @@
 // The NumPy twin is mpitrain/ops/rotary.py.
 
 #include "entry.cuh"
+#include "group.cuh"
 #include "numbers.cuh"
 
 template <typename T>
@@ -20,10 +21,17 @@ __device__ void rotate(T *x, const int *origins, long long rows, int length, int
         const double angle = (start + (origins ? origins[row] : row) % length) * frequencies[pair];
         const wide<T> cosine = factor * cos(angle), sine = (back ? -factor : factor) * sin(angle);
         T *numbers = x + row * stride + 2 * pair;
+        const bool is_aligned = (unsigned long long)numbers % sizeof(Group<T, 2>) == 0;
         for (int head = 0; head < heads; ++head, numbers += width) {
-            const wide<T> a = widen(numbers[0]), b = widen(numbers[1]);
-            numbers[0] = narrow<T>(a * cosine - b * sine);
-            numbers[1] = narrow<T>(a * sine + b * cosine);
+            const Group<T, 2> given = is_aligned ? *(Group<T, 2> *)numbers : Group<T, 2>{numbers[0], numbers[1]};
+            const wide<T> a = widen(given[0]), b = widen(given[1]);
+            const Group<T, 2> turned{narrow<T>(a * cosine - b * sine), narrow<T>(a * sine + b * cosine)};
+            if (is_aligned) {
+                *(Group<T, 2> *)numbers = turned;
+            } else {
+                numbers[0] = turned[0];
+                numbers[1] = turned[1];
+            }
         }
     }
 }

@@ -34,13 +34,15 @@ __device__ void row_sum(const T *matrix, Out *out, long long rows, long long wid
     __syncthreads();
     if (threadIdx.y > 0 || column >= width)
         return;
+    Out *const place = out + blockIdx.y * width + column;
+    Group<Out, length> totals;
     for (int k = 0; k < length; ++k) {
-        Out *const place = out + blockIdx.y * width + column + k;
-        W sum = accumulate ? W(widen(*place)) : W(0);
+        W sum = accumulate ? W(widen(place[k])) : W(0);
         for (int y = 0; y < blockDim.y; ++y)
             sum += found[k * threads + y * blockDim.x + threadIdx.x];
-        *place = narrow<Out>(sum);
+        totals[k] = narrow<Out>(sum);
     }
+    *(Group<Out, length> *)place = totals;
 }
 
 #define KERNELS(NAME, T)                                                                                          \

@@ -37,6 +37,12 @@ struct Place {
         image = row / rows;
         down = row - image * rows;
     }
+
+    __device__ __forceinline__ void advance(int rows, int columns) {
+        across = across + 1 < columns ? across + 1 : 0;
+        down = across ? down : down + 1 < rows ? down + 1 : 0;
+        image += !(across | down);
+    }
 };
 
 // The pixel that a position shows, on an axis of `side` pixels and its padding, or -1 for a zero.

@@ -160,6 +160,13 @@ def _properties(device: int) -> dict[str, Any]:
     }
 
 
+def _resident_blocks(function: int, threads: int, shared_bytes: int) -> int:
+    """Return how many blocks a multiprocessor holds at once, if only their threads count."""
+    return 2048 // threads
+
+
+driver = SimpleNamespace(occupancyMaxActiveBlocksPerMultiprocessor=_resident_blocks)
+
 runtime = SimpleNamespace(
     getDevice=lambda: 0,
     memGetInfo=lambda: (_limits.played().memory - _limits.pool_bytes["most"], _limits.played().memory),

@@ -10,6 +10,7 @@ import re
 import threading
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -76,6 +77,7 @@ class Function:
     def __init__(self, name: str, launcher: Any, signature: list[str], lock: threading.Lock, static: int):
         self.name, self.max_dynamic_shared_size_bytes = name, SHARED - static
         self.shared_size_bytes = static
+        self.kernel = SimpleNamespace(ptr=0)
         self._launcher, self._signature, self._lock = launcher, signature, lock
 
     def __call__(self, grid: Sequence[int], block: Sequence[int], args: Sequence[Any], *, shared_mem: int = 0) -> None:

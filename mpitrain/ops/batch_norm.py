@@ -21,12 +21,24 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel, wide_type, widened
 from mpitrain.ops.flat import drop_tiny
-from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, launch, over_rows, type_name, units_of
+from mpitrain.ops.launch import (
+    NULL,
+    THREADS,
+    Striding,
+    fitted,
+    in_packs,
+    int32s,
+    launch,
+    over_rows,
+    type_name,
+    units_of,
+)
 from mpitrain.ops.matmul import as_rows
 
 FILE = "batch_norm.cu"
 TILE = 1 << 16  # elements that go through all passes while they are in the cache
 RUN = 256  # elements at least for a pass's inner loop: narrow rows go several at once
+SECTOR = 4  # numbers of float64 that a GPU reads at once, at least
 SAMPLE = 64  # rows whose mean is taken off before squaring
 
 
@@ -182,12 +194,12 @@ def gradient(
     return dx
 
 
-def _over(arrays: tuple[Array, ...]) -> tuple[tuple[int, int], tuple[int, int], tuple[Any, ...]]:
+def _over(arrays: tuple[Array, ...]) -> tuple[Striding, tuple[int, int], tuple[Any, ...]]:
     """Return the grid and the block over arrays of (rows, width), and the last arguments of a kernel for them."""
     width = arrays[0].shape[-1]
     rows = arrays[0].size // width
     packed = in_packs(width, *arrays)
-    return *over_rows(arrays[0], units_of(width, arrays[0], packed), rows), (np.uint32(rows), *int32s(width, packed))
+    return *over_rows(units_of(width, arrays[0], packed), rows), (np.uint32(rows), *int32s(width, packed))
 
 
 def _start(kernel: str, arrays: tuple[Array, ...], *others: Any) -> None:
@@ -198,10 +210,13 @@ def _start(kernel: str, arrays: tuple[Array, ...], *others: Any) -> None:
 
 def _sums_on_device(kernel: str, arrays: tuple[Array, ...], others: tuple[Array, ...], shape: tuple[int, ...]) -> Array:
     """Return two float64 sums for each column, in an array of this `shape`. A vector has the row count first."""
-    xp, width, (grid, block, sizes) = namespace(arrays[0]), arrays[0].shape[-1], _over(arrays)
+    xp, width, (wanted, block, sizes) = namespace(arrays[0]), arrays[0].shape[-1], _over(arrays)
+    name = f"{kernel}_{type_name(arrays[0].dtype)}"
+    grid = fitted(arrays[0], FILE, name, wanted, block)
     parts, totals = empty((grid[1], 2, width), np.float64, xp), empty(shape, np.float64, xp)
-    launch(xp, FILE, f"{kernel}_{type_name(arrays[0].dtype)}", grid, block, (*arrays, *others, parts, *sizes))
-    launch(xp, FILE, "add_parts", 2 * width, THREADS, (parts, totals, *int32s(grid[1], len(shape) == 1), sizes[0]))
+    launch(xp, FILE, name, grid, block, (*arrays, *others, parts, *sizes))
+    arguments = (parts, totals, *int32s(grid[1], 2 * width, len(shape) == 1), sizes[0])
+    launch(xp, FILE, "add_parts", -(-2 * width // SECTOR), (SECTOR, THREADS // SECTOR), arguments)
     return totals
 
 

@@ -113,7 +113,7 @@ def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, s
         return
     x = xp.ascontiguousarray(x)
     packed = in_packs(width, x, out, x if bias is None else bias, x if slope is None else slope)
-    grid, block = over_rows(x, units_of(width, x, packed), rows, THREADS)
+    grid, block = over_rows(units_of(width, x, packed), rows, THREADS)
     arrays = (x, NULL if bias is None else bias, out, NULL if slope is None else slope)
     numbers = (*int32s(activation_number(activation), packed), *int64s(rows, width))
     launch(xp, "bias_activation.cu", f"bias_activation_{type_name(x.dtype)}", grid, block, arrays + numbers)
@@ -123,7 +123,7 @@ def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> Non
     xp, count = namespace(dy), dy.size
     arrays = (xp.ascontiguousarray(kept), xp.ascontiguousarray(dy), out)
     packed = in_packs(count, *arrays)
-    grid, block = over_rows(dy, units_of(count, dy, packed), 1, THREADS)
+    grid, block = over_rows(units_of(count, dy, packed), 1, THREADS)
     numbers = (*int32s(activation_number(activation), packed), *int64s(count))
     launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, block, arrays + numbers)
 

@@ -74,7 +74,7 @@ def cast(x: Array, out: Array) -> Array:
     else:
         each = PACK // max(x.dtype.itemsize, out.dtype.itemsize)
         name = f"cast_{type_name(x.dtype)}_{type_name(out.dtype)}"
-        launch(xp, "cast.cu", name, blocks(x, -(-x.size // each)), THREADS, (x, out, np.int64(x.size)))
+        launch(xp, "cast.cu", name, blocks(-(-x.size // each)), THREADS, (x, out, np.int64(x.size)))
     return out
 
 
@@ -89,7 +89,7 @@ def add(a: Array, b: Array, out: Array) -> Array:
         and out.flags.c_contiguous
         and (name := type_name(out.dtype)) in ("float32", "float16", "bfloat16")
     ):
-        grid = blocks(out, -(-out.nbytes // PACK))
+        grid = blocks(-(-out.nbytes // PACK))
         launch(xp, "cast.cu", f"add_{name}", grid, THREADS, (a, b, out, *int64s(out.size)))
         return out
     return xp.add(a, b, out=out)

@@ -10,6 +10,7 @@ from mpitrain.ops.cast import cast
 
 COLUMNS = 1021
 """Words of 8 bytes in a row of `checksum`. It is a prime, so numbers that change places also change columns."""
+ROWS_AS_ONE = 64
 
 
 def checksum(arrays: Iterable[Array]) -> int:
@@ -19,10 +20,19 @@ def checksum(arrays: Iterable[Array]) -> int:
         flat, row = array.reshape(-1), 8 * COLUMNS // array.itemsize
         whole = flat.size // row * row
         if whole:
-            sums = flat[:whole].view(np.uint64).reshape(-1, COLUMNS).sum(axis=0)
+            sums = _column_sums(flat[:whole].view(np.uint64).reshape(-1, COLUMNS))
             found = zlib.crc32(to_host(sums).tobytes(), found)
         found = zlib.crc32(to_host(flat[whole:]).tobytes(), found)
     return found
+
+
+def _column_sums(rows: Array) -> Array:
+    """Return `rows.sum(axis=0)`. CuPy shares out only the columns, so a GPU first takes many rows as one."""
+    if namespace(rows) is np or len(rows) < ROWS_AS_ONE**2:
+        return rows.sum(axis=0)
+    whole = len(rows) // ROWS_AS_ONE * ROWS_AS_ONE
+    folded = rows[:whole].reshape(-1, ROWS_AS_ONE, COLUMNS).sum(axis=0)
+    return folded.sum(axis=0) + rows[whole:].sum(axis=0)
 
 
 def take_changes(copy: Array, original: Array) -> None:

@@ -149,7 +149,7 @@ def unpack_signs(signs: Signs, out: Array) -> Array:
     xp, count = namespace(out), len(out)
     if xp is not np:
         each = PACK // out.dtype.itemsize
-        name, grid = f"sign_unpack_{type_name(out.dtype)}", blocks(out, -(-count // each))
+        name, grid = f"sign_unpack_{type_name(out.dtype)}", blocks(-(-count // each))
         launch(xp, "sign.cu", name, grid, THREADS, (*signs, out, np.int64(count)))
         return out
     both = np.array([signs.scale[0], -signs.scale[0]]).astype(out.dtype)
@@ -227,7 +227,7 @@ def _on_device(vector: Array, k: int) -> tuple[Array, Array]:
             xp,
             "topk.cu",
             f"topk_count_{name}",
-            blocks(vector, len(vector)),
+            blocks(len(vector)),
             THREADS,
             (vector, state, own, shift, count),
         )

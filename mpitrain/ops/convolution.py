@@ -11,7 +11,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.compat.unpacking import is_unpacked_into
 from mpitrain.memory import empty
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import blocks, in_packs, int32s, launch, over_rows, type_name, units_of
+from mpitrain.ops.launch import Striding, fitted, in_packs, int32s, launch, over_rows, type_name, units_of
 
 # Where windows stand in an image, for convolutions and pooling.
 
@@ -221,6 +221,7 @@ def places(padded: Array, window: Window) -> Iterator[Array]:
 SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 25
 # With one channel: columns are narrow then, and OpenBLAS has a faster way for narrow matrices that are short.
 NARROW_SCRATCH = 1 << 15
+RUN = 4  # windows that a thread of im2col copies at a time, as in kernels/columns.cu
 
 
 def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, Array]]:
@@ -268,7 +269,7 @@ def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, 
 def add_columns(matrix: Array, dx: Array, window: Window) -> None:
     """Overwrite the images `dx` by the sums of what the columns (groups, windows, places * channels) hold for them."""
     if namespace(dx) is not np:
-        _launch("col2im", matrix, dx, dx, window, len(matrix), math.prod(dx.shape[:3]), dx.shape[-1])
+        _launch("col2im", matrix, dx, dx.shape, window, len(matrix))
         return
     groups, channels = len(matrix), dx.shape[-1] // len(matrix)
     padded, within = (dx, dx) if window.padding == (0, 0) else bordered(dx.shape, dx.dtype, window.padding, 0, np)
@@ -302,19 +303,22 @@ def _columns_on_device(x: Array, window: Window, groups: int) -> Iterator[tuple[
         images = slice(start, min(start + step, count))
         part, rows = part_of(x, images), (images.stop - start) * windows
         matrix = empty((rows, inner) if groups == 1 else (groups, rows, inner // groups), x.dtype, xp)
-        _launch("im2col", part, matrix, part, window, groups, rows, inner)
+        _launch("im2col", part, matrix, part.shape, window, groups)
         yield images, matrix
 
 
-def _launch(
-    kernel: str, source: Array, result: Array, images: Array, window: Window, groups: int, rows: int, width: int
-) -> None:
-    """Start a kernel on so many rows of so many numbers, which it takes 16 bytes at a time if it can."""
-    shape = images.shape
-    packed = in_packs(shape[-1] // groups, source, result)
-    grid, block = over_rows(images, units_of(width, images, packed), rows)
-    arguments = (source, result, *window_numbers(window, shape), *int32s(groups), np.uint32(rows), *int32s(packed))
-    launch(namespace(images), "columns.cu", f"{kernel}_{type_name(images.dtype)}", grid, block, arguments)
+def _launch(kernel: str, source: Array, result: Array, images: tuple[int, ...], window: Window, groups: int) -> None:
+    """Start "im2col" or "col2im" for images of this shape. It takes 16 bytes at a time if it can."""
+    packed = in_packs(images[-1] // groups, source, result)
+    units = units_of(images[-1], source, packed)
+    if kernel == "im2col":
+        rows = result.shape[-2]
+        grid, block = over_rows(window.places * units, -(-rows // RUN), 8 if packed else 32)  # few threads are idle
+    else:
+        rows = math.prod(images[:3])
+        grid, block = over_rows(units, rows)
+    arguments = (source, result, *window_numbers(window, images), *int32s(groups), np.uint32(rows), *int32s(packed))
+    launch(namespace(source), "columns.cu", f"{kernel}_{type_name(source.dtype)}", grid, block, arguments)
 
 
 def _windows(padded: Array, window: Window, groups: int) -> Array:
@@ -414,7 +418,7 @@ def _launch_direct(
 ) -> None:
     """`channels` are the inputs of a group, and all outputs."""
     rows = math.prod(result.shape[:3])
-    grid, block = over_rows(result, result.shape[-1], rows)
+    grid, block = over_rows(result.shape[-1], rows)
     arrays = tuple(map(namespace(result).ascontiguousarray, arrays))
     arguments = (*arrays, *window_numbers(window, images), *map(np.int32, channels), np.uint32(rows))
     launch(namespace(result), FILE, f"{kernel}_{type_name(result.dtype)}", grid, block, arguments)
@@ -424,13 +428,12 @@ def _weight_gradient_on_device(x: Array, dy: Array, window: Window, inputs: int)
     """(places * inputs, outputs): the blocks' parts, and their sum."""
     outputs, rows, xp = dy.shape[-1], math.prod(dy.shape[:3]), namespace(dy)
     columns, weights = -(-outputs // 32), window.places * inputs
-    most = max(1, blocks(dy, outputs * rows * weights) // (columns * weights))
-    split = max(1, min(-(-rows // 8), most))
+    name = f"direct_weight_gradient_{type_name(dy.dtype)}"
+    _, split = fitted(dy, FILE, name, Striding((weights * columns, max(1, -(-rows // 8)))), (32, 8))
     partial = empty((split, weights, outputs), wide_type(dy.dtype), xp)
     numbers = window_numbers(window, x.shape)
     given = xp.ascontiguousarray(x), xp.ascontiguousarray(dy)
     arguments = (*given, partial, *numbers, np.int32(inputs), np.int32(outputs), np.uint32(rows))
-    name = f"direct_weight_gradient_{type_name(dy.dtype)}"
     launch(xp, FILE, name, (weights * columns, split), (32, 8), arguments)
     return partial.sum(axis=0)
 

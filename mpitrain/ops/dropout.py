@@ -249,4 +249,4 @@ def _on_gpu(places: Places, dy: Array, level: int, scale: float, out: Array) -> 
     draws = (*map(np.uint32, (level, *places.key)), wide_type(dy.dtype).type(scale))
     sizes = (np.int32(in_packs(width, dy, out)), np.int64(rows), np.int64(width), np.uint32(places.first))
     args = (dy, places.counters, out, *draws, *sizes, origins, np.int32(length))
-    launch(xp, "dropout.cu", f"dropout_{type_name(dy.dtype)}", blocks(dy, rows * -(-width // BLOCK)), THREADS, args)
+    launch(xp, "dropout.cu", f"dropout_{type_name(dy.dtype)}", blocks(rows * -(-width // BLOCK)), THREADS, args)

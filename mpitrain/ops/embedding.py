@@ -28,7 +28,7 @@ def gather(table: Array, ids: Array, where: str = "a table") -> Array:
     rows = empty((*ids.shape, width), table.dtype, xp)
     if xp is not np:
         ids = xp.ascontiguousarray(ids, np.int64)
-        grid = blocks(table, -(-rows.nbytes // 16))
+        grid = blocks(-(-rows.nbytes // 16))
         sizes = np.int64(ids.size), np.int64(count), np.int32(width)
         args = (table, ids, rows, *sizes, *record_for(ids, Site(where)))
         launch(xp, FILE, f"embedding_gather_{type_name(table.dtype)}", grid, THREADS, args)

@@ -328,7 +328,7 @@ def launch_step(
     bits = NULL if decayed is None or decayed.whole else decayed.bits(xp)
     args = (values, gradients, *own, NULL if copy is None else copy, bits, *typed(values.dtype, *numbers))
     args += (*scale_arguments(values.dtype, scale), np.int64(count))
-    launch(xp, f"{name}.cu", f"{name}_{types(gradients, copy)}", blocks(values, -(-count // each)), THREADS, args)
+    launch(xp, f"{name}.cu", f"{name}_{types(gradients, copy)}", blocks(-(-count // each)), THREADS, args)
 
 
 def types(gradients: Array, copy: Array | None) -> str:

@@ -27,5 +27,5 @@ def gather(x: Array, indices: Array, shape: tuple[int, ...]) -> Array:
     unit = PACK if in_packs(width, x, out) else 2
     units = width * x.itemsize // unit
     args = (x, indices, out, np.int64(len(indices)), np.int32(units))
-    launch(xp, "gather.cu", f"gather_{unit}", *over_rows(x, units, len(indices)), args)
+    launch(xp, "gather.cu", f"gather_{unit}", *over_rows(units, len(indices)), args)
     return out

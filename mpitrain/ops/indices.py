@@ -67,7 +67,7 @@ def checked_indices(xp: ModuleType, ids: Array, size: int, site: Site) -> Array:
         return xp.asarray(ids)
     checked, ids = empty(ids.shape, np.int64, xp), xp.ascontiguousarray(ids, np.int64)
     sizes = np.int64(ids.size), np.int64(site.lowest(size)), np.int64(size)
-    launch(xp, FILE, "check_indices", blocks(ids, ids.size), THREADS, (ids, checked, *sizes, *record_for(ids, site)))
+    launch(xp, FILE, "check_indices", blocks(ids.size), THREADS, (ids, checked, *sizes, *record_for(ids, site)))
     return checked
 
 

@@ -5,6 +5,7 @@ the ranks of a node one compiles it, and the others wait for that.
 """
 
 import fcntl
+import math
 import os
 import re
 import tempfile
@@ -15,7 +16,7 @@ from contextlib import contextmanager, suppress
 from functools import cache, lru_cache
 from importlib import resources
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -60,7 +61,6 @@ def _expand(text: str, name: str, seen: set[str]) -> str:
 
 THREADS = 256  # of a block, where a kernel has no reason for another number
 PACK = 16  # bytes that a thread reads or writes at a time, where they lie on such a boundary
-RESIDENT = 2048  # threads that a multiprocessor holds at once
 
 LONGEST_COMPILATION = 60  # seconds that a rank waits for another one's
 
@@ -99,11 +99,34 @@ def int64s(*numbers: int) -> tuple[np.int64, ...]:
 _granted: dict[Any, int] = {}  # by kernel and device: dynamic shared memory that it may have, without asking the driver
 
 
+_found_idle: list[bool] | None = None
+
+
+@contextmanager
+def noting_idle_device(found: list[bool]) -> Iterator[None]:
+    """Append to `found`, for each launch within the block, whether the device had already done all earlier work."""
+    global _found_idle
+    _found_idle = found
+    try:
+        yield
+    finally:
+        _found_idle = None
+
+
+class Striding(NamedTuple):
+    """A grid for a kernel that strides along its last side: `launch` cuts that side to what the device holds at once.
+
+    A block more would run alone, after all others have ended.
+    """
+
+    sides: tuple[int, ...]
+
+
 def launch(
     xp: ModuleType,
     file: str,
     name: str,
-    blocks: int | tuple[int, ...],
+    blocks: int | tuple[int, ...] | Striding,
     threads: int | tuple[int, ...],
     args: tuple[Any, ...],
     shared_bytes: int = 0,
@@ -115,7 +138,7 @@ def launch(
         args: arrays, `NULL`, and NumPy scalars of exactly the types that the kernel takes.
         shared_bytes: of dynamic shared memory a block.
     """
-    grid = (blocks,) if isinstance(blocks, int) else blocks
+    grid = (blocks,) if isinstance(blocks, int) else blocks.sides if isinstance(blocks, Striding) else blocks
     block = (threads,) if isinstance(threads, int) else threads
     if 0 in grid:
         return
@@ -124,24 +147,42 @@ def launch(
             break
     if (device := first.data.device_id) != xp.cuda.runtime.getDevice():
         with first.device:
-            launch(xp, file, name, grid, block, args, shared_bytes)
+            launch(xp, file, name, blocks, block, args, shared_bytes)
         return
     function = _function(xp, file, name)
     if shared_bytes and shared_bytes > _granted.get((function, device), 0):
         if shared_bytes > function.max_dynamic_shared_size_bytes:  # at first 48 KiB, less the kernel's static memory
             function.max_dynamic_shared_size_bytes = shared_bytes
         _granted[function, device] = shared_bytes
+    if isinstance(blocks, Striding):
+        grid = _cut(xp, device, file, name, grid, block, shared_bytes)
+    if _found_idle is not None and not (stream := xp.cuda.get_current_stream()).is_capturing():
+        _found_idle.append(stream.done)
     function(grid, block, args, shared_mem=shared_bytes)
 
 
-def blocks(array: Array, count: int, threads: int = THREADS) -> int:
-    """Blocks for a grid-stride loop over `count` things: a thread each, but no more than the array's device holds."""
-    return _blocks(namespace(array), array.data.device_id, count, threads)
+def blocks(count: int) -> Striding:
+    """Return the grid for a grid-stride loop over `count` things, in blocks of `THREADS`."""
+    return Striding((-(-count // THREADS),))
 
 
-def _blocks(xp: ModuleType, device: int, count: int, threads: int) -> int:
-    most = _attributes(xp, device)["MultiProcessorCount"] * max(RESIDENT // threads, 1)
-    return min(-(-count // threads), most)
+def fitted(
+    array: Array, file: str, name: str, grid: Striding, block: tuple[int, ...], shared_bytes: int = 0
+) -> tuple[int, ...]:
+    """Return the sides that `launch` would give a grid on the array's device: for a kernel with a result per block."""
+    return _cut(namespace(array), array.data.device_id, file, name, grid.sides, block, shared_bytes)
+
+
+@lru_cache(maxsize=4096)
+def _cut(
+    xp: ModuleType, device: int, file: str, name: str, grid: tuple[int, ...], block: tuple[int, ...], shared_bytes: int
+) -> tuple[int, ...]:
+    with xp.cuda.Device(device):
+        handle = _function(xp, file, name).kernel.ptr
+        each = xp.cuda.driver.occupancyMaxActiveBlocksPerMultiprocessor(handle, math.prod(block), shared_bytes)
+    *fixed, striding = grid
+    most = each * _attributes(xp, device)["MultiProcessorCount"] // max(1, math.prod(fixed))
+    return *fixed, min(striding, max(1, most))
 
 
 def attribute(array: Array, name: str) -> int:
@@ -207,15 +248,9 @@ def units_of(width: int, array: Array, packed: bool) -> int:
     return width // (PACK // array.itemsize) if packed else width
 
 
-def over_rows(array: Array, units: int, rows: int, widest: int = WIDEST) -> tuple[tuple[int, int], tuple[int, int]]:
-    """Grid and block for `rows` of so many units; a thread has one unit, and may have several rows."""
-    return _over_rows(namespace(array), array.data.device_id, units, rows, widest)
-
-
 @lru_cache(maxsize=4096)
-def _over_rows(xp: ModuleType, device: int, units: int, rows: int, widest: int) -> tuple[Any, Any]:
+def over_rows(units: int, rows: int, widest: int = WIDEST) -> tuple[Striding, tuple[int, int]]:
+    """Return the grid and the block for `rows` of so many units. A thread has one unit, and may have several rows."""
     across = min(widest, 1 << max(0, units - 1).bit_length())
     down = THREADS // across
-    columns = -(-units // across)
-    most = max(1, _blocks(xp, device, units * rows, THREADS) // max(1, columns))
-    return (columns, min(-(-rows // down), most)), (across, down)
+    return Striding((-(-units // across), -(-rows // down))), (across, down)

@@ -28,7 +28,7 @@ from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
 from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
-from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
+from mpitrain.ops.launch import PACK, THREADS, Striding, fitted, in_packs, int32s, int64s, launch, type_name, units_of
 from mpitrain.ops.product_precision import stacked_product, takes_integers
 from mpitrain.replay import one_call
 
@@ -304,10 +304,11 @@ def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
     groups = units_of(width, matrix, packed)
 
     columns, across, down = _block(groups)
-    most = min(blocks(matrix, groups * max(rows, 1)) // max(columns, 1), PARTS)
-    count = max(min(-(-rows // down), most), 1)
-    parts, name = empty((count, width), wide, xp), f"row_sum_begin_{type_name(matrix.dtype)}"
+    name = f"row_sum_begin_{type_name(matrix.dtype)}"
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
+    wanted = Striding((columns, max(min(-(-rows // down), PARTS), 1)))
+    _, count = fitted(matrix, "row_sum.cu", name, wanted, (across, down), shared)
+    parts = empty((count, width), wide, xp)
     given = (matrix, parts, *int32s(packed), *int64s(rows, width))
     launch(xp, "row_sum.cu", name, (columns, count), (across, down), given, shared)
 

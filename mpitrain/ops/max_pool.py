@@ -14,7 +14,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.convolution import Window, bordered, pad, parts, places, window_numbers
-from mpitrain.ops.launch import launch, over_rows, type_name
+from mpitrain.ops.launch import in_packs, int32s, launch, over_rows, type_name, units_of
 
 TILE = 1 << 20  # elements of the images that go through all places while they are in the cache
 
@@ -82,7 +82,8 @@ def _numbers(window: Window) -> Array:
 
 def _launch(kernel: str, arrays: tuple[Array, ...], result: Array, window: Window, images: tuple[int, ...]) -> None:
     rows, channels = math.prod(result.shape[:3]), result.shape[-1]
-    grid, block = over_rows(result, channels, rows)
     arrays = tuple(map(namespace(result).ascontiguousarray, arrays))
-    arguments = (*arrays, *window_numbers(window, images), np.uint32(rows))
+    packed = in_packs(channels, result, *arrays)
+    grid, block = over_rows(units_of(channels, result, packed), rows)
+    arguments = (*arrays, *window_numbers(window, images), np.uint32(rows), *int32s(packed))
     launch(namespace(result), "max_pool.cu", f"{kernel}_{type_name(result.dtype)}", grid, block, arguments)

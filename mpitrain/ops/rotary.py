@@ -72,7 +72,7 @@ def rotate(
             rows, length = (NULL, length) if origins is None else origins
             stride = x.strides[1] // x.itemsize
             args = (x, rows, *_arguments(xp, x.device.id, x.shape, stride, length, rotary, back, start))
-            launch(xp, "rotary.cu", f"rotary_{type_name(x.dtype)}", blocks(x, x.size // (2 * heads)), THREADS, args)
+            launch(xp, "rotary.cu", f"rotary_{type_name(x.dtype)}", blocks(x.size // (2 * heads)), THREADS, args)
         return
     rows = x.reshape(batch, length, heads * width)
     if x.size and not np.may_share_memory(rows, x):

@@ -39,7 +39,7 @@ def _one_pass(x: Array, dy: Array | None, activation: str, out: Array) -> Array:
         return out
     if xp is not np:
         packed = in_packs(width, x, out, x if dy is None else dy)
-        grid, block = over_rows(x, units_of(width, x, packed), rows, THREADS)
+        grid, block = over_rows(units_of(width, x, packed), rows, THREADS)
         numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))
         arguments = (x, NULL if dy is None else dy, out, *numbers)
         launch(xp, "swiglu.cu", f"swiglu_{type_name(x.dtype)}", grid, block, arguments)

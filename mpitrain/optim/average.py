@@ -43,7 +43,7 @@ class Average:
         if namespace(values) is not np:
             xp, count, each = namespace(values), len(values), PACK // values.dtype.itemsize
             args = (self.average, values, take, np.int64(count))
-            launch(xp, "average.cu", f"average_{values.dtype}", blocks(values, -(-count // each)), THREADS, args)
+            launch(xp, "average.cu", f"average_{values.dtype}", blocks(-(-count // each)), THREADS, args)
             return
         if step := flat.compiled_step(self.average, values, 1.0, None, self.average):
             step.run("average", slice(None), (take,))

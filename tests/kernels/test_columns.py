@@ -18,6 +18,8 @@ CASES = {
     "strides": (Window.of((3, 2), (2, 3), (1, 0)), (5, 7), 3, 1),
     "dilated groups": (Window.of(2, 1, 1, (2, 1)), (4, 3), 32, 2),
     "one row": (Window.of((1, 3), (1, 2), (0, 1)), (1, 9), 4, 4),
+    "long rows of three colours": (Window.of((2, 7), 2, (1, 3)), (3, 29), 3, 1),
+    "one column": (Window.of((3, 1), padding=(1, 0)), (5, 1), 3, 1),
 }
 each_case = pytest.mark.parametrize("case", CASES)
 each_dtype = pytest.mark.parametrize("dtype", DTYPES)

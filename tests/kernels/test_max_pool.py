@@ -17,6 +17,8 @@ CASES = {
     "overlap": (Window.of((3, 2), (2, 1), (1, 1)), (5, 4), 33),
     "gaps": (Window.of(1, 2), (5, 4), 3),
     "edges left over": (Window.of(2, 2), (5, 3), 70),
+    "16 bytes at a time": (Window.of(3, 2, 1), (5, 7), 16),
+    "dilated": (Window.of((2, 3), (3, 1), (1, 0), (2, 2)), (7, 6), 8),
 }
 
 

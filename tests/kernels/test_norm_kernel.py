@@ -28,6 +28,16 @@ def test_sum_of_squares(name, size):
         on_device.numbers()
 
 
+@pytest.mark.parametrize("name", ["float32", "bfloat16"])
+@pytest.mark.parametrize("powers", [(-37, -25), (-23, -17), (-14, -7), (-30, 0), (0, 0), (15, 21), (-37, 38)])
+def test_squares_that_float32_cannot_hold(name, powers, monkeypatch):
+    """Powers of (0, 0) give equal numbers, whose rounding errors do not cancel."""
+    monkeypatch.setattr(norm, "BLOCKS", 1)
+    vector = (1.1 * 10 ** np.random.default_rng(0).uniform(*powers, 20_011)).astype(dtype_of(name))
+    exact = math.fsum(float(number) ** 2 for number in vector)
+    assert sum_of_squares(xp.asarray(vector)).get()[0] == pytest.approx(exact, rel=1e-13, abs=0)
+
+
 def test_the_order_of_the_threads_changes_no_bit(monkeypatch):
     """With one element or many to a thread, since as many blocks are launched on every device."""
     vector = xp.asarray(np.random.default_rng(0).standard_normal(100_003))

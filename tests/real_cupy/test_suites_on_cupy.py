@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from kernel_families import families, family_of
 
 pytestmark = pytest.mark.cuda
 
@@ -29,16 +30,15 @@ def test_the_mock_itself(passes):
     passes("real_cupy/of_the_mock.py")
 
 
+def test_counters(passes):
+    passes("real_cupy/counters.py", MOCK_CUDA="profiles=1")
+
+
 def test_every_kernel(passes):
-    """A family is the kernels of one ENTRY, for all types and widths."""
     not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py", "test_nvrtc.py"))
     out = passes("kernels optim/test_on_a_device.py tape/test_device_indices.py", *not_for_gpus)
     launched = re.search(r"^launched: (.*)", out, re.MULTILINE)[1].split()
-    sources = "".join(path.read_text() for path in (TESTS.parent / "kernels").glob("*.cu"))
-    families = {re.sub(r"#*[A-Z]+#*", "[a-z0-9_]+", name) for name in re.findall(r"ENTRY\(([\w#]+)", sources)}
-    patterns = sorted(families, key=lambda family: -len(family.replace("[a-z0-9_]+", "")))  # lamb_moments_, then lamb_
-    seen = {next((family for family in patterns if re.fullmatch(family, name)), None) for name in launched}
-    assert families and families - seen == set()
+    assert families() and set(families()) - set(map(family_of, launched)) == set()
 
 
 @pytest.mark.parametrize(

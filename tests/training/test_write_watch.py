@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import mpitrain
-from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, emulated, fit, nn, virtual
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.data import Features
 from mpitrain.device import find
@@ -15,6 +15,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import WrongBits
 from mpitrain.models import NUMBERS
+from mpitrain.ops import changes
 from mpitrain.ops.changes import checksum
 from mpitrain.optim import SGD
 from mpitrain.parallel import frozen
@@ -312,3 +313,10 @@ def test_the_checksum_sees_a_swap_a_sign_and_one_bit(dtype, rows):
     changed = weight, weight[[1, 0, *range(2, rows)]], -weight, nudged, weight[:0]
     assert len({checksum([one]) for one in changed}) == len(changed)
     assert checksum([weight.copy()]) == checksum([weight])
+
+
+@pytest.mark.parametrize("rows", [3, 4, 7])
+def test_a_device_has_the_checksum_of_the_host(rows, monkeypatch):
+    monkeypatch.setattr(changes, "ROWS_AS_ONE", 2)
+    vector = np.random.default_rng(rows).standard_normal(rows * changes.COLUMNS + 5)
+    assert checksum([emulated.asarray(vector)]) == checksum([vector])

@@ -19,7 +19,6 @@ import os
 import runpy
 import sys
 import traceback
-from importlib import import_module
 from pathlib import Path
 
 from mock_cuda import estimates
@@ -90,9 +89,7 @@ def install(**options):
     replace_libraries(cupy, gpus)
     if gpus.computes:
         runtime.in_each_thread = lambda: _watch_pool(cupy)
-    elif gpus.profiler:
-        gpus.profiler.watch(import_module("mpitrain.ops.launch"))
-    else:
+    elif not gpus.profiler:
         cupy.cuda.compiler._compile_module_with_cache = lambda *arguments, **options: _empty_module(cupy)
     return gpus
 

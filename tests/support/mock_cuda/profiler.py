@@ -1,7 +1,8 @@
 """Counts kernels at their full size, as Nsight Compute would, by interpreting a few blocks of each launch.
 
-    gpus = mock_cuda.install(profiles=1)
-    with gpus.profiler.recording() as launches:
+    profiler = mock_cuda.install(profiles=1).profiler
+    profiler.watch(mpitrain.ops.launch)
+    with profiler.recording() as launches:
         trainer.step()
 
 Only small copies, sorts and small calls of `take` are computed, since they make the indices that other kernels follow.
