@@ -282,4 +282,14 @@ def alignment():
     say([sum(view.data.ptr % 16 > 0 for view in views), trainer.layout.count == trainer.values.size])
 
 
+def hint(is_fast, options):
+    """The summary's line about graphs, on a GPU that is done at once or only when the host waits."""
+    from mpitrain.training.loop.speed_hints import describe_graphs
+
+    GPUS.streams.is_done = lambda mark: is_fast == "fast"
+    with tempfile.TemporaryDirectory() as folder:
+        summary = mpitrain.fit(trainer_of(f"--model mlp --steps 12 {options}"), folder, progress="none")
+    say(describe_graphs(summary))
+
+
 globals()[FUNCTION](*ARGUMENTS)

@@ -145,3 +145,17 @@ def test_the_report_of_the_doctor_compares_the_gpus_with_the_cpu(python, tmp_pat
     record, timed = part["records"]
     assert (part["verdict"], record["gpus"], record["transport"]) == ("OK", 2, "nccl")
     assert 0 < record["difference"] < 1e-4 and timed["step_seconds"] > 0
+
+
+@pytest.mark.parametrize(
+    ("gpu", "options", "line"),
+    [
+        ("fast", "", "the GPU waited for the host before 100% of the kernels; try --graphs"),
+        ("slow", "", ""),
+        ("fast", "--graphs", ""),
+        ("fast", "--graphs=false", ""),
+        ("fast", "--optimiser lbfgs", ""),
+    ],
+)
+def test_the_summary_names_graphs_where_the_gpu_waits_for_the_host(on_cupy, gpu, options, line):
+    assert said(on_cupy(0, "hint", gpu, options, **COUNTING)) == [line]

@@ -58,7 +58,8 @@ class Descent:
 
     def _forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Run the passes, and wait for the device. Raise `IndexOutOfRange` if it has met such an index."""
-        self.passes.forward_and_backward(batches, step, counted)
+        with self.passes.clock.watching_gpu():
+            self.passes.forward_and_backward(batches, step, counted)
         self.passes.replica.check_bound()
         wait_for_passes(self.passes.world)
         self.passes.clock.lag()
