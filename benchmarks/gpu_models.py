@@ -72,8 +72,10 @@ def _model_for(name: str, folder: Path) -> nn.Layer:
     if name in CONFIGS:
         changes: dict[str, Any] = {"gpt2": {"dropout": 0.0}, "qwen3": {"dropout": 0.0, "lora": 8}}.get(name, {})
         return pretrained(folder / "model", **changes)
-    if name in IMAGES:
-        return resnet(8 if name == "tiny" else 20, IMAGES[name][1:], 10)
+    if name == "tiny":
+        return nn.Sequential(nn.Flatten(), nn.Linear(48, 10))
+    if name == "resnet20":
+        return resnet(20, IMAGES[name][1:], 10)
     recurrent = nn.LSTM if name == "lstm" else nn.GRU
     return nn.Sequential(nn.Embedding(WORDS, 512), recurrent(512, 512), nn.Linear(512, WORDS))
 

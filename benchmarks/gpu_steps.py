@@ -4,7 +4,6 @@ It needs no GPU, but the extra `test-cuda`: steps in bf16 run at their full size
 in tests/support, which here only counts. So nothing here is a time that was measured on a GPU.
 
 - launches: kernels, products, graphs, and copies and fills within the GPU. "copies" are those that only copy.
-- moved: the bytes of all arrays that a launch is given; of CuPy's kernels, its threads times the types in its name.
 - waits: how often the host waits for the GPU.
 - aligned: the share of the products' operations that meet cuBLAS's conditions for its fastest kernels.
 - host: the CPU time of a step, with C functions that do nothing in the place of CUDA's. A real driver adds its own time
@@ -14,6 +13,7 @@ in tests/support, which here only counts. So nothing here is a time that was mea
 
 With --kernels it prints the counters of each kernel instead, and an ESTIMATE of its time on an A100:
 
+- MB: what it reads and writes of its arrays, each byte once.
 - sectors, banks: the sectors of global memory and the wavefronts of shared memory, over the ideal.
 - width: the mean bytes of a thread's access to global memory.
 - float64: the share of these among the instructions.
@@ -26,8 +26,8 @@ import argparse
 import ctypes
 import itertools
 import json
+import math
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -39,6 +39,7 @@ import numpy as np
 from gpu_models import TITLES, trainer_for, write_files
 
 from mpitrain.device import find
+from mpitrain.ops import launch
 
 ROOT = Path(__file__).parents[1]
 sys.path.append(str(ROOT / "tests" / "support"))
@@ -46,7 +47,6 @@ sys.path.append(str(ROOT / "tests" / "support"))
 COLUMNS = {
     "launches": "{launches}",
     "copies": "{copies}",
-    "moved, GB": "{moved:.1f}",
     "waits": "{waits}",
     "aligned": "{aligned:.1f} %",
     "memory, GB": "{memory:.1f}",
@@ -65,54 +65,19 @@ int copy(void *target, void *source, size_t size, int kind) { return kind == 2 &
 """
 
 
-class Counting:
-    """Counts the bytes of the arrays that our kernels are given, within its block."""
-
-    def __init__(self, cupy: Any):
-        self.moved, self._cupy = 0, cupy
-
-    def __enter__(self) -> "Counting":
-        from mpitrain.ops import launch
-
-        self._launch, self._function = launch, launch._function
-        launch._function = lambda *arguments: self._counted(self._function(*arguments))  # type: ignore[assignment]
-        return self
-
-    def __exit__(self, *failure: object) -> None:
-        self._launch._function = self._function
-
-    def _counted(self, kernel: Any) -> Any:
-        def call(grid: Any, block: Any, args: Any, shared_mem: int) -> None:
-            self.moved += sum(one.nbytes for one in args if isinstance(one, self._cupy.ndarray))
-            kernel(grid, block, args)
-
-        call.max_dynamic_shared_size_bytes = 1 << 20  # type: ignore[attr-defined]
-        return call
-
-
 def count(trainer: Any, gpus: Any) -> dict[str, float]:
     """Return what one step gives the GPU."""
     gpus.log.clear()
     gpus.products.clear()
-    gpus.counters.clear()
-    with Counting(trainer.device.xp) as counting:
-        trainer.step()
-    moved = counting.moved
-    for (kernel, _), threads in gpus.counters.items():
-        if kernel.startswith("cupy_"):
-            moved += threads * (sum(int(bits) // 8 for bits in re.findall(r"(?:float|int)(\d+)", kernel)) or 4)
-    operations = aligned = 0
-    for product in gpus.products:
-        moved += product.nbytes
-        operations += (own := int(np.prod(product.sizes)))
-        aligned += own * product.is_aligned
+    trainer.step()
+    operations = sum(math.prod(product.sizes) for product in gpus.products)
+    aligned = sum(math.prod(product.sizes) for product in gpus.products if product.is_aligned)
     pools = [trainer.device.xp.get_default_memory_pool()]
     pools += [trainer.passes.graphs._pool] if hasattr(trainer.passes, "graphs") else []
     names = [what for what, _ in gpus.log if not what.startswith("waits for")]
     return {
         "launches": sum(name not in ("transfer", "host waits") for name in names),
         "copies": sum(name == "copy" or name.startswith("cupy_copy") for name in names),
-        "moved": moved / 1e9,
         "waits": sum(name == "host waits" for name, _ in itertools.groupby(names)),
         "aligned": 100 * aligned / operations if operations else 100,
         "memory": sum(pool.total_bytes() for pool in pools) / 1e9,
@@ -143,6 +108,7 @@ def make_cuda_idle(folder: Path) -> None:
 
 def time_compiler() -> list[float]:
     """Let NVRTC really compile for the GPU. Return a list that gets the seconds of each compilation."""
+    from cupy._core import core
     from cupy.cuda import compiler
 
     seconds, loaded = list[float](), compiler._compile_module_with_cache
@@ -150,6 +116,7 @@ def time_compiler() -> list[float]:
     def compile_(source: str, options: tuple[str, ...] = (), **others: Any) -> Any:
         began = time.process_time()
         compiler._use_ptx = False
+        options = core.add_cupy_include_dirs(core.add_runtime_include_dirs(options))
         compiler.compile_using_nvrtc(source, (*options, "-ftz=true"), "90")
         seconds.append(time.process_time() - began)
         return loaded()
@@ -185,12 +152,13 @@ def print_kernels(name: str, folder: Path) -> None:
     from mock_cuda.profiler import by_kernel
 
     profiler = mock_cuda.install(profiles=1).profiler
+    profiler.watch(launch)
     trainer = trainer_for(name, folder, find("cuda"), graphs=False)
     trainer.step()
     with profiler.recording() as launches:
         trainer.step()
-    total = sum(counted["seconds"] for _, counted in launches)
-    print(f"{TITLES[name]}: an estimated {1e3 * total:.1f} ms on an A100\n")
+    total, moved = (sum(counted[key] for _, counted in launches) for key in ("seconds", "bytes"))
+    print(f"{TITLES[name]}: {moved / 1e9:.1f} GB moved, in an estimated {1e3 * total:.1f} ms on an A100\n")
     print(f"{'kernel':40} launches  est. ms      MB  instr., M sectors banks width float64 occupancy limit")
     longest = dict(sorted(launches, key=lambda launch: launch[1]["seconds"]))
     for kernel, sums in sorted(by_kernel(launches).items(), key=lambda item: -item[1]["seconds"]):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain import nn
 from mpitrain.array import namespace
 from mpitrain.ops import batch_norm, reduce
 from mpitrain.ops.attention import attention, attention_backward
@@ -249,6 +250,18 @@ def _batch_norm(x: Array, dy: Array, gain: Array, bias: Array) -> tuple[Array, .
     return (batch_norm.normalise(x, by, gain, bias), dx, slopes, *by)
 
 
+def _recurrent(kind: type[nn.LSTM | nn.GRU]) -> Callable[..., tuple[Array, ...]]:
+    def call(x: Array, dy: Array, numbers: Array) -> tuple[Array, ...]:
+        layer = kind(x.shape[-1], dy.shape[-1])
+        layout = nn.Layout.of(layer)
+        gradients = like(numbers[: layout.count])
+        layout.bind(layer, numbers[: layout.count] / 8, gradients)
+        y, context = layer.forward(x, nn.Call(True))
+        return y, layer.backward(context, dy), gradients
+
+    return call
+
+
 CASES = (
     *(Case(name, FLOATS, lambda n: n.vectors(2), _steps(name)) for name in OPTIMISERS if name != "lbfgs"),
     Case("lbfgs", FLOATS, lambda n: n.vectors(3), _searches),
@@ -294,5 +307,9 @@ CASES = (
     Case("matrix product", ALL, lambda n: (n(65, 33), n(33, 17)), _matmul),
     Case("convolution by groups of two", ALL, lambda n: (n(*IMAGES), n(3, 3, 2, IMAGES[-1])), _direct),
     Case("batch norm", ALL, lambda n: (n(300, 37), n(300, 37), n(37), n(37)), _batch_norm),
+    *(
+        Case(kind.__name__, FLOATS, lambda n: (n(7, 5, 3), n(7, 5, 41), n(COUNT)), _recurrent(kind))
+        for kind in (nn.LSTM, nn.GRU)
+    ),
     Case("sum over rows", ALL, lambda n: (n(ROWS, WIDTH), n(WIDTH)), in_place(row_sum)),
 )

@@ -1,4 +1,4 @@
-"""All that only a GPU can tell, in 12 minutes and one table: python benchmarks/gpu_check
+"""All that only a GPU can tell, in 15 minutes and one table: python benchmarks/gpu_check
 
 For a machine with a GPU and whatever Python it has: NumPy and CuPy are needed; PyTorch, ml_dtypes, and mpi4py with an
 MPI library are used if they are there. It runs from a clone, installed or not, and writes its results into
@@ -27,7 +27,7 @@ from mpitrain.errors import UsageError  # noqa: E402
 
 HERE = Path(__file__).parent
 PAGE = clone.ROOT / "docs" / "gpu.md"
-# Seconds that each may take; 12 minutes in all.
+# Seconds that each may take; 15 minutes in all.
 PARTS = {
     "machine": 20,
     "compiling": 115,
@@ -36,6 +36,7 @@ PARTS = {
     "training": 220,
     "bandwidth": 60,
     "steps": 100,
+    "estimates": 180,
 }
 
 
