@@ -225,7 +225,7 @@ class NanSearch(PassObserver):
         if is_wrong.shape != cells.shape:
             is_wrong = is_wrong.reshape(len(cells), -1).any(axis=1).reshape(-1, *[1] * (cells.ndim - 1))
         is_alike = result.shape == cells.shape
-        if observed.note.error or (is_alike and _maps_each_number(observed) and (is_wrong & ~cells).any()):
+        if observed.note.error or (is_alike and observed.is_elementwise and _spoils_finite_numbers(observed, result)):
             made = namespace(result).where(namespace(result).asarray(cells), 0, result) if is_alike else result
             rival = self._new_source(observed, [made])
         if not (left := cells & is_wrong).any():
@@ -327,11 +327,13 @@ def _has_only_minus_inf(array: Array) -> bool:
     return not bool((namespace(array).isnan(array) | (array == math.inf)).any())
 
 
-def _maps_each_number(observed: Observed) -> bool:
-    """Return whether a call is a function such as `np.log`, which carries no number to another place."""
-    return not observed.method and any(
-        isinstance(one, np.ufunc) and one.nin == 1 for one in flattened(observed.inputs)[0]
-    )
+def _spoils_finite_numbers(observed: Observed, result: Array) -> bool:
+    """Return whether an elementwise call has a result that is not finite in a place where all its inputs were."""
+    is_new = ~to_host(namespace(result).isfinite(result))
+    for given in float_arrays(observed.inputs):
+        with suppress(ValueError):  # a slab beside a whole field
+            is_new &= to_host(namespace(given).isfinite(given))
+    return bool(is_new.any())
 
 
 def _holds_minus_inf(nested: Any) -> bool:

@@ -19,8 +19,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.graph import Graph, arrays_of
@@ -28,6 +30,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.ownership import is_ours
 from mpitrain.tape.refusals import is_users, users_frame
+from mpitrain.tape.rules import elementwise
 from mpitrain.tape.rules.indexing import Scattered
 from mpitrain.tape.tape import OPEN, Tape, with_pulls
 from mpitrain.tape.traced import Operand, Traced, flattened, is_array, is_inexact
@@ -76,6 +79,7 @@ class Observed:
         forward: Of a backward: the call whose gradient it computes, if that is known.
         call: The circumstances of the outermost forward that it belongs to.
         note: For the observer's own use.
+        is_elementwise: Whether it is an operation such as `np.log` or `**`, which carries no number to another place.
     """
 
     method: str
@@ -87,6 +91,7 @@ class Observed:
     forward: "Observed | None" = None
     call: Call | None = None
     note: Any = None
+    is_elementwise: bool = False
 
     @property
     def where(self) -> str:
@@ -195,7 +200,8 @@ class PassObserver:
             return None
         if not is_ours(frame) or frame.f_locals.get("self") is self:
             return None
-        return Observed("", outer.layer, _arguments(frame), outer.back, CodeSite.of(caller))
+        site = CodeSite.of(caller)
+        return Observed("", outer.layer, _arguments(frame), outer.back, site, is_elementwise=_is_elementwise(frame))
 
     def _returned(self, results: Any) -> None:
         observed = self.current
@@ -231,6 +237,16 @@ def _arguments(frame: FrameType) -> Sequence[Any]:
     """Return the arguments of a call that has just begun, in their order."""
     code, values = frame.f_code, frame.f_locals
     return [values[name] for name in code.co_varnames if name in values]
+
+
+def _is_elementwise(frame: FrameType) -> bool:
+    """Return whether a call that has just begun is that of an elementwise ufunc, or of its rule on the tape."""
+    values = frame.f_locals
+    if isinstance(method := values.get("method"), str) and method != "__call__":  # such as np.add.accumulate
+        return False
+    rules = [one.__module__ for one in values.values() if isinstance(one, FunctionType)]  # as of a reflected operator
+    is_ufunc = any(isinstance(one, np.ufunc) and one.signature is None for one in values.values())
+    return is_ufunc or elementwise.__name__ in (frame.f_globals["__name__"], *rules)
 
 
 _OBSERVER: ContextVar[PassObserver | None] = ContextVar("observer", default=None)

@@ -162,13 +162,15 @@ def test_planted_faults_are_named_on_random_meshes(tmp_path, seed, device):
         assert f"{ADVICE} (lr=)" in text and "--" not in text, (mesh, options, text)
         return
     array, column, value, expected = FAULTS[name]
+    accepted = [expected]
     if name == "fill value" and "sequence" in mesh and device.name != "cpu":
-        expected = "{sample}"  # the first overflow may be on a rank that has other positions
+        accepted.append("from {sample}")  # the first overflow may be on a rank that has other positions
     sample = draw.randrange(1, COUNT + 5 * ("backward" not in name and name != "fill value"))
     getattr(fields, array)[sample + (sample == COUNT), draw.randrange(ROWS), column] = value
     sample = f"sample {sample}" if sample < COUNT else f"held-out sample {sample - COUNT or 1}"
     text = error_of(tmp_path, fields, mesh, network, **options)
-    assert re.search(rf"{re.escape(expected.format(sample=sample))}(;|$)", text), (mesh, options, text)
+    patterns = (rf"{re.escape(one.format(sample=sample))}(;|$)" for one in accepted)
+    assert any(re.search(pattern, text) for pattern in patterns), (mesh, options, text)
     assert ADVICE not in text
 
 
@@ -236,6 +238,14 @@ BESIDE_HARMLESS = {
     "masked by where": (1, -1, lambda x, mix: nn.softmax(np.where(MASK == 0, mix(x), -np.inf) + np.log(x)), r"np.log"),
     "log of 0": (1, 0, lambda x, mix: nn.softmax(mix(x) + MASK) + np.log(x), r"inf first .* \(np.log\), from sample 7"),
     "filled after": (np.nan, -1, lambda x, mix: np.where(np.isnan(x), 0, np.log(x)), r"\(np.log\), from sample 7"),
+    "filled after a power": (np.nan, -1, lambda x, mix: np.where(np.isnan(x), 0, x**0.5), r"forward .* from sample 7"),
+    "filled after a quotient": (np.nan, 0, lambda x, mix: np.where(np.isnan(x), 0, 1 / x), r"forward .* from sample 7"),
+    "spread, then filled": (
+        1,
+        np.nan,
+        lambda x, mix: np.where(np.isnan(x), 0, np.tanh(x - x.mean(axis=1, keepdims=True))),
+        "data: sample 7, column 2 ",
+    ),
     "filled, not inf": (np.nan, np.inf, lambda x, mix: np.where(np.isnan(x), 0, x), "data: sample 7, column 2 "),
     "time stamps": (1.7e9, 200, lambda x, mix: np.exp(x * np.float32([1e-9, 1, 1, 1])), r"\(np.exp\), from sample 7"),
 }
