@@ -220,6 +220,8 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="where the models' files stay, 1.5 GB; default: a temporary one")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if unknown := set(options.steps) - set(TITLES):
+        parser.error(f"no step {min(unknown)}: expected some of {', '.join(TITLES)}")
     if options.serve == "kernels":
         print_kernels(options.steps[0], options.folder)
     if options.serve:

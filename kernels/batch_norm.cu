@@ -236,7 +236,6 @@ __device__ void gradient(const T *x, const T *dy, T *dx, const double *mean, con
 }
 
 // `packed` says that units of 16 bytes fit.
-#define EITHER(T, kernel, ...) packed ? kernel<T, Pack<T>::length>(__VA_ARGS__) : kernel<T, 1>(__VA_ARGS__)
 #define KERNELS(T, NAME)                                                                                               \
     ENTRY(column_sums_##NAME)(const T *x, double *parts, unsigned rows, int width, int packed) {                       \
         EITHER(T, column_sums, x, parts, rows, width);                                                                 \

@@ -85,7 +85,6 @@ __device__ void max_pool_gradient(const T *dy, const unsigned char *winner, T *d
 }
 
 // `count` is the number of windows, or of pixels, in the batch; `packed` says that units of 16 bytes fit.
-#define EITHER(T, kernel, ...) packed ? kernel<T, Pack<T>::length>(__VA_ARGS__) : kernel<T, 1>(__VA_ARGS__)
 #define KERNELS(T, NAME)                                                                                               \
     ENTRY(max_pool_##NAME)(const T *x, T *y, unsigned char *winner, WINDOW_NUMBERS, unsigned count, int packed) {      \
         EITHER(T, max_pool, x, y, winner, WINDOW, count);                                                              \

@@ -44,7 +44,7 @@ _SORTING = frozenset(("argpartition", "argsort", "median", "partition", "sort"))
 
 
 def check_types(name: str, arguments: tuple[object, ...]) -> None:
-    """Raise what CuPy raises where its function of this name lacks bfloat16: for stacks of matrices, and to sort."""
+    """Raise what CuPy raises before 14.3 where it lacks bfloat16: for stacks of matrices, and to sort."""
     narrow = [one for one in arguments if isinstance(one, np.ndarray) and one.dtype.name == "bfloat16"]
     if name == "matmul" and any(array.ndim > 2 for array in narrow):
         raise TypeError("data type 'E' not understood")

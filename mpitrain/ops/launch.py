@@ -155,7 +155,7 @@ def launch(
             function.max_dynamic_shared_size_bytes = shared_bytes
         _granted[function, device] = shared_bytes
     if isinstance(blocks, Striding):
-        grid = _cut(xp, device, file, name, grid, block, shared_bytes)
+        grid = _cut(xp, device, function, grid, block, shared_bytes)
     if _found_idle is not None and not (stream := xp.cuda.get_current_stream()).is_capturing():
         _found_idle.append(stream.done)
     function(grid, block, args, shared_mem=shared_bytes)
@@ -170,16 +170,19 @@ def fitted(
     array: Array, file: str, name: str, grid: Striding, block: tuple[int, ...], shared_bytes: int = 0
 ) -> tuple[int, ...]:
     """Return the sides that `launch` would give a grid on the array's device: for a kernel with a result per block."""
-    return _cut(namespace(array), array.data.device_id, file, name, grid.sides, block, shared_bytes)
+    xp, device = namespace(array), array.data.device_id
+    if device != xp.cuda.runtime.getDevice():
+        with array.device:
+            return fitted(array, file, name, grid, block, shared_bytes)
+    return _cut(xp, device, _function(xp, file, name), grid.sides, block, shared_bytes)
 
 
 @lru_cache(maxsize=4096)
 def _cut(
-    xp: ModuleType, device: int, file: str, name: str, grid: tuple[int, ...], block: tuple[int, ...], shared_bytes: int
+    xp: ModuleType, device: int, function: Any, grid: tuple[int, ...], block: tuple[int, ...], shared_bytes: int
 ) -> tuple[int, ...]:
-    with xp.cuda.Device(device):
-        handle = _function(xp, file, name).kernel.ptr
-        each = xp.cuda.driver.occupancyMaxActiveBlocksPerMultiprocessor(handle, math.prod(block), shared_bytes)
+    """Return a grid whose last side is cut to what the current `device` holds of a kernel."""
+    each = xp.cuda.driver.occupancyMaxActiveBlocksPerMultiprocessor(function.kernel.ptr, math.prod(block), shared_bytes)
     *fixed, striding = grid
     most = each * _attributes(xp, device)["MultiProcessorCount"] // max(1, math.prod(fixed))
     return *fixed, min(striding, max(1, most))

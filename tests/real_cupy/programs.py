@@ -16,6 +16,7 @@ from mpitrain.cli.options import train_options
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models.recipe import SIZES, Size
+from mpitrain.ops import launch
 from mpitrain.training.command.build import build
 from mpitrain.training.trainer.cuda_graph import Graphs
 
@@ -153,7 +154,9 @@ def plain_passes_beside_graphs(purpose):
 
     class Large(nn.Linear):
         def forward(self, x, call):
-            _activations = [cupy.empty(1 << 26, np.uint8) for _ in range(16 * call.training)]
+            _activations = [
+                cupy.empty(1 << 26, np.uint8) for _ in range(16 if call.training else 10 * (purpose == "evaluation"))
+            ]
             return super().forward(x, call)
 
     GPUS.memory.total = 3 << 29
@@ -286,9 +289,19 @@ def hint(is_fast, options):
     """The summary's line about graphs, on a GPU that is done at once or only when the host waits."""
     from mpitrain.training.loop.speed_hints import describe_graphs
 
-    GPUS.streams.is_done = lambda mark: is_fast == "fast"
+    def is_done(mark, usual=GPUS.streams.is_done):
+        if launch._found_idle is None:  # other queries wait in a loop
+            return usual(mark)
+        if is_fast != "fast" and GPUS.log[-1][0] != "host waits":
+            return False
+        GPUS.streams.wait(mark)
+        return True
+
+    GPUS.streams.is_done = is_done
     with tempfile.TemporaryDirectory() as folder:
-        summary = mpitrain.fit(trainer_of(f"--model mlp --steps 12 {options}"), folder, progress="none")
+        summary = mpitrain.fit(
+            trainer_of(f"--model mlp --steps 12 {options}"), folder, progress="none", profile=is_fast == "profiled"
+        )
     say(describe_graphs(summary))
 
 

@@ -28,7 +28,7 @@ def test_all_of_it_runs_and_leaves_the_manual_alone(python):
 def test_the_manual_has_the_estimates_that_the_counters_give(python):
     """Within 5 %: they depend on the version of NVRTC."""
     program = "import clone; clone.use(); from estimates import stated; print(stated())"
-    stated = literal_eval(python(0, "-c", f"import sys; sys.path.append({str(CHECK)!r}); {program}")[1])
+    stated = literal_eval(python(0, "-c", f"import sys; sys.path.insert(0, {str(CHECK)!r}); {program}")[1])
     code, out, errors = python(0, ROOT / "benchmarks" / "gpu_steps.py", "--kernels", *stated)
     assert code == 0, errors
     assert list(map(float, re.findall(r"an estimated ([\d.]+) ms", out))) == pytest.approx(list(stated.values()), 0.05)

@@ -286,3 +286,17 @@ def test_the_rules_of_the_tape_can_be_recorded(case):
         found = graphs.run(work, arrays, ())
     for ours, expected in zip(found, grad(number)(arrays), strict=True):
         np.testing.assert_allclose(ours.get(), expected, rtol=1e-9, atol=1e-9)
+
+
+class WarmUp(nn.Layer):
+    def forward(self, x, call):
+        return x * min(1, call.step / 10), None
+
+    def backward_input(self, context, dy):
+        return dy
+
+
+@pytest.mark.parametrize(("layer", "warnings"), [(WarmUp, 1), (partial(nn.Dropout, 0.3), 0)])
+def test_a_custom_layer_that_reads_the_step_gets_one_warning(caplog, layer, warnings):
+    trained(lambda: nn.Sequential(nn.Linear(6, 3), layer()), CLASSES, Batch(POINTS, LABELS), graphs=True)
+    assert caplog.text.count("reads call.step") == caplog.text.count("WarmUp.forward") == warnings

@@ -59,9 +59,14 @@ def _gain_by_graphs(trainer: BaseTrainer, seconds: float) -> dict[str, str] | No
 
 
 def _gain_by_cuda_graphs(trainer: BaseTrainer) -> dict[str, Any] | None:
-    """Return the option, if the GPU has waited for the host before most kernels; and the share of those."""
+    """Return the option, if the GPU has waited for the host before most kernels; and the share of those.
+
+    A graph repeats a user's code without a check, so it is named only for models of built-in layers.
+    """
     run, found = trainer.description, trainer.passes.clock.found_idle
     if run.options.graphs is not None or 2 * sum(found) <= len(found) or not allows_graphs(run):
+        return None
+    if has_users_code(trainer.replica):
         return None
     return {"option": run.spelled("graphs", True), "idle": sum(found) / len(found)}
 

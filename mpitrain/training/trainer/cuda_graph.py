@@ -9,6 +9,7 @@ microbatch that adds to the gradients has its own graph. If an attribute of a la
     CUDA C++ Programming Guide, "CUDA Graphs"
 """
 
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -26,6 +27,7 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
+from mpitrain.ownership import is_ours
 from mpitrain.replay.guards import Settings
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
@@ -39,6 +41,12 @@ KEPT = 16
 
 KEEPS_CHANGING = (
     "graphs: %s keeps changing up to step %d, and such steps get no graph: make it a frozen nn.Weight, or an input"
+)
+
+
+READS_STEP = (
+    "graphs: %s reads call.step, and a graph repeats the number that it was recorded with: expected no use of it in "
+    "the results; put what depends on the step into a frozen nn.Weight that a callback sets, or omit graphs"
 )
 
 
@@ -64,6 +72,9 @@ class GraphedPasses(Passes):
         self._classes = 0  # of the network's output, if the loss takes labels
         self._settings: Settings | None = None  # of the layers, after their code has last run
         self._renewals = 0  # steps in a row that have begun with a changed setting
+        self._step_readers: list[str] = []  # the user's functions that have read `call.step`
+        self._graphed_call = _call_noting_readers(self._step_readers)
+        self._has_warned = False
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         batches = super().deal(samples, ignored)
@@ -83,7 +94,7 @@ class GraphedPasses(Passes):
             is_masked = not batches.fixed and _has_masked_scale(batch, counted, batches.predictions)
             accumulate = self.gradients.accumulate(number)
             given = Given(batch, np.append(step, samples).astype(np.int64), np.array([scale]) if is_masked else None)
-            call = Call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
+            call = self._graphed_call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
             work = partial(self._pass, call, scale, accumulate)
             results = self.graphs.run(work, given, (None if is_masked else scale, weight, accumulate))
             # The next graph may overwrite them, and each would keep a whole block of the graphs' pool from being freed.
@@ -92,6 +103,9 @@ class GraphedPasses(Passes):
             summands += results[1]
             self.replica.check_labels(batch, self._classes)
             self._count_pass(batch, number)
+        if self._step_readers and not self._has_warned and self.world.rank == 0:
+            self._has_warned = True
+            logger.warning(READS_STEP, self._step_readers[0])
         self.replica.terms.summands = summands
         self.own_sums = total([loss for loss, _ in sums]), total([score for _, score in sums])
         self.strategy.scored(*self.own_sums)
@@ -100,7 +114,7 @@ class GraphedPasses(Passes):
             self.replica.mark_trained()  # which would else change the layers after this step
             self._settings = Settings(roots_of(self.replica), only_ours=True)
 
-    def _make_room(self) -> None:
+    def make_room(self) -> None:
         self.graphs.make_room()
 
     def _follow_settings(self, step: int) -> None:
@@ -177,6 +191,21 @@ def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> S
     return Scored(next(sums), next(sums), nested(gradients))
 
 
+def _call_noting_readers(readers: list[str]) -> type[Call]:
+    """Return a kind of `Call` that notes the first function outside of mpitrain that reads its `step`."""
+
+    class NotingCall(Call):
+        __slots__ = ()
+
+        @property
+        def step(self) -> int:
+            if not readers and not is_ours(caller := sys._getframe(1)):
+                readers.append(caller.f_code.co_qualname)
+            return super().step
+
+    return NotingCall
+
+
 class Recorded(NamedTuple):
     """A graph, the arrays that it reads, and its results. `checks` are the devices on which it checks indices."""
 
@@ -227,8 +256,19 @@ class Graphs:
             del self._recorded[oldest], self._plans[oldest]
         self._recorded[kind], self._plans[kind] = None, {}
         self.make_room()
-        with _keeping_plans(self._device, self._plans[kind]):
+        with self._on_own_stream(), _keeping_plans(self._device, self._plans[kind]):
             return work(nested(placed))
+
+    @contextmanager
+    def _on_own_stream(self) -> Iterator[None]:
+        """Run a block on the stream that records, in the caller's order. CuPy 14.3 has FFT plans for each stream."""
+        callers = self._device.xp.cuda.get_current_stream()
+        self._stream.wait_event(callers.record())
+        try:
+            with self._stream:
+                yield
+        finally:
+            callers.wait_event(self._stream.record())
 
     def make_room(self) -> None:
         """Drop the graphs unless a pass fits beside them: it may need as much again. They are recorded anew."""
@@ -311,7 +351,8 @@ def _keeping_plans(device: Device, plans: dict[Any, Any]) -> Iterator[None]:
         for key, plan in plans.items():
             cache[key] = plan
         yield
-        plans.update((key, node.plan) for key, node in cache)
+        # CuPy frees a plan of nvmath when it leaves the cache, whoever holds it.
+        plans.update((key, node.plan) for key, node in cache if not hasattr(node.plan, "_cupy_fft_cache_cleanup"))
     finally:
         core.set_routine_accelerators(accelerators)
         cache.set_size(count)

@@ -202,6 +202,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
                 raise UsageError(f"predict: an output has {rows} rows, expected one for each of {count} samples")
         return outputs
 
+    trainer.passes.make_room()
     passes = _TrainerInference(trainer)
     member = Member(passes, partial(raw.read, trainer.model, scaling, wide_type(replica.values.dtype)), finish)
     replica.check_loaded()
@@ -258,6 +259,7 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
     sums: list[tuple[int, list[float]]] = []
     questions = deque[Work]()
     cut_short = False
+    trainer.passes.make_room()
     with trainer.consensus(), Products(trainer.precision):
         for part, make in microbatches:
             if sums and asked_to_end is not None:

@@ -94,7 +94,7 @@ class Passes:
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
-        self._make_room()
+        self.make_room()
         replica, numbers = self.replica, range(batches.microbatches)
         scale = self._scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
@@ -122,7 +122,7 @@ class Passes:
             self.replay.check_soon()
         self._run(microbatches, step, counted)
 
-    def _make_room(self) -> None:
+    def make_room(self) -> None:
         """Free what would keep a pass from fitting into memory, unless it runs as a CUDA graph."""
 
     def _scale(self, counted: Totals) -> float:

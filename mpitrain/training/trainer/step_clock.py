@@ -10,8 +10,8 @@ from mpitrain.parallel.pipeline import PipelineStage
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.world import World
 
-WATCHED_STEPS = range(5, 8)
-"""The steps of a trainer in which a GPU is asked whether it is idle. Earlier ones compile kernels."""
+WATCHED_STEPS = range(8, 11)
+"""The steps of a trainer in which a GPU is asked whether it is idle. Earlier ones compile, or are profiled."""
 
 
 class StepClock:

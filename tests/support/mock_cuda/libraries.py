@@ -28,6 +28,10 @@ def _replace_plans(cupy, mock):
                 raise Refused("cuFFT may crash if it makes a plan while a stream is captured")
             self._points, self._dtype, self._is_halved = points, results[kind], kind in ("R2C", "D2Z")
 
+        @classmethod
+        def _create(cls, *arguments, **options):
+            return cls(*arguments, **options)
+
         def get_output_array(self, x):
             return cupy.empty((*x.shape[:-1], self._points // 2 + 1 if self._is_halved else self._points), self._dtype)
 
@@ -58,24 +62,21 @@ def _replace_plans(cupy, mock):
 
 
 def _replace_sorting(cupy, gpus):
-    """Sort along the last axis, in the stream's order. Thrust itself still refuses bfloat16, before it needs a GPU."""
+    """Sort along the last axis, in the stream's order."""
     thrust, view = cupy.cuda.thrust, gpus.memory.view
-    refuse = thrust.sort
 
-    def give(dtype, work):
-        if dtype == "bfloat16":
-            refuse(dtype, 0, 0, (0,), False)
+    def give(work):
         if gpus.profiler:
             work()
         gpus.give("sort", cupy.cuda.get_current_stream().ptr, work)
 
     def sort(dtype, values, keys, shape, descending):
         assert not descending, "the mock sorts only upwards"
-        give(dtype, lambda: view(values, shape, dtype).sort())
+        give(lambda: view(values, shape, dtype).sort())
 
     def argsort(dtype, order, values, keys, shape, descending):
         assert not descending, "the mock sorts only upwards"
-        give(dtype, lambda: np.copyto(view(order, shape, np.int64), view(values, shape, dtype).argsort(kind="stable")))
+        give(lambda: np.copyto(view(order, shape, np.int64), view(values, shape, dtype).argsort(kind="stable")))
 
     thrust.sort, thrust.argsort = sort, argsort
 
