@@ -50,7 +50,7 @@ if "OMPI_COMM_WORLD_RANK" in os.environ and sys.orig_argv[1:3] == ["-m", "mpitra
     import atexit, time
     from pathlib import Path
     from mpitrain.training.loop.checks import HardwareChecks
-    from mpitrain.training.loop.recovery import Recovery
+    from mpitrain.survive.recovery import Recovery
 
     seconds, calls, depth = [0.0], [], []
 
@@ -124,7 +124,7 @@ from mpitrain.cli import main
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.steps import TrainingLoop
 
-check, steps, spent = HardwareChecks.check, TrainingLoop._steps, []
+check, steps, spent = HardwareChecks.check, TrainingLoop._take_steps, []
 
 def timed_check(self, *cores):
     self._trainer.world.barrier()  # to wait for the slowest rank is no cost of the comparison
@@ -139,7 +139,7 @@ def timed_steps(self):
         print(f"comparing replicas takes {share:.2%} of a rank's time")
     return ended
 
-HardwareChecks.check, TrainingLoop._steps = timed_check, timed_steps
+HardwareChecks.check, TrainingLoop._take_steps = timed_check, timed_steps
 main(["--model", sys.argv[1], "--epochs", "5", "--progress", "none"])
 """
 

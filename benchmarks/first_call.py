@@ -21,7 +21,7 @@ from mpitrain.engines.shared.engine import IN_PLACE_FROM
 from mpitrain.engines.shared.tables import Limits, in_place_table, ordinary_table
 from mpitrain.engines.wire.tables import Geometry, table_of
 from mpitrain.engines.wire.transport import Link
-from mpitrain.sizes import KIB, MIB, format_size
+from mpitrain.messages.sizes import KIB, MIB, format_size
 from mpitrain.tuning import Tuning, cheapest, choose  # noqa: F401 - loaded before the clock starts
 from mpitrain.tuning.choose import CHOSEN
 from mpitrain.tuning.measured import JobShape

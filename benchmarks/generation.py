@@ -28,10 +28,10 @@ import transformers
 from mpitrain.device import find
 from mpitrain.engines.cores import limit_threads
 from mpitrain.engines.solo import SoloWorld
+from mpitrain.inference.generation import LanguageModel
+from mpitrain.inference.trained import saved_network
 from mpitrain.measure.alternating import take_turns
 from mpitrain.training.command.flags import Whole
-from mpitrain.training.command.generation import LanguageModel
-from mpitrain.training.command.trained import saved_network
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPT, STEPS = 32, 8

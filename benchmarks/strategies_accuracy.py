@@ -17,9 +17,9 @@ from mpitrain import virtual
 from mpitrain.cli.compare import configured
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import Network
-from mpitrain.sizes import format_size
+from mpitrain.messages.sizes import format_size
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 
 RANKS, EPOCHS, SEEDS = 8, 40, 3
 STRATEGIES = (
@@ -35,7 +35,7 @@ def trained(epochs: int, case: tuple[str, int, int]) -> dict[str, Any]:
     limit_blas_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         config = configured(Config(virtual=RANKS, epochs=epochs, seed=seed, run_dir=Path(folder)), name)
-        return virtual.run(lambda world: train(world, config), RANKS, NETWORKS[gigabits], seed).results[0]
+        return virtual.run(lambda world: run_training(world, config), RANKS, NETWORKS[gigabits], seed).results[0]
 
 
 def main() -> None:

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from mpitrain.engines.init import init
     from mpitrain.engines.reductions import Op
     from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
+    from mpitrain.inference.generation import generate
+    from mpitrain.inference.onnx.export import export_onnx
+    from mpitrain.inference.prediction import Predictor
+    from mpitrain.inference.trained import load
     from mpitrain.interconnect import Network
-    from mpitrain.onnx.export import export_onnx
     from mpitrain.pages.film import play
     from mpitrain.programs.run import on_ranks
     from mpitrain.tape.grad import grad, value_and_grad
-    from mpitrain.training.command.generation import generate
-    from mpitrain.training.command.trained import load
-    from mpitrain.training.inference.prediction import Predictor
     from mpitrain.training.loop import fit
     from mpitrain.training.trainer import Trainer
     from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
@@ -51,7 +51,7 @@ _HOMES = {
     "Optimisation": "training.trainer.keywords",
     "Parallelism": "training.trainer.keywords",
     "Plan": "world",
-    "Predictor": "training.inference.prediction",
+    "Predictor": "inference.prediction",
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",
     "ScheduleError": "errors",
@@ -61,12 +61,12 @@ _HOMES = {
     "Work": "world",
     "World": "world",
     "draw": "analysis.draw",
-    "export_onnx": "onnx.export",
+    "export_onnx": "inference.onnx.export",
     "fit": "training.loop",
-    "generate": "training.command.generation",
+    "generate": "inference.generation",
     "grad": "tape.grad",
     "init": "engines.init",
-    "load": "training.command.trained",
+    "load": "inference.trained",
     "on_ranks": "programs.run",
     "play": "pages.film",
     "price": "analysis.price",

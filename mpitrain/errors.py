@@ -5,7 +5,7 @@ import sys
 from typing import TYPE_CHECKING, Self
 
 from mpitrain.compat.names import add_old_names
-from mpitrain.escaping import visible
+from mpitrain.messages.escaping import visible
 
 if TYPE_CHECKING:
     from mpitrain.collectives.steps import Chunks

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.replay import CAPTURE
-from mpitrain.sizes import format_size
+from mpitrain.messages.sizes import format_size
+from mpitrain.process.capturing import CAPTURE
 
 SMALLEST = 1 << 17  # bytes; what is smaller malloc has at hand
 ALIGNMENT = 64  # bytes; a cache line, and the widest register: NumPy itself gives 16

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
-from mpitrain.replay import CAPTURE
+from mpitrain.process.capturing import CAPTURE
+from mpitrain.process.resource_limits import cores
 
 VARIABLE = "MPITRAIN_KERNELS"
 LOSS = "steps take 1.4 to 2.6 times as long"

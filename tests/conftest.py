@@ -13,9 +13,9 @@ from deadlines import LIMIT
 from suites import FULL, PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of, thinned_out
 
 from mpitrain.errors import UsageError
-from mpitrain.garbage import collector_paused
 from mpitrain.launch.launcher import plan, survey
-from mpitrain.log import printing
+from mpitrain.messages.log import printing
+from mpitrain.process.garbage_collection import collector_paused
 
 # Before NumPy is loaded, and for what tests launch: several processes share the cores, and a thread that waits spins.
 for library in ("OPENBLAS", "OMP", "MKL"):

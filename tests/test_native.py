@@ -10,10 +10,10 @@ import pytest
 from deadlines import LIMIT
 
 from mpitrain import nn
-from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 from mpitrain.native import compiled, extension, kernel_path
 from mpitrain.optim import SGD
+from mpitrain.process.resource_limits import cores
 
 FASTEST = next(iter(extension().paths()))
 

@@ -36,7 +36,7 @@ from mpitrain.collectives.source_lines import place, told
 from mpitrain.collectives.step_table import root_for, table_of
 from mpitrain.collectives.steps import OUTPUT, Copy, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 
 # What a wrong schedule lacks, found by looking a second time: right ones pay nothing for it.
 

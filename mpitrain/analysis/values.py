@@ -27,7 +27,7 @@ from mpitrain.collectives.steps import (
     Step,
 )
 from mpitrain.errors import ScheduleError
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 
 # What each collective promises: what a rank holds before it, and what it must hold after it.
 #

@@ -5,7 +5,8 @@ import os
 import signal
 import sys
 import time
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from importlib import import_module
 from itertools import takewhile
@@ -13,9 +14,9 @@ from typing import TYPE_CHECKING, NoReturn
 
 from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
-from mpitrain.escaping import escaped_output
-from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
+from mpitrain.messages.escaping import escaped_output
+from mpitrain.process.garbage_collection import collector_paused
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
     from cyclopts import App, ArgumentCollection
@@ -134,11 +135,23 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
         if arguments[:1] not in (["exec"], ["run"]):  # programs print and log what they like
-            from mpitrain.log import printing
+            from mpitrain.messages.log import printing
 
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
-        _run_command(arguments, of_process)
+        with collector_paused():
+            from cyclopts import CycloptsError
+
+        stack.enter_context(_exit_on_errors())
+        app, arguments = _load_command(arguments, of_process)
+        try:
+            code = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
+        except CycloptsError as error:
+            from mpitrain.cli.mistakes import describe_mistake
+
+            raise UsageError(describe_mistake(error, arguments)) from None
+        sys.stdout.flush()
+    sys.exit(code if isinstance(code, int) else 0)
 
 
 def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
@@ -182,38 +195,31 @@ def _command_of(arguments: list[str]) -> str:
     return arguments[0] if arguments and not arguments[0].startswith("-") else "train"
 
 
-def _load_command(app: "App", arguments: list[str], names: list[str], of_process: bool) -> list[str]:
-    """Load the command that the `arguments` ask for. Return them, with `train` in front if they ask for its help."""
+def _load_command(arguments: list[str], of_process: bool) -> tuple["App", list[str]]:
+    """Return the parser with the command that is asked for; and the `arguments`, after `train` if they ask its help."""
+    if arguments in (["--help"], ["-h"]):
+        return _app(is_overview=True), arguments
+    app = _app()
+    names = [name for group in COMMANDS.values() for name in group]
     command = _command_of(arguments)
     if of_process and command in names:
         with collector_paused():  # modules are no garbage: it need not look at them, now or later
             _ = app[command]
             gc.freeze()
     if arguments[:1] == [command] and command in names:
-        return arguments
+        return app, arguments
     if app.default_command is None:
         app.default(import_module("mpitrain.cli.train").train)
     others = [word for word in arguments if word not in ("--help", "-h")]
     is_about_train = others != arguments and others[:1] != ["--install-completion"] and _command_of(others) == "train"
-    return ["train", *arguments] if is_about_train and "train" not in others[:1] else arguments
+    return app, ["train", *arguments] if is_about_train and "train" not in others[:1] else arguments
 
 
-def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
-    with collector_paused():
-        from cyclopts import CycloptsError
-
-    app, names = _app(), [name for names in COMMANDS.values() for name in names]
+@contextmanager
+def _exit_on_errors() -> Iterator[None]:
+    """Turn each error that is no bug of ours into one line and an exit code."""
     try:
-        if arguments in (["--help"], ["-h"]):
-            app = _app(is_overview=True)
-        else:
-            arguments = _load_command(app, arguments, names, of_process)
-        code = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
-        sys.stdout.flush()
-    except CycloptsError as error:
-        from mpitrain.cli.mistakes import describe_mistake
-
-        _fail(UsageError(describe_mistake(error, arguments)))
+        yield
     except (UsageError, ScheduleError) as error:
         _fail(error)
     except (CollectiveMismatch, Diverged, Deadlock, RankFailed, WrongBits) as error:
@@ -225,8 +231,7 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
         _fail(error, 130)
     except BrokenPipeError:  # whoever reads it has seen enough, as in `mpitrain prove | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        code = 128 + signal.SIGPIPE
-    sys.exit(code if isinstance(code, int) else 0)
+        sys.exit(128 + signal.SIGPIPE)
 
 
 def _fail(error: BaseException, code: int = 2) -> NoReturn:

@@ -13,7 +13,7 @@ from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, full_name, listed, own_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
-from mpitrain.sizes import parse_size
+from mpitrain.messages.sizes import parse_size
 from mpitrain.training.command.flags import Whole
 
 Ranks = Annotated[Whole, Parameter(name=["-n", "--ranks"], alias="-np")]

@@ -19,12 +19,12 @@ from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.measure.alternating import environment
 from mpitrain.measure.contenders import (
     BENCHED,
 )
 from mpitrain.measure.records import Measurement, Record, records_of
-from mpitrain.outputs import check_outputs
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 

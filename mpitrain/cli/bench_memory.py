@@ -13,13 +13,13 @@ from rich.table import Table
 
 from mpitrain.array import Array
 from mpitrain.cli.inputs import training_files
-from mpitrain.console import Console
 from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.memory import Loan, give_back, pool
+from mpitrain.messages.console import Console
 from mpitrain.nn.cost import counting, owned
-from mpitrain.outputs import check_outputs
 from mpitrain.parallel.strategies.buckets import BucketBuffers
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
@@ -140,8 +140,8 @@ def memory(
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
     from mpitrain.engines.agreement import agreed, from_rank_0
     from mpitrain.engines.init import init
-    from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for
+    from mpitrain.training.pretrained.config import with_model
 
     with init(config.engine, tuning=config.tuning) as world:
         config = with_model(world, config)

@@ -12,17 +12,17 @@ from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import write_asked
-from mpitrain.log import logger
+from mpitrain.files.output_checks import check_outputs
+from mpitrain.files.tensor_files import safetensors
+from mpitrain.inference.frozen_network import check_finite
+from mpitrain.inference.trained import saved_network, saved_run, weights_of
+from mpitrain.messages.escaping import one_line
+from mpitrain.messages.log import logger
+from mpitrain.messages.sizes import format_size
 from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.nn.notes import annotate
 from mpitrain.nn.old_adapters import share_adapters
-from mpitrain.outputs import check_outputs
-from mpitrain.sizes import format_size
-from mpitrain.tensor_files import safetensors
-from mpitrain.training.command.trained import saved_network, saved_run, weights_of
-from mpitrain.training.inference.frozen_network import check_finite
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import RUN_FORMAT, describe_metadata, metadata_of
@@ -151,7 +151,7 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
 
 
 def _export_onnx(run: Path, output: Path, best: bool) -> int:
-    from mpitrain.onnx.export import PRETRAINED, export_onnx, random_samples
+    from mpitrain.inference.onnx.export import PRETRAINED, export_onnx, random_samples
 
     check_outputs({"--output": output}, inputs=())
     if RunFolder(run).pretrained.exists():
@@ -178,8 +178,8 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         saved = newest_in(run)
         arrays, schema = weights_of(run, saved, best)[0], schema_of_run(saved, saved.origin.samples)
     else:
+        from mpitrain.inference.onnx.export import random_samples
         from mpitrain.nn import in_torch
-        from mpitrain.onnx.export import random_samples
 
         if not RunFolder(run).config.exists():
             raise UsageError(

@@ -14,7 +14,7 @@ from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
-from mpitrain.escaping import one_line
+from mpitrain.messages.escaping import one_line
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import DataFlags
 
@@ -47,8 +47,8 @@ def data(
         Folder for all runs. The cache is in it.
     """
     from mpitrain.engines.init import init
-    from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for
+    from mpitrain.training.pretrained.config import with_model
 
     config = Config(data=path, data_dir=data_dir, model=model, run_dir=run_dir, **vars(options)).completed()
     with init() as world:

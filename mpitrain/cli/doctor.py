@@ -14,7 +14,6 @@ from cyclopts import Parameter
 from rich.table import Table
 
 from mpitrain.cli.inputs import tuning_file
-from mpitrain.console import Console, styled
 from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
 from mpitrain.doctor.facts import PROBES, Facts, look
 from mpitrain.doctor.trial import try_launch
@@ -22,10 +21,11 @@ from mpitrain.engines.watch.endings import abort_without_mpi
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.launch.environment import HEAD_START, environment_rank, extra_start_seconds, stdout_terminal
 from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import wrong_launcher
-from mpitrain.outputs import check_outputs
+from mpitrain.messages.console import Console, styled
 
 if TYPE_CHECKING:
     from mpitrain.doctor.evidence import Evidence

@@ -21,10 +21,7 @@ ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
 
 WITHOUT_MPI = {"--help", "-h", "--version", "--virtual"}
 
-IMPORTED_LATE = (
-    "mpitrain.engines.init", "mpitrain.analysis.price.quick", "mpitrain.analysis.sum_tree", "numpy.random",
-    "safetensors.numpy", "threadpoolctl",
-)  # fmt: skip
+IMPORTED_LATE = ("mpitrain.engines.init", "numpy.random", "safetensors.numpy", "threadpoolctl")
 """What the ranks of most runs need, but their command does not import at once."""
 
 _PREFLIGHT_DUE = Event()

@@ -55,14 +55,14 @@ def eval(
     from mpitrain.data.wording import TOO_GOOD
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.inference.frozen_network import placement_of
+    from mpitrain.inference.trained import sides_of_run, weights_of
     from mpitrain.models.task import with_digits
     from mpitrain.nn.predict import check_precision
     from mpitrain.parallel.mesh import shown as shown_mesh
     from mpitrain.training.command.build import build, on_device
-    from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for, schema_of
-    from mpitrain.training.command.trained import sides_of_run, weights_of
-    from mpitrain.training.inference.frozen_network import placement_of
+    from mpitrain.training.pretrained.config import with_model
     from mpitrain.training.store.checkpoint import newest
 
     check_precision(precision, on_host=device == "cpu")
@@ -120,8 +120,8 @@ def eval(
 
 def _show(details: dict[str, Any] | None) -> None:
     """Print what the score is worth, and the tables of the classes or targets."""
-    from mpitrain.console import styled
-    from mpitrain.escaping import one_line
+    from mpitrain.messages.console import styled
+    from mpitrain.messages.escaping import one_line
     from mpitrain.training.loop.display import print_listing, terminal
     from mpitrain.training.loop.results import beside_guessing, listings
 

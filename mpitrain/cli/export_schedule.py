@@ -10,7 +10,7 @@ from mpitrain.collectives.formats.msccl_export import to_msccl
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import write_asked
-from mpitrain.outputs import check_outputs
+from mpitrain.files.output_checks import check_outputs
 
 MOST_RANKS = 1 << 16
 

@@ -20,12 +20,12 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.files import write_asked
+from mpitrain.files.output_checks import check_outputs
+from mpitrain.inference.generation import Answered, LanguageModel, check_drawing, check_memory
+from mpitrain.inference.trained import saved_network
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.outputs import check_outputs
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, Whole
-from mpitrain.training.command.generation import Answered, LanguageModel, check_drawing, check_memory
-from mpitrain.training.command.trained import saved_network
 
 
 def generate(

@@ -1,4 +1,4 @@
-"""The files that the options of a command name, for the check that no output replaces one (mpitrain/outputs.py)."""
+"""The files that the options of a command name, for the check that no output replaces one."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpitrain.collectives.catalogue import listed, own_file
+from mpitrain.parts import formats
 
 if TYPE_CHECKING:
     from mpitrain.training.description.options import Options
@@ -32,17 +33,15 @@ def tuning_file(given: Path | None = None) -> str | Path | None:
 def files_in(source: str | Path | None, samples: object = None) -> Iterator[Path]:
     """Yield the files of a path, folder or pattern. If `samples` were read from it, omit what their reader ignores."""
     from mpitrain.data.loading.folders import HDF5_ENDINGS, ending
-    from mpitrain.data.loading.stores import linked_files
-    from mpitrain.data.recognise import files_read
     from mpitrain.data.samples.report import Report
 
     if source is None:
         return
     report = getattr(samples, "report", None) or Report()
-    for file in report.files or files_read(Path(os.path.expanduser(source)), report.reader):
+    for file in report.files or formats.files_read(Path(os.path.expanduser(source)), report.reader):
         yield file
         if report.reader == "hdf5" or ending(file) in HDF5_ENDINGS:
-            yield from linked_files(file)
+            yield from formats.linked_files(file)
 
 
 def training_files(options: "Options", samples: object = None) -> Iterator[str | Path | None]:

@@ -15,12 +15,13 @@ from rich.console import Group
 from rich.table import Table
 
 from mpitrain.cli.arguments import check_ranks
-from mpitrain.console import Console
 from mpitrain.data import Form
 from mpitrain.data.readers.sounds import LONGEST as LONGEST_SOUND
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.text.corpus import MODEL_SEQUENCE
 from mpitrain.errors import UsageError
+from mpitrain.messages.console import Console
+from mpitrain.messages.sizes import format_size, parse_size
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.models.published.family import Head
@@ -30,17 +31,16 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.partition import cut
+from mpitrain.planning.auto_mesh import choices, machine_of, planner_for
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
 from mpitrain.planning.wording import MOST_RANKS, time_of
-from mpitrain.sizes import format_size, parse_size
-from mpitrain.training.command.auto_mesh import choices, global_batch_of, machine_of, planner_for
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.flags import GROUPS, Whole, with_flags
-from mpitrain.training.command.published import PublishedConfig
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import AUTO, FIRST, OPTIONS, Options
+from mpitrain.training.pretrained.config import PublishedConfig
 
 IMAGE_SIDE = 224
 """Pixels of a published model's images, unless its files say otherwise."""
@@ -120,7 +120,7 @@ def mesh(
         raise UsageError(f"--top {top}: expected 1 or more")
     typed = replace(Config(**options.values()), mesh=AUTO)
     config, layers, sample, count = described(typed)
-    batch = global_batch_of(config, ranks, count)
+    batch = config.global_batch_on(ranks, count)
     machine = machine_of(config, ranks, ranks, real=network is None)
     planner = planner_for(config, layers, sample, batch, machine, "hosts" if survive else "")
     title, console = " ".join(filter(None, (options.model, options.size))), Console(highlight=False)

@@ -18,16 +18,15 @@ from mpitrain.data.catalogue import locate
 from mpitrain.data.loading.cache import files_of
 from mpitrain.data.loading.folders import is_pattern
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.data.text.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import named
+from mpitrain.parts import formats, pretrained
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import check_format, options_of, read_options
-from mpitrain.training.command.published import PublishedConfig, fetched
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.fields import OnResume, flag
 from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, Options, unused_options
@@ -210,10 +209,11 @@ def check_data(asked: Asked) -> None:
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
     if continues and config.is_published:
         return
-    config = fetched(config)
-    has_tokenizer = isinstance(config, PublishedConfig) and config.published.other_tokenizer is not None
+    if config.is_published:
+        config = pretrained.fetched(config)
+    has_tokenizer = pretrained.is_fetched(config) and config.published.other_tokenizer is not None
     if config.tokenizer is not None and not continues and not has_tokenizer:
-        definition_of(config.tokenizer)
+        formats.definition_of(config.tokenizer)
     if source is None or not (source.exists() or is_pattern(source)) or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)
         config = config.suited(samples)

@@ -15,7 +15,6 @@ from cyclopts import Parameter
 from mpitrain.cli.inputs import files_in
 from mpitrain.cli.launched import ranks_of_command
 from mpitrain.cli.options import with_other_data
-from mpitrain.cli.prediction_output import Answers, check_format, show
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.scaling import Scaling
@@ -24,19 +23,20 @@ from mpitrain.data.wording import counted
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
+from mpitrain.files.output_checks import check_nothing_lost, check_outputs
+from mpitrain.inference.frozen_network import FrozenNetwork, placement_of
+from mpitrain.inference.outputs.prediction_output import Answers, check_format, show
+from mpitrain.inference.trained import SavedNetwork, saved_network, sides_of_run
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once
 from mpitrain.ops.product_precision import enough_samples
-from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.sweeps.folder import SweepFolder
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
 from mpitrain.training.command.reading import samples_for, schema_of
-from mpitrain.training.command.trained import SavedNetwork, saved_network, sides_of_run
-from mpitrain.training.inference.frozen_network import FrozenNetwork, placement_of
-from mpitrain.training.store.sweep_folder import SweepFolder
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.prediction import Member, predict_all
 from mpitrain.world import World

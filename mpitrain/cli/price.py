@@ -12,7 +12,6 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 from rich.table import Table
 
-from mpitrain import allowance
 from mpitrain.analysis.price import bound, curve
 from mpitrain.analysis.price.curve import fitted_for, schedule_for
 from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
@@ -24,14 +23,15 @@ from mpitrain.cli.price_table import PriceRow, Prices, Quote, records, show, tim
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import root_for
-from mpitrain.console import Console
 from mpitrain.engines.virtual import dry_run
 from mpitrain.errors import Deadlock, RankFailed, ScheduleError, UsageError
-from mpitrain.escaping import csv_text
 from mpitrain.files import write_asked, write_json
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Flat, Torus
-from mpitrain.outputs import check_outputs
+from mpitrain.messages.console import Console
+from mpitrain.messages.escaping import csv_text
+from mpitrain.process import resource_limits
 
 RANKS, MOST_RANKS = 8, 1 << 18
 
@@ -204,7 +204,7 @@ def _simulated(schedule: Schedule, nbytes: int, network: Network) -> float:
 
 def _in_parallel(price_one: Callable[[str], PriceRow | str], names: list[str], slow: bool) -> list[PriceRow | str]:
     """For all names, in their order; where that is `slow`, on as many cores as there are."""
-    cores = allowance.cores()
+    cores = resource_limits.cores()
     if not slow or len(names) == 1 or cores == 1:
         return [price_one(name) for name in names]
     with ProcessPoolExecutor(min(cores, len(names)), get_context("fork")) as pool:

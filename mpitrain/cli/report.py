@@ -8,10 +8,10 @@ from cyclopts import Parameter
 from mpitrain.cli.draw import write_page
 from mpitrain.cli.runs import by_age, incomparable, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
-from mpitrain.outputs import check_outputs
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.pages.differences import options_in
+from mpitrain.sweeps.folder import SweepFolder
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
-from mpitrain.training.store.sweep_folder import SweepFolder
 
 if TYPE_CHECKING:
     from mpitrain.pages.page import Page

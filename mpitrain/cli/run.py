@@ -25,12 +25,11 @@ from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
 from mpitrain.launch.logins import Logins
 from mpitrain.launch.record import JobRecord
-from mpitrain.launch.restarts import Restarts
 from mpitrain.launch.roll import HOST_LOST
-from mpitrain.launch.sites import site_of
 from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES, check_scale
-from mpitrain.training.command.job_files import JobFiles
+from mpitrain.parts import survive as surviving
+from mpitrain.parts import tools
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -116,9 +115,7 @@ def run(
         raise UsageError(f"--max-restarts {max_restarts}: expected 0 or more, with --survive and a program; or omit it")
     asked, sweep = train_options(arguments) if training else None, None
     if arguments[:1] == ("sweep",) and not {"--help", "-h"} & set(arguments):
-        from mpitrain.cli.sweep import sweep_options
-
-        sweep, asked = sweep_options(arguments[1:])
+        sweep, asked = tools.sweep_options(arguments[1:])
     record, programs = JobRecord.current(), programs_of(arguments, asked)
     if record.run is None:
         record.recall(run_named(arguments), () if asked is None else option_files(arguments), not dry_run)
@@ -126,7 +123,7 @@ def run(
         record.compare_programs(programs)
     command = "exec" if asked is None else "sweep" if sweep else "train"
     has_folder = asked is None or bool(asked.resume or asked.folder)
-    files = JobFiles(command, record, programs, has_folder) if survive else None
+    files = surviving.JobFiles(command, record, programs, has_folder) if survive else None
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
@@ -145,7 +142,7 @@ def run(
         spares=_spares(survive, others, spare_hosts, spare_nodes),
         record=record if survive or record.history else None,
     )
-    site = site_of(job, spare_nodes) if survive else None
+    site = surviving.site_of(job, spare_nodes) if survive else None
     if dry_run:
         job = job if site is None else site.job_on(site.hosts)
         launch = job.launch({**os.environ, **job.allocation})
@@ -159,7 +156,7 @@ def run(
     else:
         fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
         with closing(files):
-            code, line = Restarts(
+            code, line = surviving.Restarts(
                 site, files, fits if sweep is None else sweep.ranks_per_trial.__le__, waiting, max_restarts
             ).run()
         remedy = files.resume_line() if code else ""

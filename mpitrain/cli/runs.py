@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, Unreadable, read_json
+from mpitrain.messages.escaping import one_line
 from mpitrain.pages.differences import differing, first_difference, losses_in, options_in
+from mpitrain.sweeps.folder import SweepFolder
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
@@ -21,7 +22,6 @@ from mpitrain.training.store.experiment import Experiment
 from mpitrain.training.store.folder_lock import LOCK, is_locked, is_restarting
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.summary_file import read_summary
-from mpitrain.training.store.sweep_folder import SweepFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""

@@ -16,11 +16,11 @@ from mpitrain.cli.arguments import SEVERAL, check_picture, nbytes_of
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find, full_name
-from mpitrain.console import Console, styled
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import write_json
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import read
-from mpitrain.outputs import check_outputs
+from mpitrain.messages.console import Console, styled
 from mpitrain.scaling import assumptions
 from mpitrain.scaling.assumptions import Assumption
 from mpitrain.scaling.step import Load, Point, Priced, cheapest, load, sweep

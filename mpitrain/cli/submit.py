@@ -15,7 +15,6 @@ from typing import Annotated, Any, NamedTuple
 from cyclopts import Parameter
 
 from mpitrain.cli.early_start import option_files
-from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
 from mpitrain.cli.run import as_command, programs_of, seconds_to_wait, with_delimiter
 from mpitrain.errors import UsageError
@@ -23,6 +22,7 @@ from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
 from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
+from mpitrain.parts import frameworks, tools
 
 __all__ = ["submit", "with_delimiter"]
 
@@ -193,7 +193,7 @@ def _known(arguments: Sequence[str], programs: Sequence[str]) -> dict[str, Any]:
 
 def _name_of_program(command: Sequence[str]) -> str:
     """Return a name for the job of `exec ... program.py`. `UsageError` if there is no such file."""
-    words = with_delimiter_of_exec(list(command))
+    words = frameworks.with_delimiter(list(command))
     program = words[words.index("--") + 1 :]
     if program[:1] == ["-m"] and program[1:]:
         return program[1]
@@ -238,11 +238,10 @@ def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, pref
 
 def _sweep(given: list[str], swept: Swept | None, preflight: bool) -> Training:
     """Return what a job with these options of `sweep` trains."""
-    from mpitrain.cli.sweep import sweep_options
 
     if swept is not None:
         raise UsageError(f"--array: expected none with sweep; use --vary {swept.option}=... instead")
-    sweep, _ = sweep_options(given[1:])
+    sweep, _ = tools.sweep_options(given[1:])
     words = (*_without(given, "--folder"), *["--preflight"] * (preflight and "--preflight" not in given))
     trials = [Asked(trial.config, None, trial.folder) for trial in sweep.trials]
     folder = Folder("--folder", shlex.quote(str(sweep.folder.path)))

@@ -18,11 +18,11 @@ from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.engines.agreement import text_of
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.sweeps.search import Axis, Range, Value
+from mpitrain.sweeps.sweep import OF_THE_JOB, Sweep
+from mpitrain.sweeps.trials import TrialSignals
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
-from mpitrain.training.command.search import Axis, Range, Value
-from mpitrain.training.command.sweep import OF_THE_JOB, Sweep
-from mpitrain.training.command.trials import TrialSignals
 from mpitrain.world import World
 
 DEFAULTS = Config()

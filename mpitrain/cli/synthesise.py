@@ -5,8 +5,8 @@ from pathlib import Path
 from mpitrain.cli.arguments import Ranks, check_ranks, nbytes_of
 from mpitrain.errors import UsageError
 from mpitrain.files import write_asked
+from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import read
-from mpitrain.outputs import check_outputs
 
 MOST_RANKS = 256
 

@@ -10,9 +10,9 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import write_asked
-from mpitrain.outputs import check_outputs
+from mpitrain.files.output_checks import check_outputs
+from mpitrain.messages.escaping import one_line
 from mpitrain.teach.grading import Graded, as_csv, grade_folder
 from mpitrain.teach.lessons import LESSONS, Lesson, lesson_of
 from mpitrain.teach.marking import Mark
@@ -173,7 +173,7 @@ def table(found: Sequence[Graded]) -> None:
     """Print the marks of one lesson."""
     from rich.table import Table
 
-    from mpitrain.console import Console
+    from mpitrain.messages.console import Console
 
     rows, files = Table(), Counter(one.student for one in found)
     names = [one_line(one.student + f" ({one.file})" * (files[one.student] > 1)) for one in found]

@@ -3,8 +3,10 @@
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
@@ -17,13 +19,13 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import first_bytes
+from mpitrain.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import GROUPS
-from mpitrain.training.command.train import train as train_all
+from mpitrain.training.command.train import run_training
 from mpitrain.training.description.options import FROM_FILES
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
 from mpitrain.training.store.run_folder import RunFolder
@@ -68,14 +70,18 @@ def train(
         raise error if resume is None else UsageError(f"{RunFolder(resume).config}: {error}") from None
     for note in notes:
         print(note, flush=True)
-    signals, attempt = Signals(), current_attempt()
+    signals = Signals()
+    attempt = current_attempt()
     first_ranks = attempt.first_ranks if attempt is not None and attempt.number > 1 and not checked.virtual else None
-
-    def program(world: World) -> bool:
-        return train_all(world, checked, resume, signals, folder, first_ranks=first_ranks) is not None
-
+    training = partial(
+        run_training, config=checked, resumed=resume, signals=signals, into=folder, first_ranks=first_ranks
+    )
     check_trace([checked], config)
-    return for_launcher(on_ranks(checked, program, signals, preflight))
+    if checked.virtual is not None:
+        return for_launcher(_on_virtual_ranks(checked, lambda world: training(world) is not None, signals))
+    with _real_world(checked, signals, preflight) as world:
+        summary = training(world)
+    return for_launcher(signals.code if summary is None else 0)
 
 
 def check_trace(trainings: Sequence[Config], config_file: Path | None = None) -> None:
@@ -96,6 +102,14 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
     """
     if config.virtual is not None:
         return _on_virtual_ranks(config, program, signals)
+    with _real_world(config, signals, preflight) as world:
+        has_finished = program(world)
+    return 0 if has_finished else signals.code
+
+
+@contextmanager
+def _real_world(config: Config, signals: Signals, preflight: bool) -> Iterator[World]:
+    """Yield the world of all ranks, while `signals` listen. An interruption outside of the steps ends the job."""
     from mpitrain.engines.init import init
 
     if preflight and environment_rank(os.environ) is not None:
@@ -111,7 +125,7 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
         try:
             agreed(world, lambda: None)  # a rank whose options have failed says so here
             signals.note(world, "began")
-            ended = program(world)
+            yield world
         except EndedOutsideSteps as ending:
             _end_unprepared(world, signals, ending)
         except KeyboardInterrupt as interruption:  # other ranks may sit in a message that will never come
@@ -121,7 +135,6 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
             else:
                 time.sleep(0.15)  # rank 0 speaks first; Open MPI kills all of us 0.2 s after the signal
             world.abort(130)
-    return 0 if ended else signals.code
 
 
 def _end_unprepared(world: World, signals: Signals, ending: EndedOutsideSteps) -> NoReturn:

@@ -13,9 +13,9 @@ from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.files import write_asked
+from mpitrain.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.measure.alternating import machine_of, method_of
 from mpitrain.measure.search import measure
-from mpitrain.outputs import check_nothing_lost, check_outputs
 from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import Candidate
 from mpitrain.tuning.measured import Measured, PlaceTable, as_text, merged, read_tables

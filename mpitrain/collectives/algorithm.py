@@ -16,7 +16,7 @@ from mpitrain.collectives.source_lines import last_use, told
 from mpitrain.collectives.steps import Step
 from mpitrain.compat.names import add_old_names
 from mpitrain.errors import ScheduleError
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 
 __all__ = ["Algorithm", "collective", "per_rank", "per_segment", "whole"]
 
@@ -240,11 +240,11 @@ def in_family(name: str, collective: str) -> Algorithm | None:
 
 def written_for(collective: str) -> dict[str, Algorithm]:
     """All that this folder's files have for a collective, by name."""
-    return {name: found for name in _families() if (found := in_family(name, collective)) is not None}
+    return {name: found for name in families() if (found := in_family(name, collective)) is not None}
 
 
 @lru_cache(maxsize=1)
-def _families() -> list[str]:
+def families() -> list[str]:
     """Return the names of this folder's modules."""
     return [module.name for module in iter_modules(import_module("mpitrain.collectives").__path__) if not module.ispkg]
 

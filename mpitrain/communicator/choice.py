@@ -9,7 +9,7 @@ from mpitrain.collectives.catalogue import LIBRARY, find, full_name
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
-from mpitrain.sizes import KIB, format_size
+from mpitrain.messages.sizes import KIB, format_size
 from mpitrain.tuning import Choice
 from mpitrain.world import AlgorithmLike
 

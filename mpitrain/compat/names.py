@@ -1,6 +1,7 @@
 """Names that an earlier release offered, and what they are called today. Each works, with a `DeprecationWarning`.
 
 The rest of the code knows only today's names. A module that has had other ones ends with `add_old_names(__name__)`.
+What replaces a method of a class is in arguments.py instead, as a decorator that the class shows.
 Old modules have no files: a finder makes them when they are imported. All names below leave out "mpitrain.".
 """
 
@@ -8,16 +9,12 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
-from copy import copy
 from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from opcode import opname
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
-
-from mpitrain.ownership import is_ours
 
 _IN_NN = {
     "layers": "activation attention batch_norm convolution dropout embedding experts group_norm layer_norm linear lora "
@@ -35,7 +32,8 @@ MODULES = {
     "analysis.lowering": "engines.shared.lowering",
     "data.prefetch": "training.batches",
     **{f"data.{name}": f"data.samples.{name}" for name in ("adapters", "batch", "labelled", "preprocessing", "schema")},
-    "data.images": "data.readers.mnist_cifar",
+    "data.images": "data.mnist_cifar",
+    "data.readers.mnist_cifar": "data.mnist_cifar",
     "data.shuffle": "data.samples.shuffle",
     "diagnosis": "doctor",
     **{f"diagnosis.{name}": f"doctor.{name}" for name in ("checks", "facts", "trial")},
@@ -47,7 +45,15 @@ MODULES = {
     "network.quantity": "interconnect.units",
     "network.trouble": "interconnect.faults",
     "scaling.architectures": "scaling.layers",
-    **{f"training.{name}": f"training.command.{name}" for name in ("build", "config", "config_file", "trained")},
+    **{f"training.{name}": f"training.command.{name}" for name in ("build", "config", "config_file")},
+    "models.generation": "inference.decoding",
+    "nn.torch_export": "inference.torch_export",
+    "onnx": "inference.onnx",
+    "onnx.export": "inference.onnx.export",
+    **{f"training.{name}": "inference.trained" for name in ("trained", "command.trained")},
+    "training.command.generation": "inference.generation",
+    "training.inference": "inference",
+    "training.inference.prediction": "inference.prediction",
     **{f"training.{name}": f"training.loop.{name}" for name in ("callbacks", "run", "summary")},
     **{f"training.{name}": f"training.store.{name}" for name in ("checkpoint", "formats", "run_folder")},
     **{f"training.{name}": f"training.trainer.{name}" for name in ("evaluation", "state")},
@@ -142,13 +148,6 @@ MEMBERS["training.trainer.own_step"] = {f"Step{path}": old for path, old in MEMB
 
 KEYWORDS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
     "keras": {name: {"tensor": "value"} for name in ("allgather", "allreduce", "broadcast")},
-    "models": {"Model.__new__": {"kind": "kinds"}},
-    "nn": {
-        **{f"{name}.bind": {"state": "running"} for name in ("Layer", "Container", "Layout")},
-        "Layout.initialise_buffers": {"state": "running"},
-        "Layout.__init__": {"initialisers": "parameters"},
-        "Slot.__new__": {"group": "cut"},
-    },
 }
 """By module: parameters that its functions and methods had."""
 
@@ -185,7 +184,7 @@ ORDERS: Mapping[str, Mapping[str, tuple[str, Fits]]] = {
 """By module: the order that parameters had, and how to tell it from today's by the types of the arguments."""
 
 
-def _warn(old: str, new: str, stacklevel: int = 3) -> None:
+def warn_of_old(old: str, new: str, stacklevel: int = 3) -> None:
     warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel)
 
 
@@ -193,7 +192,7 @@ def add_old_names(name: str) -> None:
     """Give the module `name`, whose own code has run, the names, attributes and parameters that it once had."""
     module, short = sys.modules[name], name.removeprefix("mpitrain.")
     if short in NAMES:
-        vars(module)["__getattr__"] = partial(_old_name, short)
+        vars(module)["__getattr__"] = partial(_old_name, short, vars(module).get("__getattr__"))
         if hasattr(module, "__all__"):
             module.__all__.extend(NAMES[short])
     for path, (new, get) in MEMBERS.get(short, {}).items():
@@ -202,7 +201,7 @@ def add_old_names(name: str) -> None:
     if short in VALUES:
         VALUES[short](module)
     _wrap_functions(module, ORDERS.get(short, {}), _with_old_order)
-    _wrap_functions(module, KEYWORDS.get(short, {}), _with_old_keywords)
+    _wrap_functions(module, KEYWORDS.get(short, {}), with_old_keywords)
 
 
 def _wrap_functions(module: Any, table: Mapping[str, Any], wrap: Callable[[Any, str, Any], Any]) -> None:
@@ -213,17 +212,19 @@ def _wrap_functions(module: Any, table: Mapping[str, Any], wrap: Callable[[Any, 
         setattr(owner, method, wrap(getattr(owner, method), path.partition(".__")[0], old))
 
 
-def _old_name(module: str, name: str) -> Any:
-    """Be the `__getattr__` of a module."""
+def _old_name(module: str, fetch: Callable[[str], Any] | None, name: str) -> Any:
+    """Be the `__getattr__` of a module, in front of the one by which it may `fetch` names of today."""
     if f"{module}.{name}" in MODULES:
         return import_module(f"mpitrain.{module}.{name}")
+    if name not in NAMES[module] and fetch is not None:
+        return fetch(name)
     if name not in NAMES[module]:
         raise AttributeError(f"module 'mpitrain.{module}' has no attribute {name!r}")
     home, _, new = NAMES[module][name].rpartition(".")
     caller = sys._getframe(1)
     star = opname[caller.f_code.co_code[caller.f_lasti]] in ("IMPORT_STAR", "CALL_INTRINSIC_1")
     if not star and caller.f_globals.get("__name__") != "importlib._bootstrap":  # which only looks if it is there
-        _warn(f"mpitrain.{module}.{name}", f"mpitrain.{home}.{new}")
+        warn_of_old(f"mpitrain.{module}.{name}", f"mpitrain.{home}.{new}")
     return getattr(import_module(f"mpitrain.{home}"), new)
 
 
@@ -236,15 +237,15 @@ class _OldAttribute:
     def __get__(self, instance: object, kind: type) -> Any:
         if instance is None:
             return self.get(kind) if self.old == "Layer.state" else self  # which programs use as a default of `bind`
-        _warn(self.old, self.new)
+        warn_of_old(self.old, self.new)
         return self.get(instance)
 
 
-def _with_old_keywords(method: Callable[..., Any], name: str, renamed: Mapping[str, str]) -> Callable[..., Any]:
+def with_old_keywords(method: Callable[..., Any], name: str, renamed: Mapping[str, str]) -> Callable[..., Any]:
     @wraps(method)
     def call(*arguments: Any, **keywords: Any) -> Any:
         for old in renamed.keys() & keywords.keys():
-            _warn(f"{name}({old}=)", f"{name}({renamed[old]}=)")
+            warn_of_old(f"{name}({old}=)", f"{name}({renamed[old]}=)")
             keywords[renamed[old]] = keywords.pop(old)
         return method(*arguments, **keywords)
 
@@ -259,7 +260,7 @@ def _with_old_order(method: Callable[..., Any], name: str, old: tuple[str, Fits]
     def call(*arguments: Any, **keywords: Any) -> Any:
         if len(arguments) > len(order) or not fits(dict(enumerate(arguments))):
             return method(*arguments, **keywords)
-        _warn(f"the order {name}({', '.join(one for one in order if one != 'self')})", "keywords")
+        warn_of_old(f"the order {name}({', '.join(one for one in order if one != 'self')})", "keywords")
         return method(**dict(zip(order, arguments, strict=False)), **keywords)
 
     vars(call)["old_order"] = order
@@ -267,20 +268,6 @@ def _with_old_order(method: Callable[..., Any], name: str, old: tuple[str, Fits]
 
 
 # Arguments that had another type.
-
-
-def _values_of_data(data: Any) -> None:
-    today = data.Schema.__init__
-
-    @wraps(today)
-    def make(self: Any, **keywords: Any) -> None:
-        if "old_rules" in keywords:
-            _warn("Schema(old_rules=)", "Schema(edition=)")
-            keywords["edition"] = 1 if keywords.pop("old_rules") else 2
-        today(self, **keywords)
-
-    vars(make)["old_keywords"] = {"old_rules": "edition"}
-    data.Schema.__init__ = make
 
 
 def _values_of_errors(errors: Any) -> None:
@@ -291,125 +278,11 @@ def _values_of_errors(errors: Any) -> None:
         old = {name: keywords.pop(name) for name in ("fault", "chunk", "expected", "found") if name in keywords}
         today(self, *text, *([old["fault"]] if "fault" in old else []), **keywords)
         if old:
-            _warn(f"ScheduleError({next(iter(old))}=)", "ScheduleError(text, rank=, step=, chunks=)")
+            warn_of_old(f"ScheduleError({next(iter(old))}=)", "ScheduleError(text, rank=, step=, chunks=)")
             _located(self, old.get("chunk"), old.get("expected"), old.get("found"))
 
     vars(make)["old_keywords"] = {"fault": "text", "chunk": "chunks", "expected": None, "found": None}
     errors.ScheduleError.__init__ = make
-
-
-def _values_of_models(models: Any) -> None:
-    today, data = models.Model.__new__, import_module("mpitrain.data")
-
-    @wraps(today)
-    def make(cls: type, build: Any, kinds: Any, *others: Any, **keywords: Any) -> Any:
-        return today(cls, build, (kinds,) if isinstance(kinds, str) else kinds, *others, **keywords)
-
-    def from_samples(build: Callable[..., Any], form: Any, recipe: Any) -> Any:
-        if not isinstance(form, data.Form):
-            _warn("Model.build(samples, recipe)", "Model.build(Form.of(samples), recipe)")
-            form = data.Form.of(form)
-        return build(form, recipe)
-
-    models.Model.__new__ = make
-    for name, model in models.MODELS.items():
-        models.MODELS[name] = model._replace(build=partial(from_samples, model.build))
-
-
-def _values_of_nn(nn: Any) -> None:
-    slot, layout = nn.Slot.__new__, nn.Layout.__init__
-
-    @wraps(slot)
-    def make_slot(cls: type, name: str, offset: int, shape: Any, unit: str, cut: Any = None) -> Any:
-        return slot(cls, name, offset, shape, unit, None if isinstance(cut, str) else cut)
-
-    @wraps(layout)
-    def make_layout(self: Any, slots: Any, parameters: Any, *others: Any, **keywords: Any) -> None:
-        if any(map(callable, parameters.values())):
-            parameters = {one.name: nn.Parameter(one.name, one.shape, parameters[one.name]) for one in slots}
-        layout(self, slots, parameters, *others, **keywords)
-
-    nn.Slot.__new__, nn.Layout.__init__ = make_slot, make_layout
-    for kind in (nn.Attention, nn.BatchNorm, nn.GRU, nn.LayerNorm, nn.LSTM):
-        kind.backward = _without_own_halves(nn.Layer.backward)
-    _allow_attend_without_variant(nn.Attention)
-
-
-_VARIANT: ContextVar[Any] = ContextVar("variant", default=None)
-"""What an `attend` without that parameter was not given, while it runs."""
-
-
-def _allow_attend_without_variant(attention: Any) -> None:
-    """Let programs call and override `attend` and `attend_backward` without the parameter `variant`."""
-    methods = {name: getattr(attention, name) for name in ("attend", "attend_backward")}
-    for name, method in methods.items():
-        setattr(attention, name, _with_default_variant(method))
-
-    def adapt(subclass: type, **keywords: Any) -> None:
-        super(attention, subclass).__init_subclass__(**keywords)
-        for name, method in methods.items():
-            own, count = getattr(subclass, name), method.__code__.co_argcount  # it may come from a mixin
-            if not hasattr(own, "takes_variant") and _lacks_variant(own, count):
-                setattr(subclass, name, _without_variant(own))
-
-    attention.__init_subclass__ = classmethod(adapt)
-
-
-def _lacks_variant(method: Callable[..., Any], count: int) -> bool:
-    """Return whether a method has the parameters of 0.3.0, perhaps with optional ones, and not today's `count`."""
-    from inspect import signature
-
-    parameters = signature(method).parameters.values()
-    required = sum(one.default is one.empty and one.kind is not one.VAR_KEYWORD for one in parameters)
-    return required < count and not any(one.name == "variant" or one.kind is one.VAR_POSITIONAL for one in parameters)
-
-
-def _with_default_variant(method: Callable[..., Any]) -> Callable[..., Any]:
-    names = method.__code__.co_varnames[1 : method.__code__.co_argcount]
-    old_order = [name for name in names if name != "variant"]
-
-    @wraps(method)
-    def call(layer: Any, *arguments: Any, **keywords: Any) -> Any:
-        if "variant" in keywords or len(arguments) + len(keywords) != len(old_order):
-            return method(layer, *arguments, **keywords)
-        variant = _VARIANT.get() or import_module("mpitrain.ops.attention").Variant(layer.window, layer.cap)
-        return method(layer, **dict(zip(old_order, arguments, strict=False)), **keywords, variant=variant)
-
-    vars(call)["old_order"] = ["self", *old_order]
-    return call
-
-
-def _without_variant(override: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(override)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        if not isinstance(arguments[4:] and arguments[4], import_module("mpitrain.ops.attention").Variant):
-            return override(*arguments, **keywords)  # the program itself calls it
-        token = _VARIANT.set(arguments[4])
-        try:
-            return override(*arguments[:4], *arguments[5:])
-        finally:
-            _VARIANT.reset(token)
-
-    vars(call)["takes_variant"] = True
-    return call
-
-
-def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the `backward` of a layer whose whole backward once did not call its halves.
-
-    A subclass of that time overrides all three to change the gradients. Its halves must not act a second time.
-    """
-
-    @wraps(backward)
-    def whole(layer: Any, *arguments: Any, **keywords: Any) -> Any:
-        if type(layer).backward is not whole:
-            ours = next(kind for kind in type(layer).__mro__ if is_ours(kind))
-            layer = copy(layer)
-            for half in ("backward_input", "backward_weights"):
-                setattr(layer, half, partial(getattr(ours, half), layer))
-        return backward(layer, *arguments, **keywords)
-
-    return whole
 
 
 def _values_of_own_step(own_step: Any) -> None:
@@ -417,10 +290,7 @@ def _values_of_own_step(own_step: Any) -> None:
 
 
 VALUES = {
-    "data": _values_of_data,
     "errors": _values_of_errors,
-    "models": _values_of_models,
-    "nn": _values_of_nn,
     "training.trainer.own_step": _values_of_own_step,
 }
 
@@ -452,7 +322,7 @@ def _moved_to(old: str) -> ModuleType:
 def warn_of_module(old: str) -> None:
     """Warn that the module `old` has moved, in the name of the code that imports it."""
     if old.removeprefix("mpitrain.") not in SHORT_PATHS:
-        _warn(old, _moved_to(old).__name__, stacklevel=4)
+        warn_of_old(old, _moved_to(old).__name__, stacklevel=4)
 
 
 class _Finder:

@@ -11,7 +11,7 @@ import textwrap
 from functools import cache
 from typing import Any
 
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 
 REPORTING = ("print", "append", "debug", "info", "warning")
 

@@ -2,7 +2,7 @@
 
 from mpitrain.compat.names import add_old_names
 from mpitrain.data.catalogue import NAMES, from_xarray, load
-from mpitrain.data.readers.mnist_cifar import read_idx
+from mpitrain.data.mnist_cifar import read_idx
 from mpitrain.data.samples.adapters import Stream, from_dataset
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.labelled import Features, Images, Series

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from difflib import get_close_matches
 from functools import lru_cache, partial
-from importlib import import_module
 from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
@@ -26,8 +25,9 @@ from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.tasks import function_named
 from mpitrain.errors import UsageError, causes_of
-from mpitrain.escaping import one_line
 from mpitrain.files import unreadable
+from mpitrain.messages.escaping import one_line
+from mpitrain.parts import formats
 
 EMBEDDED_FOLDER = Path(__file__).parent
 FASHION_FOLDER = EMBEDDED_FOLDER / "fashion6k"
@@ -51,11 +51,11 @@ FORMATS = {
     "speech": ("readers.transcripts:read_speech", "sound files"),
     "tokens": ("text.corpus:read_tokens", "token files"),
     "ts": ("readers.ts:read_series", ".ts"),
-    "idx": ("readers.mnist_cifar:read_idx_folder", "IDX"),
-    "mnist": ("readers.mnist_cifar:read_mnist", "IDX"),
-    "cifar10": ("readers.mnist_cifar:read_cifar10", "CIFAR-10"),
-    "cifar100": ("readers.mnist_cifar:read_cifar100", "CIFAR-100"),
-    "fashion": ("readers.mnist_cifar:read_fashion", "IDX"),
+    "idx": ("mnist_cifar:read_idx_folder", "IDX"),
+    "mnist": ("mnist_cifar:read_mnist", "IDX"),
+    "cifar10": ("mnist_cifar:read_cifar10", "CIFAR-10"),
+    "cifar100": ("mnist_cifar:read_cifar100", "CIFAR-100"),
+    "fashion": ("mnist_cifar:read_fashion", "IDX"),
     "road": ("readers.road:read_road", "computed"),
     "topics": ("text.corpus:read_topics", "part of Python"),
 }
@@ -309,12 +309,12 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team, dataset
     request = Request(wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, wanted.rules)
     request.dataset = dataset
     try:
-        format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
+        format = wanted.format or request.once(partial(formats.recognise, request))
         format = "forecast" if _is_forecast(wanted, format) else format
-        for option, formats in TAKEN_BY.items():
+        for option, taking in TAKEN_BY.items():
             if option == "image_size" and request.takes == "images":  # then arrays are scaled, too
                 continue
-            if getattr(wanted.options, option) != getattr(Options, option) and format not in formats:
+            if getattr(wanted.options, option) != getattr(Options, option) and format not in taking:
                 raise UsageError(
                     f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
                     f"({FORMATS[format][1] or format}) has no use for it"

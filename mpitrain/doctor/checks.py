@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 from mpitrain.doctor.facts import Facts
 from mpitrain.doctor.trial import RANKS, Trial
 from mpitrain.launch.library import GET_MPI
-from mpitrain.rank_names import grouped, numbered
-from mpitrain.sizes import MIB, format_size
+from mpitrain.messages.rank_names import grouped, numbered
+from mpitrain.messages.sizes import MIB, format_size
 
 # What a check works on and what it says: the report of facts, and a finding.
 

@@ -15,7 +15,7 @@ from mpitrain.measure import calibration, search
 from mpitrain.measure.alternating import machine_of, method_of
 from mpitrain.measure.contenders import BENCHED
 from mpitrain.measure.records import Measurement, Record, records_of
-from mpitrain.sizes import KIB, MIB, format_size
+from mpitrain.messages.sizes import KIB, MIB, format_size
 from mpitrain.tuning.measured import VARIABLE, Measured, PlaceTable, as_text, merged, read_tables
 from mpitrain.world import World
 

@@ -31,9 +31,9 @@ from mpitrain.engines.init import init
 from mpitrain.engines.watch.endings import say_last
 from mpitrain.errors import UsageError
 from mpitrain.files import write_asked
+from mpitrain.files.output_checks import check_outputs, check_second_file
 from mpitrain.measure.alternating import cpu_model
 from mpitrain.measure.records import Record
-from mpitrain.outputs import check_outputs, check_second_file
 from mpitrain.pages.doctor import doctor_page
 from mpitrain.tuning.measured import VARIABLE
 from mpitrain.world import World

@@ -15,10 +15,10 @@ from importlib import metadata
 from importlib.util import find_spec
 from typing import Any
 
-from mpitrain.allowance import cores, hardware_threads, least_memory, numa_nodes, quotas
 from mpitrain.engines.devices import cuda_probe
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.launcher import survey
+from mpitrain.process.resource_limits import cores, hardware_threads, least_memory, numa_nodes, quotas
 
 Facts = dict[str, Any]
 """What one process knows, all of it fit for JSON."""

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from mpitrain.errors import UsageError, causes_of
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 from mpitrain.world import World
 
 TREE = "binomial_tree"

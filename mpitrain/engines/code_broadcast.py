@@ -6,8 +6,9 @@ bring down a shared file system. So:
     rank 0     imports the command, starts MPI, and sends the compiled modules down a tree
     others     start MPI at once, and import from memory
 
-A module keeps the path of its source, so tracebacks show their lines. Extensions, and modules that rank 0 had not
-loaded, come from the disk. So does everything on a rank with another installation, or which the code does not reach.
+A module keeps the path of its source, so tracebacks show their lines. Rank 0 sends what it has loaded, and what a
+training may load of our own on use. Extensions and other modules come from the disk. So does everything on a rank with
+another installation, or which the code does not reach.
 
 A few ranks on one host share its cache of files. So they all import at once, and no code is sent.
 """
@@ -24,10 +25,11 @@ from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from types import CodeType
 
-from mpitrain.garbage import collector_paused
+from mpitrain import parts
 from mpitrain.launch.environment import LaunchedRank, extra_start_seconds, ranks_on_host
-from mpitrain.launch.installation import fingerprint
+from mpitrain.launch.installation import PACKAGE, fingerprint
 from mpitrain.launch.library import NoMpi
+from mpitrain.process.garbage_collection import collector_paused
 
 DEADLINE = 20.0
 """Seconds in which the code must have reached all ranks of a small job."""
@@ -35,7 +37,10 @@ DEADLINE = 20.0
 FEW_RANKS = 16
 """So many on one host import side by side."""
 
-OF_A_WORLD = tuple(f"mpitrain.engines.mpi.{name}" for name in ("world", "watchdog", "preflight"))
+SENT_PARTS = ("pretrained", "survive")
+"""The optional parts that all ranks of a training may need."""
+
+OF_A_WORLD = ("mpitrain.engines.mpi.world", "mpitrain.engines.mpi.watchdog")
 """Modules that can only be imported once MPI runs."""
 
 LOADING = threading.Event()
@@ -57,7 +62,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
         with collector_paused():
             for name in names if launched.rank == 0 or not is_sent else ():
                 import_module(name)  # before MPI starts, so that the limit for the start counts this time
-            modules = _pack(sys.modules.keys() - at_hand) if launched.rank == 0 and is_sent else {}
+            modules = _pack_unloaded() | _pack(sys.modules.keys() - at_hand) if launched.rank == 0 and is_sent else {}
             gc.freeze()  # modules are no garbage
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
         failure = error
@@ -134,6 +139,19 @@ def _pack(names: Collection[str]) -> Modules:
         if spec is not None and spec.name == name and type(spec.loader) in (SourceFileLoader, ExtensionFileLoader):
             code, folders = spec.loader.get_code(name), spec.submodule_search_locations
             modules[name] = spec.origin, folders and list(folders), code and marshal.dumps(code)
+    return modules
+
+
+def _pack_unloaded() -> Modules:
+    """Return the modules of ours that a rank may import later, on use. This does not run them."""
+    others = [import_module(f"mpitrain.parts.{name}") for name in parts.NAMES if name not in SENT_PARTS]
+    omitted = ("mpitrain.cli.", *(f"mpitrain.{folder}." for part in others for folder in part.FOLDERS))
+    modules: Modules = {}
+    for file in PACKAGE.rglob("*.py"):
+        name = ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+        if name not in sys.modules and not f"{name}.".startswith(omitted):
+            folders = [str(file.parent)] if file.stem == "__init__" else None
+            modules[name] = str(file), folders, marshal.dumps(SourceFileLoader(name, str(file)).get_code(name))
     return modules
 
 

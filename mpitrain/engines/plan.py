@@ -27,8 +27,11 @@ class EnginePlan(Plan):
         self.work: Any = None
 
     def start(self) -> "EngineWork":
+        """Start the collective, and move it on as far as it goes without waiting."""
         with self.progress.lock:
             work = self.begin()
+            if work.begins_queued:
+                work.move_on()
             work.busy = False
         if not work.done:
             self.progress.left_alone()
@@ -66,6 +69,7 @@ class EngineWork(Work):
     """A plan under way. A subclass moves it on, each part `guarded`, and says when it `end`s."""
 
     event: Event
+    begins_queued = False  # it does nothing until it is moved on, or waited for
 
     def __init__(self, plan: EnginePlan):
         self.result, self.progress, self.called = plan.result, plan.progress, plan.called

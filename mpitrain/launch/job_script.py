@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from mpitrain.errors import UsageError
-from mpitrain.escaping import for_sbatch
 from mpitrain.launch.record import JOB
+from mpitrain.messages.escaping import for_sbatch
 
 EARLY = 120
 """Seconds before the time limit at which a job saves itself."""

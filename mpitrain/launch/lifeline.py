@@ -49,6 +49,7 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank, launcher_on_host
 from mpitrain.launch.handshake import Address, connect, end_if_cut_off
 from mpitrain.launch.times import TIMES
+from mpitrain.parts import survive
 
 LIFELINE = "MPITRAIN_LIFELINE"
 """Holds, with commas between them: the seconds in which `run` must answer a rank, the job's key, the seconds for which
@@ -139,9 +140,7 @@ def _connect() -> None:
     arguments = (os.getpid(), daemon_number, TIMES.rank_exit, int(bool(attempt)))
     start_detached((sys.executable, "-I", "-S", str(script), *map(str, arguments)), connection, {}, keeps_errors=True)
     if attempt is not None and attempt.ranks_start_keepers:
-        from mpitrain.launch.host_keeper import start_keeper
-
-        start_keeper(attempt)
+        survive.start_keeper(attempt)
     if attempt is not None:
         threading.Thread(target=_beat, name="mpitrain pulse", daemon=True).start()
     os.register_at_fork(after_in_child=_forget)

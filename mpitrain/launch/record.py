@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.escaping import visible
 from mpitrain.launch.environment import environment_rank
+from mpitrain.messages.escaping import visible
 
 JOB = "MPITRAIN_JOB"
 """Holds the `JobRecord` as JSON, after the number of the SLURM job for which it is meant: other jobs inherit it."""

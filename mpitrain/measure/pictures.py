@@ -8,8 +8,8 @@ from typing import Any
 from mpitrain.analysis.price import Bound, bound
 from mpitrain.interconnect import Network
 from mpitrain.measure.contenders import BENCHED, Link
+from mpitrain.messages.sizes import format_size
 from mpitrain.scaling.step import Point
-from mpitrain.sizes import format_size
 
 # The picture of `bench --plot`: time against bytes on logarithmic scales, each way, and what none can pass.
 

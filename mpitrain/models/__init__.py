@@ -1,23 +1,28 @@
 """Models, each with the recipe that trains it well. A new one is a file here and an entry in catalogue.py."""
 
+from typing import TYPE_CHECKING
+
 from mpitrain.compat.names import add_old_names
-from mpitrain.data.samples.letters import transcribed
 from mpitrain.models.catalogue import MODELS, Model
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
 from mpitrain.models.drive import drive
-from mpitrain.models.generation import generate
 from mpitrain.models.gpt import gpt
 from mpitrain.models.mlp import mlp
-from mpitrain.models.objectives import embedding, preference
-from mpitrain.models.published.export import save_pretrained
-from mpitrain.models.published.model import Pretrained, pretrained
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task, balanced_weights
 from mpitrain.models.textcnn import textcnn
 from mpitrain.models.unet import unet
 from mpitrain.models.wav import wav
+from mpitrain.process.lazy_names import offer_lazily
+
+if TYPE_CHECKING:
+    from mpitrain.data.samples.letters import transcribed
+    from mpitrain.inference.decoding import generate
+    from mpitrain.models.objectives import embedding, preference
+    from mpitrain.models.published.export import save_pretrained
+    from mpitrain.models.published.model import Pretrained, pretrained
 
 __all__ = [
     "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Pretrained",
@@ -25,5 +30,14 @@ __all__ = [
     "pretrained", "resnet", "save_pretrained", "textcnn", "transcribed", "unet", "wav",
 ]  # fmt: skip
 
-
+offer_lazily(
+    __name__,
+    {
+        "inference.decoding": "generate",
+        "data.samples.letters": "transcribed",
+        "models.objectives": "embedding preference",
+        "models.published.export": "save_pretrained",
+        "models.published.model": "Pretrained pretrained",
+    },
+)
 add_old_names(__name__)

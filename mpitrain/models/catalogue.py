@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from mpitrain.compat.arguments import build_from_samples, takes_one_kind
 from mpitrain.data.samples.protocols import DescribedSamples, Form, SampleKind, has_targets_per_position
 from mpitrain.errors import UsageError
 from mpitrain.models.cnn import cnn
@@ -20,6 +21,7 @@ from mpitrain.models.wav import wav
 from mpitrain.nn.layer import Layer
 
 
+@takes_one_kind
 class Model(NamedTuple):
     """An entry of `MODELS`: how to build a model, and how to train it.
 
@@ -139,6 +141,7 @@ MODELS = {
     ),
 }
 """The models by name, as `--model` takes them."""
+MODELS = {name: model._replace(build=partial(build_from_samples, model.build)) for name, model in MODELS.items()}
 
 SUITED = {"images": "cnn", "features": "mlp", "series": "wav", "text": "gpt", "texts": "textcnn", "table": "dlrm"}
 """The model for each kind of samples, if the user names none."""
@@ -164,3 +167,7 @@ def check_positions(model: str, samples: DescribedSamples) -> None:
             f"--data {samples.name}: a target for each {found}, expected one for each {expected} for model {model}; "
             f"use --model {suited_model(samples)}"
         )
+
+
+A_PRETRAINED_MODEL = "distilbert/distilgpt2"
+"""The name that messages give as an example."""

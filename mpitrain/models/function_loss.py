@@ -12,7 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models.loss import name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.cast import widened
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 from mpitrain.tape.grad import value_and_grad
 from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
 

@@ -1,6 +1,7 @@
 """The options that train a model well when nobody says otherwise."""
 
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 
@@ -76,3 +77,10 @@ class Recipe:
         """Return the dimensions of the transformer that `size` and `sequence` ask for."""
         size = SIZES[self.size]
         return size if self.sequence is None else size._replace(sequence=self.sequence)
+
+
+FINE_TUNING = partial(
+    Recipe, data="", optimiser="adamw", scaling="none", weight_decay=0.01, decays="weights", warmup_steps=10, clip=1.0,
+    epochs=3, dropout=None,
+)  # fmt: skip
+"""What the recipes of all families have in common."""

@@ -9,8 +9,8 @@ from typing import Any
 
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ownership import Owner, is_ours, owner_of
-from mpitrain.replay import CAPTURE, with_effects
+from mpitrain.process.capturing import CAPTURE, with_effects
+from mpitrain.process.ownership import Owner, is_ours, owner_of
 
 
 class LayerContext:

@@ -23,14 +23,15 @@ from typing import Any, Literal
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.attributes import constructor_parameters
+from mpitrain.compat.arguments import old_keywords
 from mpitrain.memory import empty
 from mpitrain.nn.captured import all_for_capture
 from mpitrain.nn.declaration import Declaration, Scope, declaration_of
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.ops.cast import add
-from mpitrain.replay import one_call
+from mpitrain.process.assignments import constructor_parameters
+from mpitrain.process.capturing import one_call
 
 
 class Container(Layer):
@@ -137,6 +138,7 @@ class Container(Layer):
                 if own := tuple(parameter for parameter in named if parameter.name not in ties):
                     yield joined(name, unit), own
 
+    @old_keywords(state="running")
     def bind(
         self, values: Mapping[str, Array], gradients: Mapping[str, Array], running: Mapping[str, Array] = Layer.running
     ) -> None:

@@ -22,7 +22,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.observer import CodeSite, Observed, PassObserver, float_arrays
 from mpitrain.ops.cast import is_half
-from mpitrain.ownership import is_ours, package_of
+from mpitrain.process.ownership import is_ours, package_of
 from mpitrain.tape.refusals import is_users
 from mpitrain.tape.traced import Traced, flattened
 

@@ -22,13 +22,14 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array
-from mpitrain.attributes import CheckedAttributes
+from mpitrain.compat.arguments import old_keywords
 from mpitrain.errors import UsageError
 from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
-from mpitrain.replay import tracked
+from mpitrain.process.assignments import CheckedAttributes
+from mpitrain.process.capturing import tracked
 from mpitrain.tape.tape import OPEN
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -300,6 +301,7 @@ class Layer(CheckedAttributes):
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
     _runs_on_tape = False  # it is a module
+    _is_pretrained = False  # see parts/pretrained.py
     _repeats: tuple["Layer", ...] = ()  # itself, and the copies that work where it was given once more
 
     def __repr__(self) -> str:
@@ -403,6 +405,7 @@ class Layer(CheckedAttributes):
         if parameters := self.parameters():
             yield "", parameters
 
+    @old_keywords(state="running")
     def bind(
         self, values: Mapping[str, Array], gradients: Mapping[str, Array], running: Mapping[str, Array] = UNBOUND
     ) -> None:
@@ -505,12 +508,12 @@ class Layer(CheckedAttributes):
             return None
         context, dy = self.prepare_backward(context, dy)
         if learns and later is None:
-            self._weights_done(context, dy, accumulate, finished)
+            self._finish_weights(context, dy, accumulate, finished)
         elif learns and later is not None:
-            later.append(partial(self._weights_done, context, dy, accumulate, finished))
+            later.append(partial(self._finish_weights, context, dy, accumulate, finished))
         return self.backward_input(context, dy) if input_gradient else None
 
-    def _weights_done(self, context: Any, dy: Array, accumulate: bool, finished: Finished | None) -> None:
+    def _finish_weights(self, context: Any, dy: Array, accumulate: bool, finished: Finished | None) -> None:
         self.backward_weights(context, dy, accumulate)
         if finished is not None:
             finished("")

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
 from mpitrain.ops.cast import converted
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 
 
 class HasValues(Protocol):

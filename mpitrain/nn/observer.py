@@ -28,7 +28,7 @@ from mpitrain.array import Array
 from mpitrain.graph import Graph, arrays_of
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.tape.refusals import is_users, users_frame
 from mpitrain.tape.rules import elementwise
 from mpitrain.tape.rules.indexing import Scattered

@@ -35,7 +35,7 @@ from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import LEVELS, WeightDropout
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, launch, type_name
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 
 
 class Bounds(NamedTuple):

@@ -30,7 +30,7 @@ from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, Striding, fitted, in_packs, int32s, int64s, launch, type_name, units_of
 from mpitrain.ops.product_precision import stacked_product, takes_integers
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 

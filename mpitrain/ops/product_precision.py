@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain import native
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.process.capturing import CAPTURE, one_call
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
 INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array, namespace
-from mpitrain.attributes import CheckedAttributes
 from mpitrain.errors import UsageError
+from mpitrain.process.assignments import CheckedAttributes
 
 
 def check_not_negative(**options: float) -> None:

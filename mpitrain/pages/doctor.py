@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from statistics import geometric_mean
 from typing import Any
 
+from mpitrain.messages.sizes import format_size
 from mpitrain.pages.page import Page, page
 from mpitrain.pages.sheet import Sheet
-from mpitrain.sizes import format_size
 
 Record = Mapping[str, Any]
 

@@ -42,11 +42,11 @@ from mpitrain.collectives.source_lines import file_of, lines
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Send, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
+from mpitrain.messages.rank_names import numbered
 from mpitrain.pages.film_torus import torus_of
 from mpitrain.pages.page import Page, films
 from mpitrain.parallel.pipeline_schedules import SCHEDULES, named
 from mpitrain.parallel.pipeline_timeline import Timed, bubble, timeline
-from mpitrain.rank_names import numbered
 
 Film = dict[str, Any]
 

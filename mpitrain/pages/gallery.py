@@ -9,7 +9,6 @@ from math import log2
 from multiprocessing import get_context
 from typing import NamedTuple
 
-from mpitrain.allowance import cores
 from mpitrain.analysis.card import NAMES, claims
 from mpitrain.analysis.price import Curve, Reign, curves
 from mpitrain.analysis.price.curve import UNDECIDED, winners
@@ -18,6 +17,7 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network
 from mpitrain.pages.film import Film, about, check_room, film, with_curve
 from mpitrain.pages.page import Figure, page
+from mpitrain.process.resource_limits import cores
 
 SIZES = [1 << power for power in range(3, 31)]
 """Bytes, from 8 to 1 GiB."""

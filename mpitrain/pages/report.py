@@ -11,11 +11,11 @@ import numpy as np
 from mpitrain.data.wording import counted
 from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
+from mpitrain.messages.rank_names import numbered
 from mpitrain.pages.differences import differing, first_difference
 from mpitrain.pages.page import Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, Times, slowest
 from mpitrain.pages.sheet import Sheet
-from mpitrain.rank_names import numbered
 from mpitrain.training.loop.results import (
     beside_guessing,
     by_class,

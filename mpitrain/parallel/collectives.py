@@ -28,9 +28,9 @@ from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, catalogued, find
 from mpitrain.engines.agreement import rows, texts
 from mpitrain.engines.chunks import even_lengths
 from mpitrain.memory import empty
+from mpitrain.messages.rank_names import grouped, numbered
 from mpitrain.nn.modules.recording import present_recording
 from mpitrain.parallel.transposed_gossip import transposed_gossip
-from mpitrain.rank_names import grouped, numbered
 from mpitrain.tape.primitive import Function, Rule, copied, primitive, zeros
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.rules.shapes import as_operand

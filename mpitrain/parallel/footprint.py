@@ -19,7 +19,6 @@ import numpy as np
 
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.hybrid import Hybrid
@@ -27,6 +26,7 @@ from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup, SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.parallel.wide_sums import sum_type
+from mpitrain.process.ownership import is_ours
 
 
 class Footprint(NamedTuple):

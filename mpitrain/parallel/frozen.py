@@ -23,8 +23,9 @@ from mpitrain.device import Device
 from mpitrain.engines.agreement import TREE, differs, first_rank, texts
 from mpitrain.engines.shared.node_memory import node_memory
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.files.tensor_files import release_pages
 from mpitrain.memory import ALIGNMENT
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
@@ -32,10 +33,9 @@ from mpitrain.nn.notes import Converting, notes_on
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.ops.changes import checksum, take_changes
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
-from mpitrain.parallel.mesh import INSIDE, OWN_PARAMETERS, REPLICAS, Mesh, sharding_sides
+from mpitrain.parallel.mesh import INSIDE, OWN_PARAMETERS, REPLICAS, Mesh, ReplicaSides
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
-from mpitrain.tensor_files import release_pages
 from mpitrain.world import World
 
 CONSTANT_FROM = 1 << 22
@@ -92,7 +92,7 @@ def node_among_replicas(mesh: Mesh) -> tuple[int, int]:
     The nodes are those of the whole world, by which ranks share memory, in the order of their first replicas. On a mesh
     with `shard`, only those of this replica count; or just one, unless each group has as many nodes to itself.
     """
-    replicas, table = mesh[sharding_sides(mesh.sides["shard"])], None
+    replicas, table = mesh[ReplicaSides.of(mesh.sides["shard"]).summing], None
     if (found := replicas.gather(np.array([mesh.world.node]), algorithm=TREE)) is not None:
         numbers = {node: number for number, node in enumerate(dict.fromkeys(found.tolist()))}
         table = np.array([(numbers[node], len(numbers)) for node in found.tolist()], np.int64)
@@ -131,8 +131,8 @@ class FrozenWeights:
     ):
         self.whole, self.layout, self.shape = partition.whole, partition.frozen, (partition.frozen.count,)
         self._mesh, self._stage = mesh, partition.stage
-        self._dividing = sharding_sides(mesh.sides["shard"])
-        self._saving = ("data",) if partition.copying_sides else REPLICAS
+        self._dividing = ReplicaSides.of(mesh.sides["shard"]).summing
+        self._saving = ("data",) if partition.sides.copying else REPLICAS
         self._world: World = getattr(mesh.world, "host", mesh.world)
         self._device, self._dtype, self._slots = device, dtype, {slot.name: slot for slot in self.layout.slots}
         self._may_divide = sharded and bool(types) and device.on_host and self._world.node_size < self._world.size

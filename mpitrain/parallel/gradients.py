@@ -37,8 +37,8 @@ class GradientAccumulator:
     def begin(self) -> None:
         """Prepare for the passes of a step."""
 
-    def finished(self, number: int, unit: str) -> None:
-        """A microbatch's backward is past a unit, whose gradients are complete after the last one."""
+    def add_unit(self, number: int, unit: str) -> None:
+        """Take a microbatch's gradients of a unit. After the last one, the strategy may start their allreduce."""
         if unit not in self.partition.layout.units:  # its own parameters are frozen, and it shares another's
             return
         last = number == self.microbatches - 1 or not self.strategy.keeps_gradients
@@ -56,8 +56,8 @@ class GradientAccumulator:
             if self.partition.may_sum(self._waiting):
                 self._pass_on()
 
-    def all_finished(self, number: int) -> None:
-        """Do what `finished` does for all units at once: a microbatch's whole backward is done."""
+    def add_all_units(self, number: int) -> None:
+        """Do what `add_unit` does for all units at once: a microbatch's whole backward is done."""
         last = number == self.microbatches - 1
         if self.sums is not None:
             self._add_up(slice(None), number, last)
@@ -90,7 +90,7 @@ class UnsummedGradients(GradientAccumulator):
         super().__init__(partition, strategy, 1, in_order=True)
         self._look = look
 
-    def finished(self, number: int, unit: str) -> None:
+    def add_unit(self, number: int, unit: str) -> None:
         for slot in self.partition.layout.slots:
             if slot.unit == unit:
                 self._look(unit, self.strategy.gradients[slot.span])

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 from mpitrain.world import World
 
 

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, lru_cache
 from math import log, prod
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,9 +37,27 @@ SHORT = {"dp": "data", "pp": "pipeline", "ep": "expert", "cp": "sequence", "tp":
 """What other tools call them."""
 
 
-def sharding_sides(shard: int) -> tuple[str, ...]:
-    """Return the sides whose ranks divide what is sharded, on a mesh whose side `shard` has this size."""
-    return REPLICAS[1:] if shard > 1 else REPLICAS
+class ReplicaSides(NamedTuple):
+    """How the ranks that compute with the same parameters work together. Each attribute is some of `REPLICAS`.
+
+    Attributes:
+        summing: The world of the strategy, which sums the gradients. Its ranks divide whatever is sharded.
+        same_state: These ranks hold the same range of the parameters, unless the strategy shards it between them.
+        copying: These hold copies of one replica's parameters, and sum their gradients before the strategy gets them.
+    """
+
+    summing: tuple[str, ...]
+    same_state: tuple[str, ...]
+    copying: tuple[str, ...]
+
+    @classmethod
+    def of(cls, shard: int, one_model: bool = True) -> "ReplicaSides":
+        """Return those of a mesh whose side `shard` has this size, with `one_model` on all replicas or one on each."""
+        if shard > 1:  # a `Hybrid` adds a second strategy, along data
+            return cls(summing=REPLICAS[1:], same_state=("data",), copying=())
+        if one_model:
+            return cls(summing=REPLICAS, same_state=REPLICAS, copying=())
+        return cls(summing=("data",), same_state=("data",), copying=("sequence", "space"))
 
 
 def sides_of(text: str) -> dict[str, int]:

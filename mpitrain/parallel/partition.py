@@ -16,11 +16,10 @@ from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import converted
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.copies import Sharing
 from mpitrain.parallel.expert import expert, experts_in
 from mpitrain.parallel.lockstep import Lockstep
-from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh, meshes, nearest
+from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh, ReplicaSides, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
@@ -28,6 +27,7 @@ from mpitrain.parallel.sequence import check_divisible
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.parallel.wide_sums import sum_type
+from mpitrain.process.ownership import is_ours
 from mpitrain.world import Event, World
 
 
@@ -40,8 +40,8 @@ class ModelPartition:
     `costs` returns the operations of each layer of the first level: stages are to take equally long. `empty` gives
     memory for what travels between them.
 
-    Replicas lie along the `replica_sides`. Unless they have `one_model` or are sharded, the strategy does not sum over
-    sequence and space ranks: these `copying_sides` hold copies of all parameters, as tensor ranks do of some.
+    Its `sides` say which ranks have the same part, and who sums their gradients. That depends on whether all replicas
+    have `one_model`.
     """
 
     def __init__(
@@ -54,11 +54,8 @@ class ModelPartition:
         frozen: Collection[str] = (),
         one_model: bool = True,
     ):
-        self.replica_sides = REPLICAS if one_model and mesh.sides["shard"] == 1 else ("data",)
-        self.copying_sides = () if one_model or mesh.sides["shard"] > 1 else ("sequence", "space")
-        self._leads = not any(
-            mesh.at[side] for side in REPLICAS if side not in self.copying_sides
-        )  # has the first shard
+        self.sides = ReplicaSides.of(mesh.sides["shard"], one_model)
+        self._leads = not any(mesh.at[side] for side in REPLICAS if side not in self.sides.copying)  # the first shard
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
         groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
         self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
@@ -93,12 +90,12 @@ class ModelPartition:
         self._summing = [
             (world, {slot.name for slot in self.layout.slots if (slot.cut is not None, slot.name in experts) == kind})
             for kind, sides in (summing | {(True, True): ()}).items()
-            if (world := mesh[*sides, *self.copying_sides]).size > 1
+            if (world := mesh[*sides, *self.sides.copying]).size > 1
         ]
         timed = mesh["sequence"], mesh["space"]  # the stage notes its waits for these
         worlds = {id(world): world for world, _ in self._summing if world not in timed}.values()
         self._unobserve = [world.observe(self._heard) for world in worlds]
-        within = mesh[*OWN_PARAMETERS, *self.copying_sides]  # the ranks that have one network together
+        within = mesh[*OWN_PARAMETERS, *self.sides.copying]  # the ranks that have one network together
         self.owners = ParameterOwners(self.whole, held, within) if within.size > 1 else None
         self.sharings: list[Sharing] = [*self._summing, *((world, {name}) for name, world in self.tied.items())]
         if self.owners is not None:

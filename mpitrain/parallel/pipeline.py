@@ -178,6 +178,19 @@ class Microbatch(NamedTuple):
     scored: Callable[[Any, Any], None] | None = None  # gets its sums of loss and score
 
 
+class LossSums:
+    """The sums of loss and score over the microbatches of a pass so far."""
+
+    def __init__(self) -> None:
+        self.sums: tuple[Any, Any] = 0.0, 0.0
+
+    def add(self, microbatch: Microbatch, loss_sum: Any, score_sum: Any) -> None:
+        """Add the sums of a microbatch, and tell it of them if it asks for that."""
+        if microbatch.scored is not None:
+            microbatch.scored(loss_sum, score_sum)
+        self.sums = self.sums[0] + loss_sum, self.sums[1] + score_sum
+
+
 class PipelineStage:
     """One rank's part in a pass; `world` are the stages in order. One stage alone is a whole network.
 
@@ -307,12 +320,12 @@ class PipelineStage:
         `forward_done` is called with these sums after the last forward; None: there is no backward.
         """
         if self.world.size == 1:
-            return self._run(microbatches, forward_done)
+            return self._follow_schedule(microbatches, forward_done)
         with self.watch.watching():
-            sums = self._run(microbatches, forward_done)
+            sums = self._follow_schedule(microbatches, forward_done)
         return (math.nan, math.nan) if self.fault else sums
 
-    def _run(
+    def _follow_schedule(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None
     ) -> tuple[Any, Any]:
         schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
@@ -332,15 +345,15 @@ class PipelineStage:
                 under_way.expect(near)
             if isinstance(action, Forward):
                 following = program[number + 1] if number + 1 < len(program) else None
-                under_way.forward(action, isinstance(following, Backward) and tuple(following) == tuple(action))
+                under_way.run_forward(action, isinstance(following, Backward) and tuple(following) == tuple(action))
             elif self.place(action.part) < self.lowest:
                 pass
             elif isinstance(action, BackwardWeights):
-                under_way.weights(action)
+                under_way.run_weights(action)
             else:
-                under_way.backward(action)
+                under_way.run_backward(action)
             if number == last and forward_done is not None:
-                forward_done(under_way.loss_sum, under_way.score_sum)
+                forward_done(*under_way.losses.sums)
         return under_way.ended()
 
 
@@ -365,8 +378,7 @@ class PipelinePass:
 
     def __init__(self, stage: PipelineStage, microbatches: Sequence[Microbatch]):
         self.stage, self.world, self.microbatches = stage, stage.world, microbatches
-        self.loss_sum: Any = 0.0
-        self.score_sum: Any = 0.0
+        self.losses = LossSums()
         self._contexts: dict[Any, Any] = {}  # of forwards, by microbatch and part
         self._gradients: dict[int, Any] = {}  # of the loss
         self._unfit: dict[Any, Any] = {}  # placeholders for the gradients of results that could not be sent
@@ -374,7 +386,7 @@ class PipelinePass:
         self._arriving: dict[Any, tuple[Any, list[Work]]] = {}  # buffers, and the messages that fill them
         self._sent: list[Work] = []
 
-    def forward(self, action: Forward, backward_is_next: bool) -> None:
+    def run_forward(self, action: Forward, backward_is_next: bool) -> None:
         microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
         x = microbatch.inputs() if place == 0 else self._arrived(action)
         call = microbatch.call if place >= self.stage.lowest else microbatch.call._replace(forgetting=True)
@@ -394,12 +406,10 @@ class PipelinePass:
         if backward_is_next and isinstance(y, DeferredLogits):
             y.accumulate = microbatch.accumulate
         scored = microbatch.loss(y)
-        if microbatch.scored is not None:
-            microbatch.scored(scored.loss_sum, scored.score_sum)
+        self.losses.add(microbatch, scored.loss_sum, scored.score_sum)
         self._gradients[action.microbatch] = scored.gradient
-        self.loss_sum, self.score_sum = self.loss_sum + scored.loss_sum, self.score_sum + scored.score_sum
 
-    def backward(self, action: Backward | BackwardInput) -> None:
+    def run_backward(self, action: Backward | BackwardInput) -> None:
         microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
         # In a list, so that the layers alone hold it, and can free it early.
         dy = [self._gradients.pop(action.microbatch) if place == self.stage.last else self._arrived(action)]
@@ -441,7 +451,7 @@ class PipelinePass:
         pairs = zip(parts, shapes, strict=True)
         return nested(shape and (self.stage.filled(samples, shape, 0) if one is None else one) for one, shape in pairs)
 
-    def weights(self, action: BackwardWeights) -> None:
+    def run_weights(self, action: BackwardWeights) -> None:
         for compute in self._put_off.pop(tuple(action)):
             compute()
 
@@ -469,7 +479,7 @@ class PipelinePass:
         """Once all that was sent has arrived: the sums of loss and score."""
         for work in self._sent:
             self.stage.wait(work)
-        return self.loss_sum, self.score_sum
+        return self.losses.sums
 
     def _arrived(self, action: Action) -> Any:
         batch, works = self._arriving.pop(_key(action))

@@ -17,7 +17,7 @@ from mpitrain.array import Array
 from mpitrain.nn.container import descendants
 from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.tape.traced import flattened, is_inexact, mapped
 
 

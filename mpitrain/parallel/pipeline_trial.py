@@ -16,12 +16,12 @@ import numpy as np
 
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.generators import seeded
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import Sequential, descendants
 from mpitrain.nn.declaration import declaration_of, overridden_passes
 from mpitrain.nn.layer import INFERENCE, Call, Layer, is_plain
 from mpitrain.nn.probe import probe_of
+from mpitrain.process.global_generators import seeded
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import World
 

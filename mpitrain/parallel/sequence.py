@@ -32,7 +32,6 @@ from mpitrain.collectives.steps import Step
 from mpitrain.data import share
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
-from mpitrain.generators import seeded
 from mpitrain.memory import empty
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.cost import pass_flops, try_forward, watching
@@ -44,6 +43,7 @@ from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.probe import probe_of
 from mpitrain.ops.attention import Variant, band_of, pairs_seen
 from mpitrain.ops.cast import wide_type
+from mpitrain.process.global_generators import seeded
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import Work, World
 

@@ -67,7 +67,7 @@ class TreeAccumulator(GradientAccumulator):
             if self.partition.layout.units  # on this stage nothing may learn
         ]
 
-    def finished(self, number: int, unit: str) -> None:
+    def add_unit(self, number: int, unit: str) -> None:
         units, summand = self.partition.layout.units, number - self._idle
         if unit in units and summand >= 0:
             while number == self.microbatches - 1 and self._arriving:
@@ -82,7 +82,7 @@ class TreeAccumulator(GradientAccumulator):
                 self.world.move_on()
         if unit in units and self._homeless and unit not in self._borrowed and number == self.microbatches - 1:
             self.strategy.gradients[units[unit]] = NOTHING
-        super().finished(number, unit)
+        super().add_unit(number, unit)
 
     def end(self) -> None:
         for unit in self._borrowed & self.partition.layout.units.keys():  # the stage that owns it has the whole sum
@@ -109,10 +109,10 @@ class ShardedTreeAccumulator(GradientAccumulator):
         sharded.tree.plan(home, passes, {}, last=True)
         super().__init__(partition, strategy, len(own), in_order=True)
 
-    def finished(self, number: int, unit: str) -> None:
+    def add_unit(self, number: int, unit: str) -> None:
         if self.turns.own[number] is None and unit in self.partition.layout.units:
             self.strategy.gradients[self.partition.layout.units[unit]][...] = NOTHING
-        super().finished(number, unit)
+        super().add_unit(number, unit)
 
 
 def _leaves(tree: range) -> set[range]:

@@ -1,7 +1,7 @@
 """The planner: how ranks should share a training, found without running it. docs/planner.md says how to use it.
 
-survey.py     what each layer takes, gives and keeps for one sample, found without weights
-work.py       what a rank of a mesh computes, sends and keeps for it
+auto_mesh.py  the options of a run become a question, and the first answer becomes options
+work.py       what a rank of a mesh computes, sends and keeps for one sample, by parallel/survey.py
 stages.py     the layers and parameters of each stage of a pipeline
 machine.py    what exchanges cost, by the prices of `analysis/price`
 timing.py     the time of a step, on the clock of `scaling/step.py`

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, sharding_sides, shown, sides_of
+from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, ReplicaSides, shown, sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 
 
@@ -85,7 +85,7 @@ class Sides(NamedTuple):
     @property
     def sharding(self) -> tuple[str, ...]:
         """The sides whose ranks divide what is sharded."""
-        return sharding_sides(self.shard)
+        return ReplicaSides.of(self.shard).summing
 
     def __str__(self) -> str:
         return shown(self._asdict())

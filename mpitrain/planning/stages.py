@@ -22,8 +22,8 @@ from mpitrain.parallel.frozen import Types, are_constant, division_of, frozen_ty
 from mpitrain.parallel.frozen_shards import Division, frozen_blocks
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline import PipelineSplit
+from mpitrain.parallel.survey import survey, takes_slabs, top_flops
 from mpitrain.planning.job import Job, Sides
-from mpitrain.planning.survey import survey, takes_slabs, top_flops
 from mpitrain.planning.work import BUSIEST, Gradients, Work, slab_share, work_of
 from mpitrain.tape.traced import flattened
 

@@ -3,9 +3,9 @@
 import math
 from collections.abc import Sequence
 
+from mpitrain.messages.sizes import format_limit, format_size
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
-from mpitrain.sizes import format_limit, format_size
 
 MOST_RANKS = 4096
 """Up to so many, more ranks are tried for a training that does not fit."""

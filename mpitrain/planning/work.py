@@ -16,8 +16,8 @@ from mpitrain.parallel.pipeline_timeline import Costs
 from mpitrain.parallel.sequence import flops_beside_ring, flops_in_ring
 from mpitrain.parallel.space.edges import has_thick_slabs
 from mpitrain.parallel.space.windows import geometry_of, most_halo_rows
+from mpitrain.parallel.survey import Surveyed
 from mpitrain.planning.job import Job, Sides
-from mpitrain.planning.survey import Surveyed
 
 BUSIEST = 1.25
 """The busiest expert rank is taken to get so many times the mean load: the usual capacity factor."""

@@ -24,10 +24,10 @@ from mpitrain.engines.watch.recorder import Note
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import OPEN
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
+from mpitrain.messages.rank_names import named as named_peer
 from mpitrain.programs.mpi.place import StandIn
 from mpitrain.programs.mpi.report import Report
 from mpitrain.programs.starting import starts_at_import
-from mpitrain.rank_names import named as named_peer
 
 
 class Ends(NamedTuple):

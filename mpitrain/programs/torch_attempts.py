@@ -27,7 +27,7 @@ from mpitrain.engines.watch.sites import INSIDE
 from mpitrain.engines.watch.stacks import outwards
 from mpitrain.engines.watch.tally import stamp
 from mpitrain.engines.watch.whereabouts import place_of, waiting_of
-from mpitrain.rank_names import listed
+from mpitrain.messages.rank_names import listed
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.renewal import ProcessGroupNames, Renewal, own_groups
 

@@ -5,36 +5,18 @@
     optimise.py   drops dead and repeated operations, and lets others work in place
     record.py     gives arrays fixed buffers, and runs the calls that are left
 
-A proxy has no buffer that NumPy could read by itself. So code that takes its numbers, by `np.asarray` or in an `if`,
-cannot go unnoticed: it spoils the capture. Our own code of that kind goes through the functions below, and then runs
-again in each replay. Outside a capture they add nothing.
+    Passes._run_microbatches      on a CPU, any kind of passes may hand its microbatches to a Replay
+      Replay.run_all              training/trainer/replay.py: plain, capture, check or replay, by the microbatch's shape
+        Capture                   the usual code runs on proxies, which list ufuncs, kernels and views
+        Record.replay             a loop over those calls; some of them report to the trainer
+
+- A capture sees each use of the numbers, or is spoiled. So a mistake in a rule gives a refusal, not a stale value. Code
+  that must look at numbers goes through process/capturing.py, and takes its memory from `memory.empty`.
+- A capture takes the branches of a plain pass, and hence has its bits. Write `x.__class__ is np.ndarray`, since
+  `type(x)` tells a proxy from an array.
+- A layer is one call in each direction, unless it declares `captures` (nn/captured.py). Then it must hand its weights
+  and gradients to `tracked`.
+- What the user's lines name is watched, or the steps stay plain (lines.py, guards.py). Do not teach the guard a further
+  type.
+- Ranks never agree on replays. Each decides alone, so a pass must not exchange anything but through the strategy.
 """
-
-from collections.abc import Callable, Sequence
-from contextvars import ContextVar
-from typing import Any
-
-CAPTURE: ContextVar[Any] = ContextVar("capture", default=None)
-"""The `Capture` that lists the operations of the running code. Each thread and each virtual rank has its own."""
-
-
-def one_call(function: Callable[..., Any], *arguments: Any, writes: Sequence[Any] = ()) -> Any:
-    """Call a function that a capture must not look into.
-
-    It keeps none of its arguments. It either returns an array or a number, or it `writes` into some of them.
-    """
-    if (capture := CAPTURE.get()) is None:
-        return function(*arguments)
-    return capture.compute(function, arguments, {}, writes)
-
-
-def with_effects(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function that each replay must call, too. It may change and keep its arguments."""
-    if (capture := CAPTURE.get()) is None:
-        return function(*arguments)
-    return capture.effect(function, arguments)
-
-
-def tracked(array: Any) -> Any:
-    """Return an array that changes in place between passes, such as a weight. Else a capture takes it as constant."""
-    return array if (capture := CAPTURE.get()) is None else capture.track(array)

@@ -21,7 +21,7 @@ import numpy as np
 from mpitrain import native
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.replay import CAPTURE
+from mpitrain.process.capturing import CAPTURE
 from mpitrain.replay.proxy import ArrayProxy, FunctionProxy, Proxy, real
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.traced import flattened, mapped

@@ -26,11 +26,11 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.bytecode import Key, all_names_in, assigned_by, function_of
 from mpitrain.nn.captured import is_transparent
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.notes import is_built_in
-from mpitrain.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.process.bytecode import Key, all_names_in, assigned_by, function_of
+from mpitrain.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.replay.lines import GENERATORS, PROGRESS, WEIGHTS, Reader, Uses, attribute_reader, read_or_ellipsis
 from mpitrain.replay.proxy import Proxy
 

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.bytecode import Key, Name, names_in
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
-from mpitrain.replay import CAPTURE
+from mpitrain.process.bytecode import Key, Name, names_in
+from mpitrain.process.capturing import CAPTURE
 from mpitrain.replay.proxy import Proxy
 from mpitrain.tape.refusals import is_users, refusal
 from mpitrain.tape.traced import Traced

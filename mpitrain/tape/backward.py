@@ -6,7 +6,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import add as add_into
-from mpitrain.replay import CAPTURE
+from mpitrain.process.capturing import CAPTURE
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.rules.elementwise import add, astype
 from mpitrain.tape.rules.indexing import Scattered

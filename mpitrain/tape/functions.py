@@ -15,7 +15,7 @@ from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.ops.rows import compiled_softmax
-from mpitrain.replay import CAPTURE, one_call, with_effects
+from mpitrain.process.capturing import CAPTURE, one_call, with_effects
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract

@@ -8,7 +8,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.indices import raise_bad_index
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal

@@ -19,7 +19,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.ops.cast import is_half, wide_type
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.process.capturing import CAPTURE, one_call
 from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.tape import OPEN, Pull, Step, Tape
 from mpitrain.tape.traced import (

@@ -4,7 +4,7 @@ import sys
 from types import FrameType
 
 from mpitrain.errors import UsageError
-from mpitrain.ownership import Owner, owner_of, package_of
+from mpitrain.process.ownership import Owner, owner_of, package_of
 
 CUT_IT = "if no gradient is wanted, use nn.stop_gradient(x)"
 SPARSE = (

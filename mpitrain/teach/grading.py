@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
-from mpitrain.escaping import csv_text
+from mpitrain.messages.escaping import csv_text
+from mpitrain.process.resource_limits import cores
 from mpitrain.teach.lessons import LESSONS, lesson_of
 from mpitrain.teach.marking import Mark
 

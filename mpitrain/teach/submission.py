@@ -38,7 +38,7 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.steps import Chunks, Combine, Copy, Move, Reduce, Send, Side, Space, Step
 from mpitrain.errors import ScheduleError
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.teach.watching import CALLERS, CallWatch, frames_in
 
 Answer = dict[str, Any]

@@ -33,14 +33,14 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
-from mpitrain.generators import BORROWED, global_states, put_back, seeded
 from mpitrain.graph import Graph, arrays_of
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
+from mpitrain.process.global_generators import BORROWED, global_states, put_back, seeded
 from mpitrain.tape.traced import flattened
 from mpitrain.world import World
 

@@ -5,8 +5,8 @@ from math import inf
 from mpitrain.analysis.price.quick import Links, claimed, routed
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.errors import ScheduleError
-from mpitrain.garbage import collector_paused
 from mpitrain.interconnect.topology import Wire
+from mpitrain.process.garbage_collection import collector_paused
 from mpitrain.tuning.candidates import THE_LIBRARY, Allowed, Candidate, Choice, told
 from mpitrain.tuning.measured import JobShape
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
-from mpitrain.sizes import KIB, format_size
+from mpitrain.messages.sizes import KIB, format_size
 from mpitrain.tuning.candidates import Allowed, Choice, told
 from mpitrain.tuning.defaults import A_CORE_EACH, default
 from mpitrain.tuning.measured import JobShape, Measured, PlaceTable

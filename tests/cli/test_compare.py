@@ -13,8 +13,8 @@ from wrong_programs import RING, source
 
 from mpitrain.cli.compare import compare, configured
 from mpitrain.errors import UsageError
-from mpitrain.sizes import format_size
-from mpitrain.training.command import trials
+from mpitrain.messages.sizes import format_size
+from mpitrain.sweeps import trials
 from mpitrain.training.command.config import Config
 
 
@@ -44,12 +44,12 @@ def test_a_wrong_name_is_refused_before_anything_runs(tmp_path):
 
 
 def test_a_strategy_that_diverges_is_a_row(here, monkeypatch):
-    train = trials.train
+    train = trials.run_training
 
     def too_fast_if_local(world, config, *more):
         return train(world, replace(config, lr=1e30) if config.strategy == "local" else config, *more)
 
-    monkeypatch.setattr(trials, "train", too_fast_if_local)
+    monkeypatch.setattr(trials, "run_training", too_fast_if_local)
     code, out, err = here("compare", "--strategies", "local,sync", "--steps", 8, "--hidden", 4)
     assert code == 1 and err.startswith("mpitrain: local: ")
     assert re.search(r"^│ local +│ +diverged │.*^│ sync +│ +\d+\.\d\d%", out, re.MULTILINE | re.DOTALL)

@@ -14,8 +14,9 @@ import mpitrain
 from mpitrain import virtual
 from mpitrain.cli import main
 from mpitrain.errors import UsageError
-from mpitrain.models import generation, pretrained
-from mpitrain.nn.panel_weights import with_panels
+from mpitrain.inference import decoding as generation
+from mpitrain.inference.panel_weights import with_panels
+from mpitrain.models import pretrained
 
 thorough = pytest.mark.thorough
 PROMPTS = [" ".join(np.random.default_rng(at).choice(WORDS, 1 + at % 7)) for at in range(11)]
@@ -80,7 +81,7 @@ def test_drawn_answers_do_not_depend_on_the_ranks_or_the_batch(run, here, ranks,
     expected = mpitrain.generate(run, [*PROMPTS, PROMPTS[0]], temperature=2, max_new_tokens=9, seed=3)
     assert expected[0] != expected[-1]
     monkeypatch.setattr(generation, "TEXTS_AT_ONCE", 2)
-    monkeypatch.setattr("mpitrain.training.command.generation.TURN_SECONDS", 0)
+    monkeypatch.setattr("mpitrain.inference.generation.TURN_SECONDS", 0)
     line = f"generate {run} --prompts prompts.txt -o out.jsonl --temperature 2 --tokens 9 --seed 3"
     assert on_ranks(ranks, line) == [0] * ranks
     assert answers(Path("out.jsonl").read_text()) == expected
@@ -154,7 +155,7 @@ def test_numbers_out_of_range(run, options):
 
 
 def test_ranks_that_cannot_each_hold_the_weights_are_refused(run, monkeypatch):
-    monkeypatch.setattr("mpitrain.training.command.generation.CONSTANT_FROM", 0)
+    monkeypatch.setattr("mpitrain.inference.generation.CONSTANT_FROM", 0)
     monkeypatch.setattr("mpitrain.training.trainer.capacity.free_for_each_rank", lambda world: (100, "that are free"))
     with pytest.raises(UsageError, match="too little memory: each rank needs"):
         mpitrain.generate(run, ["hi"])

@@ -17,8 +17,8 @@ from mpitrain import nn, virtual
 from mpitrain.cli import main
 from mpitrain.data import Features
 from mpitrain.errors import UsageError
+from mpitrain.inference import frozen_network
 from mpitrain.parallel import frozen
-from mpitrain.training.inference import frozen_network
 
 thorough = pytest.mark.thorough
 X = np.random.default_rng(0).normal(5, 2, (1009, 3)).astype(np.float32)
@@ -160,7 +160,7 @@ def test_a_bad_sample_on_one_rank_ends_all_and_leaves_the_old_file(command):
 
 
 def test_a_fault_of_the_writer_ends_all_ranks(command, monkeypatch):
-    monkeypatch.setattr("mpitrain.cli.table_output.SHEET_ROWS", 10)
+    monkeypatch.setattr("mpitrain.inference.outputs.table_output.SHEET_ROWS", 10)
     told = on_ranks(3, "predict numbers new.npy -o out.xlsx")
     assert len(set(told)) == 1 and told[0].startswith("--output out.xlsx: 1,009 rows of 3 columns, expected at most 9")
 
@@ -169,7 +169,7 @@ def test_a_fault_of_the_writer_ends_all_ranks(command, monkeypatch):
 @pytest.mark.parametrize("name", ["out.npy", "out.csv", "out.parquet", "out.nc"])
 def test_ten_times_the_samples_take_no_more_memory(command, name, monkeypatch):
     monkeypatch.setattr("mpitrain.training.trainer.prediction.TURN_BYTES", 1 << 14)
-    monkeypatch.setattr("mpitrain.cli.table_output.CELLS_IN_GROUP", 1 << 12)
+    monkeypatch.setattr("mpitrain.inference.outputs.table_output.CELLS_IN_GROUP", 1 << 12)
     peaks = []
     for samples in (100, 10_000, 100_000):
         np.save("many.npy", np.random.default_rng(0).normal(5, 2, (samples, 3)))

@@ -9,8 +9,8 @@ import pytest
 from own_files import write_table
 from refusals import refused
 
-from mpitrain.cli.table_output import OutputTable
-from mpitrain.cli.table_output import write_table as write_output
+from mpitrain.inference.outputs.table_output import OutputTable
+from mpitrain.inference.outputs.table_output import write_table as write_output
 
 NAMES = ["=1+1", "007", "#REF!", "a\tb"]
 

@@ -450,7 +450,7 @@ def test_units_differ_unless_they_are_spellings_of_one():
 def test_a_lazy_dataset_is_read_by_its_chunks_and_huge_ones_by_steps(tmp_path, options, monkeypatch):
     import xarray as xr
 
-    from mpitrain.data.loading.datasets import _Array
+    from mpitrain.data.parsing.datasets import _Array
 
     waves(96).to_zarr(tmp_path / "a.zarr", encoding={name: {"chunks": (48, 4, 6)} for name in "uv"})
     reads, read = [], _Array.__getitem__

@@ -14,7 +14,7 @@ from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.escaping import csv_text
+from mpitrain.messages.escaping import csv_text
 
 
 def text_of(windows):

@@ -8,7 +8,7 @@ import pytest
 from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Report, diagnose, differences
 from mpitrain.doctor.facts import PROBES, look
 from mpitrain.doctor.trial import Trial
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 
 GIB = 1 << 30
 HEALTHY = {
@@ -294,8 +294,8 @@ def test_alone_the_numa_nodes_of_the_launched_ranks_count():
 
 @pytest.mark.parametrize(("threads", "nodes"), [({0, 32}, [0]), ({15, 16}, [0, 10]), ({63}, [10])])
 def test_numa_nodes_are_read_as_linux_lists_them(tmp_path, monkeypatch, threads, nodes):
-    monkeypatch.setattr("mpitrain.allowance.CPUS", tmp_path / "cpu")
-    monkeypatch.setattr("mpitrain.allowance.hardware_threads", lambda: threads)
+    monkeypatch.setattr("mpitrain.process.resource_limits.CPUS", tmp_path / "cpu")
+    monkeypatch.setattr("mpitrain.process.resource_limits.hardware_threads", lambda: threads)
     assert PROBES["numa_nodes"]() == []
     for node, mask in {0: "0000ffff,0000ffff", 2: "00000000,00000000", 10: "ffff0000,ffff0000"}.items():
         (tmp_path / f"node/node{node}").mkdir(parents=True)

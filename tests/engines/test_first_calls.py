@@ -11,7 +11,7 @@ from python_steps import steps_of_python
 
 from mpitrain.analysis import sum_tree as trees
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.sizes import KIB, MIB
+from mpitrain.messages.sizes import KIB, MIB
 
 first_call = run_path(str(Path(__file__).parents[2] / "benchmarks/first_call.py"))["first_call"]
 
@@ -91,5 +91,6 @@ def test_the_formulas_of_the_trees_of_sums_say_what_a_walk_finds(monkeypatch, si
 
 
 def test_the_tree_of_a_sum_is_found_in_steps_linear_in_the_ranks(steps_of):
+    assert list(CATALOGUE["allreduce"])  # which imports all algorithms
     for ranks in (64, 1024, 32768):
         assert steps_of(trees.sum_tree, CATALOGUE["allreduce"]["halving_doubling"], ranks) < 200 + ranks

@@ -8,7 +8,8 @@ import pytest
 from published import write_model
 
 from mpitrain.errors import UsageError
-from mpitrain.models import generation, pretrained
+from mpitrain.inference import decoding as generation
+from mpitrain.models import pretrained
 
 
 def model_with(folder, **settings):

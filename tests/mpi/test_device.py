@@ -161,7 +161,7 @@ def test_records_tell_when(worlds, transport):
 @pytest.mark.emulated_only
 def test_nccl_s_stand_in_looks_at_both_sides(worlds):
     """Neighbours that mean different things by a message."""
-    from mpitrain.engines.devices.emulated_nccl import NcclError
+    from mpitrain.emulated.nccl import NcclError
 
     world = worlds["nccl"]
     if world.size == 1:

@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 
 pytestmark = pytest.mark.mpi
 
@@ -22,9 +22,9 @@ def settings(folder):
 def test_each_trains_and_continues(world, settings, name):
     strategy, _, compress = name.partition("+")
     settings = replace(settings, strategy=strategy, compress=compress or None)
-    train(world, replace(settings, steps=7))
+    run_training(world, replace(settings, steps=7))
     (folder,) = settings.run_dir.iterdir()
-    summary = train(world, settings, folder)
+    summary = run_training(world, settings, folder)
     assert (summary["steps"], summary["ranks"]) == (20, world.size)
     assert summary["test_accuracy"] > 0.3  # of ten classes, after 20 steps, in an order that may be chance
 

@@ -26,8 +26,8 @@ from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.compressors import Half
 from mpitrain.parallel.matrix_owners import MatrixOwners
 from mpitrain.parallel.mesh import sides_of
+from mpitrain.parallel.survey import stage_costs
 from mpitrain.parallel.wide_sums import sum_type
-from mpitrain.planning.survey import stage_costs
 
 pytestmark = pytest.mark.thorough
 

@@ -27,11 +27,11 @@ from mpitrain.nn.selection import frozen_parameters
 from mpitrain.nn.stored_weights import start_from
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.survey import survey
+from mpitrain.planning.auto_mesh import applied, planner_for
 from mpitrain.planning.job import Arrangement, Job
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Planner
-from mpitrain.planning.survey import survey
-from mpitrain.training.command.auto_mesh import applied, planner_for
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.trainer import Trainer

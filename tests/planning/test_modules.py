@@ -16,10 +16,10 @@ from mpitrain.nn.cost import cost, counting
 from mpitrain.nn.initialise import normal
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.survey import survey
 from mpitrain.planning.job import Arrangement, Job
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Planner
-from mpitrain.planning.survey import survey
 
 WIDTH, LENGTH, BATCH = 64, 32, 48
 POINTS = np.random.default_rng(0).standard_normal((BATCH, LENGTH, WIDTH)).astype(np.float32)

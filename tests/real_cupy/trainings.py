@@ -22,7 +22,7 @@ from mpitrain.engines.devices.streams import DeviceQueue
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.ops import launch
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 
 COMMON = "--device cuda --progress none --global-batch 8 --warmup-steps 0"
 WORLD = mpitrain.init()
@@ -55,7 +55,7 @@ def run(config, folder):
     """Return a run's summary, its losses with the held-out one, and the change of its weights after the resume."""
     weights = []
     for steps in (2, 4):
-        summary = train(WORLD, replace(config, steps=steps), into=folder)
+        summary = run_training(WORLD, replace(config, steps=steps), into=folder)
         WORLD.barrier()
         config = configuration(options_of(folder), folder)  # with the options that depend on the data
         weights.append(load_file(folder / "weights.safetensors"))

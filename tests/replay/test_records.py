@@ -7,7 +7,7 @@ from tape_cases import CASES, LARGE, arrays_of, evaluated, summed
 import mpitrain
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.replay import one_call, tracked, with_effects
+from mpitrain.process.capturing import one_call, tracked, with_effects
 from mpitrain.replay.capture import Capture
 from mpitrain.replay.record import Record
 from mpitrain.tape.traced import flattened, mapped

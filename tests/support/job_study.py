@@ -82,17 +82,17 @@ def by_state(world, number, training, places):
 
 
 def by_command(world, number, training, places):
-    config, step = Path(f"run-{number}.toml"), TrainingLoop._step
+    config, step = Path(f"run-{number}.toml"), TrainingLoop._train_step
     begin_training(world)  # a real command ends its process; this one goes on as a program
     if not config.exists():
         config.write_text(OPTIONS)
-    TrainingLoop._step = lambda loop: places.passed() or step(loop)
+    TrainingLoop._train_step = lambda loop: places.passed() or step(loop)
     try:
         command(["--config", str(config), "--folder", f"run-{number}"])
     except SystemExit as end:
         if end.code:
             raise
-    TrainingLoop._step = step
+    TrainingLoop._train_step = step
     return json.loads(Path(f"run-{number}/summary.json").read_text())["parameters_sha256"]
 
 

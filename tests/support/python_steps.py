@@ -2,7 +2,7 @@
 
 import sys
 
-from mpitrain.garbage import collector_paused
+from mpitrain.process.garbage_collection import collector_paused
 
 
 def steps_of_python(work):

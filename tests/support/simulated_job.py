@@ -15,10 +15,10 @@ import signal
 from collections import Counter, defaultdict, deque
 from typing import NamedTuple
 
-from mpitrain.launch import events
 from mpitrain.launch.hosts import Host
-from mpitrain.launch.policy import Policy, Terms
 from mpitrain.launch.roll import Expected, Node, Roll, Verdict
+from mpitrain.survive import events
+from mpitrain.survive.policy import Policy, Terms
 
 STEPS, SNAPSHOTS, CHECKPOINTS = 60, 5, 25
 WAIT, DISK, LOGIN, SILENCE = 300, 600, 30, 30

@@ -20,7 +20,7 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.training import loop
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop import steps as run_module
 from mpitrain.training.loop.signals import Asked, Signals
@@ -159,11 +159,11 @@ def few_held_out(fashion):
 def test_a_resumed_run_is_one_that_never_stopped(world, folder):
     """Stopped within an epoch, bit by bit: parameters, velocity, and all losses on record."""
     options = replace(config(progress="plain", momentum=0.9), run_dir=folder, global_batch=500, epochs=2)
-    straight = train(world, replace(options, name="straight"))
-    stopped = train(world, replace(options, name="stopped", steps=7))
+    straight = run_training(world, replace(options, name="straight"))
+    stopped = run_training(world, replace(options, name="stopped", steps=7))
     assert stopped["steps"] == 7
     path = next(folder.glob("*-stopped"))
-    resumed = train(world, replace(options, name="stopped"), path)
+    resumed = run_training(world, replace(options, name="stopped"), path)
     assert resumed["steps"] == straight["steps"] == 20
     assert resumed["parameters_sha256"] == straight["parameters_sha256"]
     assert resumed["train_loss"] == straight["train_loss"]
@@ -174,7 +174,7 @@ def test_a_resumed_run_is_one_that_never_stopped(world, folder):
         records = [[json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()] for run in runs]
         timeless = [[strip_times(record) for record in records_of_run] for records_of_run in records]
         assert timeless[0] == timeless[1]
-    again = train(world, replace(options, name="stopped"), path)  # there is nothing left to do
+    again = run_training(world, replace(options, name="stopped"), path)  # there is nothing left to do
     assert again == json.loads((path / "summary.json").read_text()) | {"folder": str(path)}
 
 
@@ -189,10 +189,10 @@ def test_a_run_goes_on_with_another_number_of_ranks(world, folder, batch):
     """From one rank to all of this world: the global batches and the order of the samples stay."""
     options = replace(config(progress="plain"), run_dir=folder, **{"global_batch": None, "batch": 500} | batch)
     if world.rank == 0:
-        straight = train(SoloWorld(), replace(options, name="straight"))
-        train(SoloWorld(), replace(options, name="stopped", steps=7))
+        straight = run_training(SoloWorld(), replace(options, name="straight"))
+        run_training(SoloWorld(), replace(options, name="stopped", steps=7))
     world.barrier()
-    resumed = train(world, replace(options, name="stopped"), next(folder.glob("*-stopped")))
+    resumed = run_training(world, replace(options, name="stopped"), next(folder.glob("*-stopped")))
     assert (resumed["steps"], resumed["global_batch"]) == (20, 500)
     if world.rank == 0:
         assert resumed["train_loss"] == pytest.approx(straight["train_loss"], rel=1e-4)
@@ -203,9 +203,9 @@ def test_statistics_that_each_rank_keeps_survive_a_stop(world, folder):
     """In the middle of an epoch, when they differ."""
     options = Config(model="wav", batch_norm="local", epochs=2, channels=(4, 4, 4), progress="plain").completed()
     options = replace(options, run_dir=folder)
-    straight = train(world, replace(options, name="straight"))
-    assert train(world, replace(options, name="stopped"), signals=Asking(Asked(to_end=1), 5)) is None
-    resumed = train(world, replace(options, name="stopped"), next(folder.glob("*-stopped")))
+    straight = run_training(world, replace(options, name="straight"))
+    assert run_training(world, replace(options, name="stopped"), signals=Asking(Asked(to_end=1), 5)) is None
+    resumed = run_training(world, replace(options, name="stopped"), next(folder.glob("*-stopped")))
     assert resumed["parameters_sha256"] == straight["parameters_sha256"]
     assert resumed["test_loss"] == straight["test_loss"]
 
@@ -214,14 +214,14 @@ def test_statistics_that_each_rank_keeps_survive_a_stop(world, folder):
 def test_resuming_writes_what_a_kill_left_out(world, folder):
     """Between the last checkpoint and the summary."""
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500)
-    whole = train(world, options)
+    whole = run_training(world, options)
     path = next(folder.iterdir())
     if world.rank == 0:
         weights = (path / "weights.safetensors").read_bytes()
         (path / "weights.safetensors").unlink()
         (path / "summary.json").unlink()
     world.barrier()
-    again = train(world, options, path)
+    again = run_training(world, options, path)
     same = ("steps", "test_loss", "train_loss", "parameters_sha256")
     assert [again[name] for name in same] == [whole[name] for name in same]
     if world.rank == 0:
@@ -233,14 +233,14 @@ def test_resuming_writes_what_a_kill_left_out(world, folder):
 def test_a_run_on_a_mesh_continues_on_any_other(world, folder):
     """Each rank writes its part of the parameters and of what the optimiser keeps; what one has written, all take."""
     options = replace(config(progress="plain", momentum=0.9), run_dir=folder, global_batch=500, epochs=1)
-    straight = train(world, replace(options, name="straight"))
+    straight = run_training(world, replace(options, name="straight"))
     mesh = replace(options, name="stopped", mesh=f"tensor={world.size}", shard="optimiser")
-    assert train(world, replace(options, name="stopped", steps=4))["steps"] == 4
+    assert run_training(world, replace(options, name="stopped", steps=4))["steps"] == 4
     path = next(folder.glob("*-stopped"))
-    assert train(world, replace(mesh, steps=7), path)["steps"] == 7
+    assert run_training(world, replace(mesh, steps=7), path)["steps"] == 7
     assert len(list(path.glob("checkpoints/7/*.safetensors"))) == world.size
     world.barrier()
-    resumed = train(world, replace(options, name="stopped"), path)
+    resumed = run_training(world, replace(options, name="stopped"), path)
     assert resumed["train_loss"] == pytest.approx(straight["train_loss"], rel=1e-4)
     if world.rank == 0:
         assert len(list(path.glob("checkpoints/10/*.safetensors"))) == 1
@@ -254,7 +254,7 @@ def test_a_run_on_a_mesh_continues_on_any_other(world, folder):
 @pytest.mark.thorough
 def test_a_state_of_another_network_is_refused(world, folder):
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500, steps=1)
-    train(world, options)
+    run_training(world, options)
     path = next(folder.iterdir())
     if world.rank == 0:
         saved = newest(SoloWorld(), RunFolder(path))
@@ -266,7 +266,7 @@ def test_a_state_of_another_network_is_refused(world, folder):
         UsageError,
         match=r"1: fc1.weight in the saved optimiser.velocity is \(1,\) float32, expected \(784, 32\)",
     ):
-        train(world, replace(options, steps=None), path)
+        run_training(world, replace(options, steps=None), path)
 
 
 class Asking(Signals):
@@ -294,13 +294,13 @@ class Asking(Signals):
 def test_a_rank_that_is_asked_to_end_ends_all_at_one_step(world, folder):
     options = replace(config(progress="plain"), run_dir=folder, global_batch=500)
     signals = Asking(Asked(to_end=1) if world.rank == world.size - 1 else Asked(), 13)
-    assert train(world, options, signals=signals) is None
+    assert run_training(world, options, signals=signals) is None
     path = next(folder.iterdir())
     if world.rank == 0:
         assert signals.told == [f"mpitrain: saved at step 13; continue with --resume {path}"]
         assert not (path / "summary.json").exists()
     world.barrier()
-    assert train(world, options, into=path)["steps"] == 20
+    assert run_training(world, options, into=path)["steps"] == 20
     assert len(list(folder.iterdir())) == 1
 
 
@@ -322,7 +322,7 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
     monkeypatch.setattr(loop.RunFolder, "saved", saved)
     monkeypatch.setattr(run_module, "write_weights", lambda path, arrays, omitted: None)
     monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, Origin(10, 1, 1, {}, None), ()))
-    train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
+    run_training(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
     steps = steps + [10] * (getattr(world, "engine", "") != "virtual")  # before the first evaluation, and after it
     assert [done for rank, done in SAVED if rank == world.rank] == (steps if world.rank == 0 else [None] * len(steps))
 

@@ -278,7 +278,7 @@ def test_a_program_with_logging_gets_the_messages_there(tmp_path, caplog, capsys
 
 
 def test_a_program_without_logging_sees_them_too():
-    program = "from mpitrain.log import logger; logger.info('a note'); logger.warning('a \\x1b warning')"
+    program = "from mpitrain.messages.log import logger; logger.info('a note'); logger.warning('a \\x1b warning')"
     done = subprocess.run([sys.executable, "-c", program], text=True, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == ("a note\n", "a \\x1b warning\n")
 

@@ -17,7 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest, newest_in
 from mpitrain.training.store.run_folder import RunFolder
 
@@ -139,7 +139,7 @@ def test_stopped_at_any_step_it_ends_in_the_same_bits(tmp_path, precision):
     ).completed()  # fmt: skip
 
     def run(settings, resumed=None):
-        return virtual.run(lambda world: train(world, settings, resumed), 3).results[0]
+        return virtual.run(lambda world: run_training(world, settings, resumed), 3).results[0]
 
     straight = run(replace(settings, name="straight"))["parameters_sha256"]
     for step in sorted(random.Random(precision).sample(range(1, 40), 5)):

@@ -19,10 +19,10 @@ from mpitrain.models import CLASSES
 from mpitrain.optim import SGD, AdamW
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.published import with_model
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.summary import digest
+from mpitrain.training.pretrained.config import with_model
 from mpitrain.training.trainer.hardware import Comparisons, Vote, dissent_among, hash_of
 
 INPUTS = Path(__file__).parents[1] / "released" / "inputs"

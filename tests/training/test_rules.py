@@ -28,7 +28,7 @@ from mpitrain.models import CLASSES, Task, embedding, pretrained
 from mpitrain.optim import LBFGS, SGD, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 from mpitrain.training.description import rules
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
@@ -307,7 +307,7 @@ def command(here, tmp_path):
             return here(*words)
         config = train_options(words[4:]).config
         with pytest.raises(UsageError) as refusal:
-            virtual.run(lambda world: train(world, config), int(words[3]))
+            virtual.run(lambda world: run_training(world, config), int(words[3]))
         return 2, "", f"mpitrain: {refusal.value}\n"
 
     return run

@@ -7,8 +7,8 @@ import re
 import pytest
 
 from mpitrain.cli import main
-from mpitrain.console import Console
 from mpitrain.engines.scheduled_world import ScheduledWorld
+from mpitrain.messages.console import Console
 from mpitrain.models import CLASSES
 from mpitrain.pages.report import report_page
 from mpitrain.pages.run_data import RunData

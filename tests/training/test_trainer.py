@@ -14,7 +14,7 @@ from mpitrain.models import CLASSES
 from mpitrain.nn import Flatten, Linear, Sequential
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 from mpitrain.training.trainer import Trainer
 
 
@@ -83,7 +83,7 @@ def test_nothing_is_being_read_after_a_run_that_fails(monkeypatch, tmp_path, fai
     data, before = Slow(load("fashion"), failing), threading.active_count()
     monkeypatch.setattr("mpitrain.training.command.config.read", lambda *arguments, **options: data)
     with pytest.raises((UsageError, Diverged), match=error):
-        train(SoloWorld(), Config(hidden=(4,), progress="plain", run_dir=tmp_path).completed())
+        run_training(SoloWorld(), Config(hidden=(4,), progress="plain", run_dir=tmp_path).completed())
     assert data.reads == reads and threading.active_count() == before
 
 

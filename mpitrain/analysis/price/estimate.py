@@ -25,9 +25,9 @@ from mpitrain.analysis.price.rounds import TooManyLinks, bounded, find_rounds, i
 from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.price.walk import Sample, Walked, alone, program_cost, walk, works_of
 from mpitrain.collectives.schedule import Schedule, check_schedule
-from mpitrain.garbage import collector_paused
 from mpitrain.interconnect import Network, Number, read
 from mpitrain.interconnect.topology import FatTree, Flat, Nodes, Wire
+from mpitrain.process.garbage_collection import collector_paused
 
 # Segments that follow each other: two of them are walked, each further one takes as long as the busiest rank's part.
 #

@@ -31,9 +31,9 @@ from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
-from mpitrain.sizes import format_size
-from mpitrain.tensor_files import releasable
+from mpitrain.files.tensor_files import releasable
+from mpitrain.messages.log import logger
+from mpitrain.messages.sizes import format_size
 
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"

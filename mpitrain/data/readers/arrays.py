@@ -36,10 +36,10 @@ from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store
-from mpitrain.data.loading.times import without_times
-from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
-from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
+from mpitrain.data.mnist_cifar import MOST_CLASSES
+from mpitrain.data.parsing.stores import Store
+from mpitrain.data.parsing.times import without_times
+from mpitrain.data.parsing.unlabelled import AT_ONCE, places_where, without
 from mpitrain.data.readers.named_axes import FEW_CHANNELS, KIND_OF_SPACE, NamedAxes
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
 from mpitrain.data.readers.simulations.axis_roles import MOST_COLOURS, names_of_axes
@@ -63,7 +63,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, find_name, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder
-from mpitrain.tensor_files import open_safetensors
+from mpitrain.files.tensor_files import open_safetensors
 
 KINDS: dict[str, SampleKind] = {"images": "images", "image": "images", "series": "series", "features": "features"}
 INPUTS = (*KINDS, "x", "inputs", "input", "data")

@@ -18,16 +18,15 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.budget import MAX_MIB, allowed_bytes, check_room
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.class_folders import ClassFolder
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import note_size, resized
-from mpitrain.data.loading.text_files import head_of
+from mpitrain.data.parsing.class_folders import ClassFolder
+from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.image_depth import DEEP, REMEDY, depth_of, losses, numbers_of
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.preprocessing import Preprocessing
@@ -35,6 +34,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 from mpitrain.files import unreadable
+from mpitrain.files.unpack_limit import MAX_MIB, allowed_bytes, check_room
 
 FORMATS = {
     "JPEG": ".jpg .jpeg .jpe .jfif",

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.mnist_cifar import described_images
+from mpitrain.data.mnist_cifar import described_images
 from mpitrain.data.samples.labelled import Images, Labelled
 
 TRAIN, TEST = 4000, 800  # frames

@@ -15,20 +15,20 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from mpitrain.budget import Budget, check_room
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.class_folders import ClassFolder
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending
 from mpitrain.data.loading.request import Request
+from mpitrain.data.parsing.class_folders import ClassFolder
 from mpitrain.data.readers.piped_sounds import with_length
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder, parsing, unreadable
+from mpitrain.files.unpack_limit import Budget, check_room
 
 ENDINGS = frozenset((".wav", ".wave", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff", ".au"))
 EXPECTED = "expected WAV, FLAC or the like; replace or remove it"

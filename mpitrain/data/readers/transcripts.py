@@ -19,10 +19,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from mpitrain.budget import check_room
 from mpitrain.data.loading.folders import ending, note_others, part_named, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of
+from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.sounds import ENDINGS, FILES_A_TASK, Sound, converted, header_of
 from mpitrain.data.samples.batch import IGNORED, Batch, packed_targets
 from mpitrain.data.samples.labelled import padded_sounds
@@ -34,6 +33,7 @@ from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.sequences import split
 from mpitrain.data.wording import counted, find_name, listed, shortened
 from mpitrain.errors import UsageError
+from mpitrain.files.unpack_limit import check_room
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.table import Table

@@ -13,9 +13,9 @@ import numpy as np
 
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.files.tensor_files import release_pages
 from mpitrain.memory import empty
-from mpitrain.tensor_files import release_pages
+from mpitrain.messages.log import logger
 
 LOOKED_AT = 1 << 28  # bytes
 AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larger

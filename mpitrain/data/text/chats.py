@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.budget import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
@@ -35,6 +34,7 @@ from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, listed
 from mpitrain.errors import UsageError
+from mpitrain.files.unpack_limit import check_room
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.source import TableFile

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of, lines_of, wide_encoding
+from mpitrain.data.parsing.text_files import head_of, lines_of, wide_encoding
 from mpitrain.data.samples.entities import ENTITY_TAG
 from mpitrain.data.samples.roles import Roles
 from mpitrain.data.text.sequences import Piece, Row

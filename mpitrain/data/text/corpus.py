@@ -19,11 +19,11 @@ import numpy as np
 
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.class_folders import ClassFolder
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending, in_parts, note_others, shared_folders, texts_come_split, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import (
+from mpitrain.data.parsing.class_folders import ClassFolder
+from mpitrain.data.parsing.text_files import (
     BLOCK,
     HEAD,
     decoded_blocks,

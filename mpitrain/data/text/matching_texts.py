@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import lines_of
+from mpitrain.data.parsing.text_files import lines_of
 from mpitrain.data.samples.batch import SAME_TEXT, Batch, packed_targets
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, for_schema
 from mpitrain.data.samples.schema import Column, Schema

@@ -14,7 +14,7 @@ from typing import Any
 
 from mpitrain.data.editions import rules_of
 from mpitrain.data.loading.request import Options, Request
-from mpitrain.data.loading.text_files import head_of, is_text, lines_of
+from mpitrain.data.parsing.text_files import head_of, is_text, lines_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import EXAMPLE, ChatColumns, chat_of, shown

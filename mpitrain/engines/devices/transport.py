@@ -25,6 +25,7 @@ from mpitrain.engines.devices.world import DeviceWorld, ForDevices
 from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import UsageError
+from mpitrain.parts import tools
 from mpitrain.world import World
 
 # Several ranks on one GPU, for tests: what NCCL must be told, which refuses it otherwise.
@@ -129,12 +130,10 @@ def _nccl(own: ScheduledWorld, xp: ModuleType) -> Any:
     """NCCL, or what stands in for it on a device that is none."""
     if xp.__name__ != "mpitrain.emulated":
         return bindings()
-    from mpitrain.emulated.ndarray import bytes_at
-    from mpitrain.engines.devices.emulated_nccl import Nccl
 
     part = own.split(0)
     assert part is not None
-    return Nccl(part, bytes_at)
+    return tools.Nccl(part, tools.bytes_at)
 
 
 def _allow_sharing(host: World, device: Device) -> None:

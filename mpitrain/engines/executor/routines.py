@@ -305,12 +305,13 @@ class TablePlan(ReplayedPlan):
 class TableWork(EngineWork):
     """A plan under way."""
 
+    begins_queued = True
+
     def __init__(self, plan: TablePlan):
         super().__init__(plan)
         self._plan, self._engine, self._channel, self._run = plan, plan.executor, plan.channel, plan.new_run()
         self._run.site = self._run.site or RECORDER.site_of(self._noted)
         self._channel.queue.append(self._run)
-        self.move_on()
 
     def wait_and_move(self) -> None:
         self._engine.wait(self._channel, self._run)

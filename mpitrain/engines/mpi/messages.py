@@ -18,7 +18,7 @@ from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import MPI_TYPES
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
-from mpitrain.rank_names import named
+from mpitrain.messages.rank_names import named
 from mpitrain.world import Array, Envelope, Work
 
 LENGTHS = 251

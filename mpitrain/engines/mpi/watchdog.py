@@ -60,7 +60,7 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.launch.times import TIMES
-from mpitrain.rank_names import listed
+from mpitrain.messages.rank_names import listed
 
 LOOK = 0.1
 """Seconds between two looks."""

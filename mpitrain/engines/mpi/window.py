@@ -21,7 +21,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import may_saturate
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import UsageError
-from mpitrain.sizes import format_size
+from mpitrain.messages.sizes import format_size
 from mpitrain.world import Array, Window
 
 BY_NAME = {"sum": MPI.SUM, "prod": MPI.PROD, "min": MPI.MIN, "max": MPI.MAX}

@@ -38,7 +38,7 @@ from mpitrain.engines.shared.lowering import Location, lowered_of
 from mpitrain.engines.shared.protocol import HEADER_BYTES, SLOT_DATA
 from mpitrain.engines.shared.staging import Listing, staged_listing
 from mpitrain.errors import ScheduleError
-from mpitrain.garbage import collector_paused
+from mpitrain.process.garbage_collection import collector_paused
 
 TILE = 256 << 10
 """Bytes of a chunk that actions in place go through together, while they are in the cache."""

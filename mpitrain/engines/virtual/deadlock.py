@@ -12,7 +12,7 @@ from mpitrain.engines.watch.hang_report import disagreement
 from mpitrain.engines.watch.whereabouts import waiting_at
 from mpitrain.errors import CollectiveMismatch, Deadlock
 from mpitrain.interconnect import Fault
-from mpitrain.rank_names import listed, numbered
+from mpitrain.messages.rank_names import listed, numbered
 
 SHOWN = 8
 """Of a longer circle only the ends are shown."""

@@ -23,7 +23,7 @@ from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.tally import Name
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
-from mpitrain.rank_names import listed, numbered
+from mpitrain.messages.rank_names import listed, numbered
 
 Told = tuple[float, str]
 """When, and what."""

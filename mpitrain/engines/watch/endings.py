@@ -24,7 +24,7 @@ from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import is_failure, report_error
 from mpitrain.launch.times import TIMES
-from mpitrain.tracebacks import format_error, format_refusal
+from mpitrain.messages.tracebacks import format_error, format_refusal
 
 if TYPE_CHECKING:
     from mpitrain.world import World

@@ -11,7 +11,7 @@ from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.survey import Facts, by_rank, merged, of_type
 from mpitrain.engines.watch.tally import Name
 from mpitrain.engines.watch.whereabouts import Waiting
-from mpitrain.rank_names import listed, numbered
+from mpitrain.messages.rank_names import listed, numbered
 
 
 class State(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.errors import CollectiveMismatch
-from mpitrain.rank_names import listed, numbered
+from mpitrain.messages.rank_names import listed, numbered
 from mpitrain.world import Operation
 
 

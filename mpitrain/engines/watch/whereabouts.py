@@ -12,7 +12,7 @@ from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.sites import INSIDE, PACKAGE, call_site, place
 from mpitrain.engines.watch.stacks import stack_of, variables_of
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
-from mpitrain.ownership import Owner, owner_of
+from mpitrain.process.ownership import Owner, owner_of
 from mpitrain.world import Operation
 
 NO_WAIT = ("abort", "background", "compute", "explain", "move_on", "now", "observe", "probe", "sleep", "test")

@@ -32,7 +32,7 @@ from mpitrain.engines.watch.survey import (
 )
 from mpitrain.engines.wire.transport import Transport
 from mpitrain.errors import CollectiveFailed
-from mpitrain.rank_names import numbered
+from mpitrain.messages.rank_names import numbered
 
 SUSPICION = 0.1
 """Seconds in one call after which a rank sends its notes."""

@@ -45,7 +45,7 @@ from mpitrain.engines.wire.lowering import OWN, LoweredStep, Message, lowered_of
 from mpitrain.engines.wire.outbox import is_quickly_shared, outbox_of, shared_cells
 from mpitrain.engines.wire.protocol import REQUEST_BYTES, STAMP_BYTES
 from mpitrain.engines.wire.transport import Link
-from mpitrain.garbage import collector_paused
+from mpitrain.process.garbage_collection import collector_paused
 from mpitrain.tuning.candidates import NODES
 
 OWN_BYTES, SHARED_BYTES = 6 << 20, 8 << 20

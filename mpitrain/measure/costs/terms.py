@@ -12,7 +12,7 @@ from math import log
 import numpy as np
 
 from mpitrain.measure.costs.parts import Cell, Placed, Touch
-from mpitrain.sizes import KIB, MIB
+from mpitrain.messages.sizes import KIB, MIB
 
 # Whose cache holds what: the bytes that parts move, by what they cost, once a call follows others like it.
 #

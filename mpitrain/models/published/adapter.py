@@ -16,12 +16,12 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import parsing, read_json
+from mpitrain.files.tensor_files import map_safetensors
+from mpitrain.messages.escaping import one_line
 from mpitrain.models.published.family import Family
 from mpitrain.models.published.files import ADAPTER, ADAPTER_WEIGHTS, json_table, open_weights, prefixed, todays_name
 from mpitrain.models.published.settings import Settings
-from mpitrain.tensor_files import map_safetensors
 
 WITHOUT_EFFECT = (
     r"task_type|auto_mapping|peft_version|base_model_name_or_path|revision|inference_mode|r|rank_pattern|bias|"

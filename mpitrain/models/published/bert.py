@@ -11,10 +11,11 @@ DistilBERT (Sanh et al. 2019) has no token types. RoBERTa (Liu et al. 2019) coun
 from dataclasses import replace
 
 from mpitrain.models.published.encoder import Encoder, Layers, block_names, text_architectures, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
+from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import Names, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.models.published.stems import CountedWords, Words, WordsAndTypes, table_of_words
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layers.embedding import Embedding, LearnedPositions

@@ -6,9 +6,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from mpitrain.models.published.decoder import Decoder, ExpertNames, Experts
-from mpitrain.models.published.family import FINE_TUNING, Family, Head
+from mpitrain.models.published.family import Family, Head
 from mpitrain.models.published.rotary import FULL, ORIGINAL, POSITIONS, SLIDING, rotary_of
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
+from mpitrain.models.recipe import FINE_TUNING
 
 MOST_EXPERTS = 1024
 

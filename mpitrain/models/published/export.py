@@ -25,7 +25,9 @@ from mpitrain.data.text.prompts import Prompting
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_of
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
-from mpitrain.log import logger
+from mpitrain.files.output_checks import is_run
+from mpitrain.files.tensor_files import DamagedTensors, map_safetensors, safetensors
+from mpitrain.messages.log import logger
 from mpitrain.models.published.adapter import OWN_CONFIG, PREFIX, unmerged
 from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (
@@ -58,8 +60,6 @@ from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.lora import A, B
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.selection import select
-from mpitrain.outputs import is_run
-from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from functools import partial
 from typing import Any, NamedTuple
 
 from mpitrain.data.samples.preprocessing import Takes
@@ -12,12 +11,6 @@ from mpitrain.models.recipe import Recipe
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.dropout import Dropout
-
-FINE_TUNING = partial(
-    Recipe, data="", optimiser="adamw", scaling="none", weight_decay=0.01, decays="weights", warmup_steps=10, clip=1.0,
-    epochs=3, dropout=None,
-)  # fmt: skip
-"""What the recipes of all families have in common."""
 
 
 class Head(Enum):

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, parsing, read, read_json, size, write_at_once
-from mpitrain.tensor_files import open_safetensors
+from mpitrain.files.tensor_files import open_safetensors
 
 CONFIG, WEIGHTS, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 
@@ -62,6 +62,14 @@ OLD_ENDINGS = {
 def matches(name: str, patterns: Collection[str]) -> bool:
     """Return whether a path below a model's folder has one of the `patterns`, in which * stands for no slash."""
     return any(re.fullmatch(re.escape(one).replace(r"\*", r"[^/\\]*"), name) for one in patterns)
+
+
+def foreign_files(folder: Path) -> list[Path]:
+    """Return the files in the `folder` for a run's copy of a model that no run has written."""
+    is_ours = (folder / TYPES).exists()  # written first
+    copied = (*COMPANIONS, MORE_TEMPLATES, CONFIG, EDITION_FILE, ADAPTER_TRAINING, TYPES) if is_ours else (TYPES,)
+    names = {path: path.relative_to(folder).as_posix() for path in sorted(folder.rglob("*"))}
+    return [path for path, name in names.items() if not matches(name.removesuffix(".unfinished"), copied)]
 
 
 def files_in(folder: Path, patterns: Collection[str]) -> list[str]:

@@ -5,9 +5,10 @@ tokens -> embed + positions -> [ x + attention(norm(x)) -> x + mlp(norm(x)) ] * 
 
 import math
 
-from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
+from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layers.attention import Attention

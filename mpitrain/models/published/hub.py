@@ -18,9 +18,9 @@ from typing import Any
 
 from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import write_at_once
-from mpitrain.log import logger
+from mpitrain.messages.escaping import one_line
+from mpitrain.messages.log import logger
 from mpitrain.models.published.files import (
     ADAPTER,
     ADAPTER_WEIGHTS,

@@ -14,8 +14,8 @@ from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
-from mpitrain.log import logger
+from mpitrain.messages.escaping import one_line
+from mpitrain.messages.log import logger
 from mpitrain.models.published.adapter import unmerged
 from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (
@@ -58,6 +58,8 @@ class Pretrained(Sequential):
         task_name: That name.
         notes: What the user should know: which layers are new, and what of the model is left out.
     """
+
+    _is_pretrained = True
 
     def __init__(
         self,

@@ -7,11 +7,12 @@ import numpy as np
 
 from mpitrain.models.published.bert import BERT
 from mpitrain.models.published.encoder import Encoder, block_names, text_architectures, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Head, dropout
+from mpitrain.models.published.family import Head, dropout
 from mpitrain.models.published.names import Names, linear, same
 from mpitrain.models.published.rotary import FULL, SLIDING, rotary_of
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.stems import Words, table_of_words
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.pooling import GlobalAveragePool

@@ -8,9 +8,10 @@ stage halves the sides, and its shortcut is a convolution.
 
 from collections.abc import Sequence
 
-from mpitrain.models.published.family import FINE_TUNING, Family, Head
+from mpitrain.models.published.family import Family, Head
 from mpitrain.models.published.names import conv2d, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Layer

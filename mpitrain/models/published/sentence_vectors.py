@@ -13,8 +13,8 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.data.samples.settings import Settings, is_number, text_of
 from mpitrain.errors import UsageError
-from mpitrain.escaping import one_line
 from mpitrain.files import parsing
+from mpitrain.messages.escaping import one_line
 from mpitrain.models.published.encoder import FirstPosition, Layers
 from mpitrain.models.published.files import MODULES, POOLING, SENTENCE_CONFIG, SENTENCE_MODEL
 from mpitrain.nn.layers.pooling import GlobalAveragePool

@@ -12,10 +12,11 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.models.published.encoder import Encoder, block_names, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
+from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import Names, conv2d, linear, same
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.stems import Patches
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.modules.module import Module

@@ -12,9 +12,10 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.models.published.encoder import Encoder, Layers, block_names, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
+from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import Names, conv1d, linear, same
 from mpitrain.models.published.settings import Settings
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.activation import ExactGELU

@@ -16,7 +16,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import INFERENCE, Paused
 from mpitrain.nn.notes import ShapeOnly
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import Function, fitted, primitive
 from mpitrain.tape.traced import Distributed

@@ -16,7 +16,7 @@ from mpitrain.nn.layers.lora import A, Adapter, B
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
-from mpitrain.replay import tracked
+from mpitrain.process.capturing import tracked
 from mpitrain.tape.rules.products import affine
 from mpitrain.tape.traced import Distributed
 

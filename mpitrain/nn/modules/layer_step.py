@@ -21,7 +21,7 @@ from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
 from mpitrain.nn.notes import is_built_in
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.process.capturing import CAPTURE, one_call
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import fitted, record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line

@@ -27,7 +27,7 @@ from mpitrain.nn.modules.outline import Holder, Member, Outline
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
 from mpitrain.ops.cast import add
-from mpitrain.replay import tracked
+from mpitrain.process.capturing import tracked
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.traced import flattened
 

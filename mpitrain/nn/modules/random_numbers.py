@@ -15,7 +15,7 @@ from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.nn.modules.graph_rows import NO_KIND, GraphRows
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import philox_key, random_words
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.process.capturing import CAPTURE, one_call
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.rules.shapes import as_shape
 from mpitrain.tape.traced import constant

@@ -14,7 +14,7 @@ from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.outline import Inlined, blocks_of, divided_modules, with_conditions
 from mpitrain.nn.modules.recording import Recording
-from mpitrain.replay import CAPTURE
+from mpitrain.process.capturing import CAPTURE
 from mpitrain.tape.primitive import record_step, snapshot
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.tape import Tape

@@ -24,7 +24,7 @@ from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.ops.cast import wide_type
-from mpitrain.replay import tracked, with_effects
+from mpitrain.process.capturing import tracked, with_effects
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, fitted, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line

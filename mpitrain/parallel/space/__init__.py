@@ -11,4 +11,19 @@ An array that is not split, such as a mean over the field, is the same on all sl
 a part of it, and the parts add up.
 """
 
-from mpitrain.parallel.space import rules as rules  # fills the table
+from typing import TYPE_CHECKING
+
+from mpitrain.process.lazy_names import offer_lazily
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.space.array import Split as Split
+    from mpitrain.parallel.space.layers import on_slabs as on_slabs
+    from mpitrain.parallel.space.layers import split_fields as split_fields
+
+offer_lazily(
+    __name__,
+    {
+        "parallel.space.array": "Split",
+        "parallel.space.layers": "on_slabs split_fields",
+    },
+)

@@ -6,6 +6,7 @@ It takes part in NumPy as a traced array does. Each call is looked up in `RULES`
 import math
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any, NoReturn
 
 import numpy as np
@@ -164,3 +165,6 @@ def summed(slabs: Slabs, x: Array) -> Array:
 def parts_of(slabs: Slabs) -> Parts:
     """Return how the ranks of the `slabs` share the gradient of an array that is not split."""
     return Parts(slabs.rank == 0, partial(summed, slabs))
+
+
+import_module("mpitrain.parallel.space.rules")  # which fills `RULES`

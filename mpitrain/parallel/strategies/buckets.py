@@ -148,7 +148,7 @@ class BucketedStrategy(Strategy):
         self._in_header = NOTHING
 
     def _plans_for(self, messages: Sequence[Array], algorithm: str, dtype: np.dtype) -> list[Any]:
-        """Return a plan for each bucket. If they sum in a wider type, two of them have a buffer at a time."""
+        """Plan each bucket's allreduce (a reduce-scatter, if sharded). Two at a time have a buffer of a wider type."""
         plan = partial(self.world.plan, self.collectives[0], algorithm=algorithm)
         if (summed := sum_type(dtype, self.world.size, algorithm)) == dtype:
             return list(map(plan, messages))
@@ -177,7 +177,7 @@ class BucketedStrategy(Strategy):
         self._header_work = None if self._header_plan is None else self._header_plan.start()
 
     def finished(self, unit: str) -> None:
-        """A bucket goes out if it is complete, and earlier ones move on."""
+        """Start the allreduce of a bucket if this unit completes it, and move the earlier ones on."""
         waiting = len(self._under_way)
         is_full = waiting < len(self.buckets) and self.buckets[waiting].last_unit == unit
         if self._solo is not None and not self._solo.progress.observers:
@@ -186,7 +186,8 @@ class BucketedStrategy(Strategy):
         entered = self.world.now()
         self.world.move_on()
         if is_full:
-            self._under_way.append(self.plans[waiting].start())
+            allreduce = self.plans[waiting]
+            self._under_way.append(allreduce.start())
         self.overlapped += self.world.now() - entered
 
     def _finished_units(self, units: Sequence[str]) -> None:
@@ -196,7 +197,7 @@ class BucketedStrategy(Strategy):
         super()._finished_units(units)
 
     def finish(self) -> Exchanged:
-        """Wait for all buckets: `gradients` are the global batch's then."""
+        """Wait for the allreduces of all buckets. Then `gradients` are those of the global batch."""
         if len(self._under_way) < len(self.buckets):
             unit = self.buckets[len(self._under_way)].last_unit
             raise RuntimeError(

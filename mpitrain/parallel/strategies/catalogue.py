@@ -12,27 +12,30 @@ from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
 from mpitrain.parallel.compressors import COMPRESSORS, Compressor
-from mpitrain.parallel.strategies.adpsgd import ADPSGD
-from mpitrain.parallel.strategies.compressed import CompressedGradients
-from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.diloco import DiLoCo
-from mpitrain.parallel.strategies.gossip import DPSGD, SGP, ChocoSGD
-from mpitrain.parallel.strategies.local import LocalSGD
-from mpitrain.parallel.strategies.robust import Median, TrimmedMean
-from mpitrain.parallel.strategies.server import ParameterServer
 from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.process.lazy_names import LazyTable
 
-STRATEGIES: Mapping[str, type[Strategy]] = {
-    "sync": DataParallel, "local": LocalSGD, "diloco": DiLoCo, "dpsgd": DPSGD, "sgp": SGP, "adpsgd": ADPSGD,
-    "server": ParameterServer, "median": Median, "trimmed_mean": TrimmedMean,
-}  # fmt: skip
+STRATEGIES = LazyTable[type[Strategy]](
+    sync="parallel.strategies.data_parallel:DataParallel",
+    local="parallel.strategies.local:LocalSGD",
+    diloco="parallel.strategies.diloco:DiLoCo",
+    dpsgd="parallel.strategies.gossip:DPSGD",
+    sgp="parallel.strategies.gossip:SGP",
+    adpsgd="parallel.strategies.adpsgd:ADPSGD",
+    server="parallel.strategies.server:ParameterServer",
+    median="parallel.strategies.robust:Median",
+    trimmed_mean="parallel.strategies.robust:TrimmedMean",
+)
 
 SHORT_NAMES: Mapping[str, str] = {"gossip": "dpsgd"}
 """Other spellings of strategies. What is printed or stored has the full name."""
 
-COMPRESSED: Mapping[str, type[Strategy]] = {
-    "sync": CompressedGradients, "local": LocalSGD, "diloco": DiLoCo, "dpsgd": ChocoSGD,
-}  # fmt: skip
+COMPRESSED = LazyTable[type[Strategy]](
+    sync="parallel.strategies.compressed:CompressedGradients",
+    local="parallel.strategies.local:LocalSGD",
+    diloco="parallel.strategies.diloco:DiLoCo",
+    dpsgd="parallel.strategies.gossip:ChocoSGD",
+)
 """What they are with --compress; others cannot."""
 
 NOT_THEIRS = ("seed", "algorithm", "bucket_bytes")
@@ -54,7 +57,8 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
         UsageError: If a name, a parameter or the file is wrong, or the strategy cannot compress.
     """
     name, given = _parts("--strategy", full_strategy_name(text))
-    kinds, compressor = dict(STRATEGIES), None if compress is None else compressor_named(compress)
+    kinds: Mapping[str, type[Strategy]] = STRATEGIES
+    compressor = None if compress is None else compressor_named(compress)
     if ".py" in name:
         kinds = {name: _own(name)}
         if compressor is not None and "compress" not in inspect.signature(kinds[name]).parameters:
@@ -62,9 +66,10 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
     elif compressor is not None:
         if name in STRATEGIES and name not in COMPRESSED:
             raise UsageError(f"--compress {compress}: expected none with --strategy {name}; {_several(COMPRESSED)} can")
-        kinds = dict(COMPRESSED)
+        kinds = COMPRESSED
         if name == "sync" and compressor.func.of_updates:  # type: ignore[attr-defined]
-            kinds["sync"], given = LocalSGD, given | {"every": "1"}
+            name = "local"
+            given |= {"every": "1"}
     kind = _kind("--strategy", name, kinds)
     options = _options("--strategy", text, kind, given)
     return partial(kind, **options, **({} if compressor is None else {"compress": compressor}))

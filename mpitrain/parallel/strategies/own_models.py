@@ -22,9 +22,9 @@ from mpitrain.collectives.source_lines import begins
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
+from mpitrain.process.ownership import is_ours
 from mpitrain.world import Event, World
 
 

@@ -58,7 +58,7 @@ class TrimmedMean(Strategy):
         exchanged = Exchanged(float(loss_sum), float(score_sum), 0.0, arrived, world.now(), asked)
         return exchanged, self.update.apply(self.gradients, lr)
 
-    def _totals(self, sums: np.ndarray) -> list[float]:
+    def _robust_totals(self, sums: np.ndarray) -> list[float]:
         """Return the robust sums of loss and score, given those of this replica. Collective."""
         return list(map(float, self.world.size * self.trimmed(rows(self.world, sums))))
 

@@ -180,7 +180,7 @@ class ShardedOptimiser(BucketedStrategy):
         return self.own_gradients
 
     def whole(self, own: Array, span: slice) -> Array:
-        return gathered(self.world, own, self.part, self._divided, span)
+        return allgather_range(self.world, own, self.part, self._divided, span)
 
     def _scheduled_bytes(self, rank: int | None) -> float:
         gathering = sum(sent(plan, self.world.size, rank) for plan in self._gathers_of_a_step)
@@ -192,28 +192,33 @@ class ShardedOptimiser(BucketedStrategy):
             plan.free()
 
 
-def gathered(world: World, own: Array, part: Shard, spans: Sequence[slice], span: slice) -> Array:
-    """This range of a vector; of each of its `spans` every rank has a piece, all together its part. Collective."""
+def allgather_range(world: World, own: Array, part: Shard, buckets: Sequence[slice], span: slice) -> Array:
+    """Return a range of a sharded vector. A rank's `own` part is its even piece of each bucket. Collective."""
     vector = world.empty(span.stop - span.start, own.dtype)
-    for whole in spans:
-        inside = _overlap(whole, span)
+    for bucket in buckets:
+        inside = _overlap(bucket, span)
         if inside.start < inside.stop:
             found = vector[inside.start - span.start : inside.stop - span.start]
-            borders = whole.start + np.arange(world.size + 1) * (whole.stop - whole.start) // world.size
-            mine = _overlap(own_piece(whole, world.rank, world.size), inside)
+            mine = _overlap(own_piece(bucket, world.rank, world.size), inside)
             found[mine.start - inside.start : mine.stop - inside.start] = own[part.of(mine)]
-            world.allgather(found, np.diff(borders.clip(inside.start, inside.stop)).tolist())
+            world.allgather(found, _counts_within(bucket, inside, world.size))
     return vector
 
 
-def gathered_on_first(strategy: Strategy, own: Array, span: slice) -> Array | None:
+def gather_range(strategy: Strategy, own: Array, span: slice) -> Array | None:
     """Return a range within one parameter of a sharded vector on the strategy's rank 0; else None. Collective."""
     world = strategy.world
     if strategy.part is None or not strategy._divided:  # it is whole, or a custom strategy has divided it
         return strategy.whole(own, span)
     bucket = next(one for one in strategy._divided if one.stop > span.start)
-    borders = bucket.start + np.arange(world.size + 1) * (bucket.stop - bucket.start) // world.size
-    return world.gather(own[strategy.part.of(span)], counts=np.diff(borders.clip(span.start, span.stop)).tolist())
+    return world.gather(own[strategy.part.of(span)], counts=_counts_within(bucket, span, world.size))
+
+
+def _counts_within(bucket: slice, span: slice, ranks: int) -> list[int]:
+    """Return how many elements of a range within a `bucket` each rank has."""
+    borders = bucket.start + np.arange(ranks + 1) * (bucket.stop - bucket.start) // ranks
+    counts: list[int] = np.diff(borders.clip(span.start, span.stop)).tolist()
+    return counts
 
 
 def own_piece(span: slice, rank: int, size: int) -> slice:

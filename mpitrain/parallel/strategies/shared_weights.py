@@ -26,7 +26,7 @@ from mpitrain.ops import flat
 from mpitrain.ops.cast import converted
 from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import HEADER
-from mpitrain.parallel.strategies.sharded import ShardedOptimiser, gathered, own_piece
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser, allgather_range, own_piece
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
 from mpitrain.parallel.update import Update
 from mpitrain.parallel.wide_sums import sum_type
@@ -112,7 +112,7 @@ class SharedWeights(Strategy):
         return self.gradients[self._own]
 
     def whole(self, own: Array, span: slice) -> Array:
-        return gathered(self.world, own, self.part, self._divided, span)
+        return allgather_range(self.world, own, self.part, self._divided, span)
 
     def publish(self) -> None:
         super().publish()

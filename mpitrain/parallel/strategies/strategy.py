@@ -113,6 +113,7 @@ class Strategy:
     _more_vectors = 0  # like the masters, that it keeps besides those of the update and of compression
     _has_mixed = True  # the last step may have taken something from other replicas
     _keeps_writes = True  # the next step begins with the masters as they are now
+    _robust_totals: Callable[..., list[float]] | None = None  # gives loss and score, if no plain sum may do that
     _averaged = False  # the masters and their moving average have changed places
 
     def __init__(self, world: World, layout: Layout):

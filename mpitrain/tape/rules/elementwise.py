@@ -17,7 +17,7 @@ from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.cast import cast, is_half, widened
 from mpitrain.ops.softplus import softplus
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 from mpitrain.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive
 from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (

@@ -14,7 +14,7 @@ from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
-from mpitrain.replay import one_call
+from mpitrain.process.capturing import one_call
 from mpitrain.tape.counting import count
 from mpitrain.tape.primitive import Function, implements, primitive
 from mpitrain.tape.rules.indexing import along

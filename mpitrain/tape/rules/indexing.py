@@ -17,7 +17,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.indices import Site, checked_indices
-from mpitrain.replay import CAPTURE, one_call
+from mpitrain.process.capturing import CAPTURE, one_call
 from mpitrain.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
 from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rows import RowOrders, report

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import Section, array_of, crc_of
 from mpitrain.world import World

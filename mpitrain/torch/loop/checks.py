@@ -6,7 +6,7 @@ import torch
 
 from mpitrain.engines.agreement import first_text
 from mpitrain.errors import Diverged, UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import differing

@@ -10,7 +10,7 @@ import torch
 
 from mpitrain.engines.agreement import agreed, first_text, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.settings import Settings

@@ -23,7 +23,7 @@ import torch
 from mpitrain.engines.agreement import first_rank
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.strategy import Exchanged

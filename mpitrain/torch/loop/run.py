@@ -22,7 +22,7 @@ from mpitrain.engines.watch.loops import WatchedLoop
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.log import logger, notes_hidden
+from mpitrain.messages.log import logger, notes_hidden
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.checks import StateChecks

@@ -18,9 +18,9 @@ import numpy as np
 import torch
 
 from mpitrain.errors import UsageError
+from mpitrain.files.tensor_files import KINDS
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Piece
-from mpitrain.tensor_files import KINDS
 from mpitrain.torch.tensors import flat, numbers_of
 from mpitrain.training.trainer.hardware import hash_of
 

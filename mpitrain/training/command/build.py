@@ -15,15 +15,13 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
 from mpitrain.models.forecast import rollout_of
 from mpitrain.nn.old_adapters import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
-from mpitrain.planning.job import Arrangement
-from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
+from mpitrain.parts import planning, pretrained
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.published import PublishedConfig
 from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO
 from mpitrain.training.description.run import TaskTraits
@@ -46,9 +44,7 @@ def build(
     """
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     if config.mesh == AUTO:
-        config = applied(
-            config, Arrangement.of(config.chosen or str(with_choice(world, config, samples, device).chosen))
-        )
+        config = planning.with_arrangement(world, config, samples, device)
     agreed(world, lambda: check_suited(config, samples))
     agreed(world, lambda: config.check(ranks_of(world)))
     recipe = config.recipe
@@ -58,10 +54,10 @@ def build(
         task = task.with_class_weights(agreed(world, lambda: balanced_weights(samples)))
     task = task if config.loss is None else task.with_loss(config.loss)
     share_adapters(model, initial or {})
-    if initial is None and config.takes_weights and isinstance(model, Pretrained):
+    if initial is None and config.takes_weights and pretrained.is_model(model):
         agreed(world, partial(model.take_weights, schema_in(samples)))
     fresh = (config.reinitialise or ()) if initial is None else ()
-    global_batch = global_batch_of(config, world.size, samples.count)
+    global_batch = config.global_batch_on(world.size, samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
 
@@ -114,7 +110,7 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: DescribedSamples) -> Task:
     """Return the model's task, without class weights. A classifier learns numbers where the data have those."""
     task, schema = config.entry.task, schema_in(samples)
-    if isinstance(config, PublishedConfig):
+    if pretrained.is_fetched(config):
         task = config.task_for(samples).objective(*((schema.classes, schema.samples_in_row) if schema else ((), 0)))
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:
         return NEXT_TOKEN
@@ -142,6 +138,6 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
         has_classes=task._loss.takes_labels and task.score is CLASSES.score,
         has_numbers=task.score is NUMBERS.score,
         rollout=rollout_of(schema),
-        has_reference=isinstance(config, PublishedConfig) and config.task_for(samples).has_reference,
+        has_reference=pretrained.is_fetched(config) and config.task_for(samples).has_reference,
     )
     rules.check(replace(config.described(), task=traits))

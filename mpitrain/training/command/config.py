@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
@@ -24,13 +24,13 @@ from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.forecast import FromPersistence
-from mpitrain.models.published.family import FINE_TUNING
-from mpitrain.models.published.hub import meant
+from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.gossip import Gossip
+from mpitrain.parts import pretrained
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
@@ -49,9 +49,8 @@ def _check_model(config: "Config") -> None:
     if config.is_published and "/" not in config.model:
         near = "".join(f"; did you mean {one}?" for one in get_close_matches(config.model, MODELS, 1))
         others = "a folder, or owner/name on the Hugging Face hub"
-        raise UsageError(
-            f"--model {config.model}: expected auto, {', '.join(MODELS)}, {others}{meant(config.model) or near}"
-        )
+        meant = pretrained.meant(config.model) or near
+        raise UsageError(f"--model {config.model}: expected auto, {', '.join(MODELS)}, {others}{meant}")
     if config.data == "":
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
 
@@ -85,6 +84,8 @@ def algorithm_faults(name: str) -> Iterator[None]:
 class Config(Options):
     """The options of a training."""
 
+    has_fetched_model: ClassVar[bool] = False
+
     def described(self) -> Description:
         """Return the description of a run with these options, as far as they tell."""
         return Description(caller="command", options=Options(**self.values()), exchange=Exchange.of(self.making))
@@ -109,6 +110,11 @@ class Config(Options):
     def entry(self) -> Model:
         """What the model takes, and its recipe. Until a published model is fetched, those of any."""
         return UNFETCHED if self.is_published else MODELS[self._model]
+
+    def global_batch_on(self, ranks: int, count: float) -> int:
+        """Return the samples of a step on so many `ranks`, for data of `count` samples."""
+        recipe = self.recipe
+        return int(min(recipe.global_batch or recipe.batch * (self.parts or ranks), count))
 
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         """Build the network for data of this `form`, whose classes the `schema` names, or whose forecast it has."""

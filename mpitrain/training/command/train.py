@@ -13,13 +13,11 @@ from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.record import JobRecord
-from mpitrain.log import logger
-from mpitrain.models import Pretrained
+from mpitrain.messages.log import logger
 from mpitrain.optim import SCALINGS
-from mpitrain.training.command.auto_mesh import global_batch_of, with_choice
+from mpitrain.parts import planning, pretrained
 from mpitrain.training.command.build import build, check_suited, on_device
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.published import PublishedConfig, with_model
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.changes import changes
@@ -38,7 +36,7 @@ from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
 
-def train(
+def run_training(
     world: World,
     config: Config,
     resumed: Path | None = None,
@@ -56,32 +54,13 @@ def train(
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
-    with on_device(world, config.device, node_rank) as (reaching, device):
-        return _train_on(reaching, device, config, resumed, signals or Signals(), into, first_ranks)
-
-
-def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
-    """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
-    with on_device(world, config.device, node_rank) as (reaching, device):
-        _, trainer = _built(reaching, device, config, into, None, signals)
-        trainer.close()
-        trainer.mesh.close()
-
-
-def _train_on(
-    world: World,
-    device: Device,
-    config: Config,
-    resumed: Path | None,
-    signals: Signals,
-    into: Path | None,
-    first_ranks: int | None,
-) -> dict[str, Any] | None:
-    """Build the trainer for the run's folder, and `fit` it."""
-    began, folder = world.now(), None
+    signals = signals or Signals()
     with ExitStack() as at_the_end:
+        world, device = at_the_end.enter_context(on_device(world, config.device, node_rank))
+        began = world.now()
+        folder = None
         if into is not None or resumed is not None:
-            folder = open_folder(world, partial(_locked, resumed, into), into and resumed)
+            folder = open_folder(world, partial(_lock_folder, resumed, into), into and resumed)
             at_the_end.callback(folder.files.close)
             if folder.saved is None and into is None:
                 raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
@@ -89,16 +68,19 @@ def _train_on(
             folder.note_opened(world, signals)
         saved = folder.saved if folder else None
         run = resumed if folder and folder.is_branching else into or resumed
-        config, trainer = _built(world, device, config, run, saved, signals, first_ranks, folder)
+        config, trainer = _build_trainer(world, device, config, run, saved, signals, first_ranks, folder)
         if folder is None:
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(RunFolder.create, config))
         elif saved is None or folder.is_branching:
             from_rank_0(world, folder.files.keep_given_config)
-        folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
+        folder.signals = signals
+        folder.began = began
+        folder.again = f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
-        announcer, score = Announcer(config, new=folder.saved is None), trainer.task._judged_by.key
+        announcer = Announcer(config, new=folder.saved is None)
+        score = trainer.task._judged_by.key
         stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
         try:
             summary = fit(
@@ -119,7 +101,15 @@ def _train_on(
         return summary
 
 
-def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
+def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
+    """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
+    with on_device(world, config.device, node_rank) as (reaching, device):
+        _, trainer = _build_trainer(reaching, device, config, into, None, signals)
+        trainer.close()
+        trainer.mesh.close()
+
+
+def _lock_folder(resumed: Path | None, into: Path | None) -> RunFolder:
     """Lock the folder of the run: `into`, which is made if it is not there, or else the one that is `resumed`."""
     if into is not None:
         return RunFolder.at(into)
@@ -129,7 +119,7 @@ def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
     return folder
 
 
-def _built(
+def _build_trainer(
     world: World,
     device: Device,
     config: Config,
@@ -151,7 +141,8 @@ def _built(
         least = min(config.global_batch or 0, saved.origin.global_batch or 0) or config.global_batch
         found = changes(saved.origin.description, replace(config, global_batch=least).described())
         agreed(world, lambda: folder.allowed(found))
-    config = with_model(world, config, None if saved is None else run, signals)
+    if config.is_published:
+        config = pretrained.with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
     edition = 1 if saved is not None and schema is None else EDITION
     samples = samples_for(world, config, run, schema, edition=edition, signals=signals)
@@ -159,10 +150,10 @@ def _built(
         logger.info("%s", note)
     config = agreed(world, lambda: config.suited(samples))
     if first_ranks is not None:
-        config = replace(config, global_batch=global_batch_of(config, first_ranks, samples.count))
+        config = replace(config, global_batch=config.global_batch_on(first_ranks, samples.count))
     if config.mesh == AUTO:
         agreed(world, lambda: check_suited(config, samples))
-        config = with_choice(world, config, samples, device)
+        config = planning.with_choice(world, config, samples, device)
     trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
     return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
 
@@ -182,7 +173,7 @@ class Announcer(Callback):
             if self._new:
                 ranks = ranks_as(run.world.size, str(trainer.mesh))
                 logger.info("%s on %s, ranks: %s, in %s", config.model, trainer.batches.name, ranks, run.folder)
-                for note in trainer.model.notes if isinstance(trainer.model, Pretrained) else ():
+                for note in trainer.model.notes if pretrained.is_model(trainer.model) else ():
                     logger.info("%s", note)
                 if config.is_published and trainer.frozen:
                     _say_frozen(trainer)
@@ -195,7 +186,7 @@ class Announcer(Callback):
         files.write_config(config)
         if os.path.abspath(files.config) in (record := JobRecord.current()).options:
             record.keep_options(files.config)
-        if self._new and isinstance(config, PublishedConfig):
+        if self._new and pretrained.is_fetched(config):
             try:
                 config.published.copy_into(files.pretrained, config.takes_weights, config.lora is not None)
             except OSError as error:

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
+from mpitrain.messages.sizes import parse_size
 from mpitrain.models import MODELS, Recipe
 from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES
@@ -24,7 +25,6 @@ from mpitrain.optim import SCHEDULES as RATES
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import SIDES, sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
-from mpitrain.sizes import parse_size
 from mpitrain.training.description.fields import (
     FINITE,
     NOT_NEGATIVE,

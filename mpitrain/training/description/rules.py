@@ -12,7 +12,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
 from mpitrain.errors import UsageError
 from mpitrain.models import Recipe
-from mpitrain.models.published.hub import TESTED
+from mpitrain.models.catalogue import A_PRETRAINED_MODEL
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel import SHARDED, Strategy
@@ -409,7 +409,7 @@ OF_SIDES = (
 )
 """The traits by which the planner leaves out a mesh."""
 
-A_PUBLISHED_MODEL = f"a pretrained {{--model}} with it, such as {TESTED[0]}"
+A_PUBLISHED_MODEL = f"a pretrained {{--model}} with it, such as {A_PRETRAINED_MODEL}"
 ITS_OWN_SIZES = "none for a pretrained model: its config.json has its sizes"
 VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
 THE_REFERENCE = "none for {it}, whose reference is the {--model}; to go on from a run, export it, and give that folder"

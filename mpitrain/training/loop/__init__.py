@@ -11,7 +11,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.log import logger, notes_hidden
+from mpitrain.messages.log import logger, notes_hidden
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
@@ -109,7 +109,7 @@ def fit(
         if (summary := _ended_before(run, folder, changes, is_quiet)) is None:
             agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
             folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
-            summary = run.train(signals, periods, keep, progress, profile)
+            summary = run.run_to_end(signals, periods, keep, progress, profile)
         folder.files.is_interrupted = summary is None
         if summary is not None and given is None:
             folder.end_after_signal(world, signals, run.step, summary)

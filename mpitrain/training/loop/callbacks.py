@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
+from mpitrain.training import upgrade
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer.base import StepDone
-from mpitrain.training.upgrade.best import best_without_loss
 
 if TYPE_CHECKING:
     from mpitrain.training.loop.run import Run
@@ -105,7 +105,7 @@ class Monitor(Callback):
             return None
         if saved.get("loss") is not None:
             return Standing(value, saved["loss"])
-        return Standing(*best_without_loss(run.trainer, run.files.metrics, self.metric, saved, value))
+        return Standing(*upgrade.best_without_loss(run.trainer, run.files.metrics, self.metric, saved, value))
 
 
 class EarlyStopping(Monitor):

@@ -16,10 +16,10 @@ from mpitrain.errors import WrongBits
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.times import TIMES
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.mesh import REPLICAS
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.base import BaseTrainer

@@ -12,9 +12,9 @@ import numpy as np
 
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.layer import described
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import YIELDING, is_built_in

@@ -13,7 +13,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -24,13 +24,14 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
+from mpitrain.parts import survive
 from mpitrain.training.description.options import Every, Options
-from mpitrain.training.loop.recovery import Recovery, Saveable
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Signals
 from mpitrain.training.loop.start import OpenFolder
-from mpitrain.training.store.checkpoint import FrozenFiles, Writer, nbytes_of
+from mpitrain.training.store.checkpoint import FrozenFiles, Origin, Writer, nbytes_of
 from mpitrain.training.store.folder_lock import check_attempt
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.summary_file import merge_summaries
 from mpitrain.training.trainer.capacity import lack_for_snapshots
 from mpitrain.world import World
@@ -50,6 +51,31 @@ def record_calls(world: World, folder: OpenFolder) -> None:
     world.barrier()
     if folder.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
         RECORDER.keep(folder.files.calls, world.rank, world.size, world)
+
+
+class Saveable(Protocol):
+    """What checkpoints and snapshots need of a run, whoever takes its steps."""
+
+    world: World
+    files: RunFolder
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are done."""
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the last step, from 1."""
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has neither taken its last step, nor been stopped."""
+
+    def state_bytes(self) -> int:
+        """Return about how many bytes `confirmed_state` reads."""
+
+    def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, Mapping[str, Any]]:
+        """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
 
 
 class RunLife:
@@ -99,7 +125,7 @@ class RunLife:
         self._written = 0.0  # by so many ranks
         self._waiting = False  # for the save that this rank has asked for
         self.attempt = current_attempt() if folder.network is None else None
-        self._recovery = self.attempt and Recovery(run, self.attempt, self.writer.manifests)
+        self._recovery = self.attempt and survive.Recovery(run, self.attempt, self.writer.manifests)
         if self._recovery is not None:
             self.writer.sealed = self._recovery.note_kept
             self.writer.before = lambda: run.files.write_backlog(run.files.backlog)

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from mpitrain.engines.agreement import gathered_values
+from mpitrain.messages.sizes import format_size
 from mpitrain.nn.hooks import replaced
 from mpitrain.nn.profile import COUNTING, LOSS, LayerProfile, LayerTimes
-from mpitrain.sizes import format_size
 from mpitrain.training.loop.results import Listing
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 

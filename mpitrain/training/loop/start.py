@@ -24,21 +24,21 @@ from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
+from mpitrain.parts import survive
+from mpitrain.training import upgrade
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import PROCESS, Signals
-from mpitrain.training.store.checkpoint import Checkpoint, newest_in, run_notes
+from mpitrain.training.store.checkpoint import Checkpoint, newest, newest_in, run_notes
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
-from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
-from mpitrain.training.upgrade.runs import rolls_out_otherwise, upgrade, without_random_checksum
 from mpitrain.world import World
 
 UNNAMED_NETWORK = "as modelled"
@@ -142,6 +142,14 @@ class OpenFolder:
         self.experiment.write(files)
 
 
+def newest_state(world: World, run: RunFolder) -> Checkpoint | None:
+    """Return the newest checkpoint of a run; after a restart under --survive, perhaps a later snapshot. Collective."""
+    attempt = current_attempt()
+    if attempt is None or attempt.number == 1:
+        return newest(world, run)
+    return survive.newest_snapshot(world, run, attempt)
+
+
 def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None = None) -> OpenFolder:
     """Open the folder that `lock` gives at rank 0, with its newest checkpoint or snapshot. Collective.
 
@@ -155,7 +163,7 @@ def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None 
         path = Path(text_of(world, str(files.path)))
         files = locked or RunFolder(path)
         watch_lock(files.path)
-        saved, experiment = newest_state(world, files, current_attempt()), Experiment()
+        saved, experiment = newest_state(world, files), Experiment()
         if saved is not None:
             experiment = agreed(world, lambda: _stored_experiment(locked, start) if locked else experiment)
         else:
@@ -217,7 +225,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         agreed(world, lambda: folder.allowed(changes(stored, trainer.description)))
     notes = notes_of(world, saved)
     if trainer.options.reproducible and "seeded" not in notes:
-        saved = without_random_checksum(trainer, saved)
+        saved = upgrade.without_random_checksum(trainer, saved)
     found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: folder.allowed(found))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
@@ -257,13 +265,13 @@ def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) 
     run, stored, world = trainer.description, saved.origin.description, trainer.world
     other_data = run.caller == "program" and (
         data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
-        or (run.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
+        or (run.task.rollout > 1 and upgrade.rolls_out_otherwise(trainer, saved))
     )
     if not other_data and notes.get("whole_fields") is False and "text" not in stored:
         found = list(changes(stored, run))
         if first_rank(world, not all(change.allowed for change in found)) is None:
             return found
-    return upgrade(trainer, saved, notes, other_data)
+    return upgrade.upgrade(trainer, saved, notes, other_data)
 
 
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:

@@ -19,7 +19,7 @@ from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import learners_of, stored, stored_network
@@ -235,20 +235,92 @@ class TrainingLoop(Run):
         origin = Origin(step, ranks, blas_threads(), self._description, self.trainer.form, self._data)
         return origin._replace(instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set)
 
-    def train(self, signals: Signals, every: Periods, keep: int, progress: str, profile: bool) -> dict[str, Any] | None:
-        """Take the steps that are left, and write the summary, which it returns. None if a signal ends it before."""
-        trainer, world, network = self.trainer, self.world, self._opened.network
+    def run_to_end(
+        self, signals: Signals, every: Periods, keep: int, progress: str, profile: bool
+    ) -> dict[str, Any] | None:
+        """Take the steps that are left, evaluate, and write the summary. Return that; None if a signal ends the run."""
+        trainer = self.trainer
         self._begin(signals, every, keep)
         self._profile = StepProfile(trainer) if profile else None
-        epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
         with self._life.running(), closing(self._timeline):
             self._call("on_start", lambda: (self,), agreeing=True)
-            agreed(world, self._hooks.state)  # a state that cannot be saved is refused now
-            self._screen = display(world, progress, epochs, last, score, network is not None)
+            agreed(self.world, self._hooks.state)  # a state that cannot be saved is refused now
+            is_virtual = self._opened.network is not None
+            batches = trainer.batches
+            self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
             with closing(self._screen), signals.seen_to():
-                if not self._steps():
+                self._checks.check_at_start()
+                self._life.start()
+                try:
+                    has_ended = self._take_steps()
+                    self._check_last_replay()
+                    if has_ended:
+                        self._evaluate_at_the_end()
+                except EvaluationCutShort:
+                    signals.stuck = self.step == self._life.first
+                    has_ended = False
+                if not has_ended:
+                    self._leave()
                     return None
         return self._finish(progress)
+
+    def _take_steps(self) -> bool:
+        """Train, evaluate and save, up to the last step or a callback's stop. Return False if a signal comes first."""
+        trainer = self.trainer
+        is_signalled = self.evaluation_due and self._evaluate_and_save(saves=True)  # if a signal had cut that off
+        while self.has_steps_left and not is_signalled:
+            before = self.step
+            end_of_epoch = self._prepare_step()
+
+            asked = self._train_step()
+            while trainer.pace is not None and not self._last_done.met:  # at its own pace, until all ranks meet
+                asked = self._train_step()
+
+            saves = self._life.hear(asked)
+            if asked.to_end:
+                self._hooks.agree()  # whether a callback has asked for it, or a signal
+            is_signalled = bool(asked.to_end) and self.stopped is None
+
+            self.evaluation_due = self._is_evaluation_due(before, end_of_epoch)
+            if self.evaluation_due and is_signalled:
+                return False
+            if self.evaluation_due:
+                is_signalled = self._evaluate_and_save(saves or self._life.saves_epochs)
+            elif self.step == end_of_epoch:
+                self._report(epoch_ended=True, evaluate=False)
+                if saves or self._life.saves_epochs:
+                    self._life.save()
+            elif saves and not asked.to_end and self.step < trainer.batches.last:
+                self._life.save()
+            self._life.see_to_snapshot(asked, is_signalled)
+        return not is_signalled or (not self.has_steps_left and self._held_out[0] == self.step)
+
+    def _prepare_step(self) -> int:
+        """Begin an epoch if one is due, and tell ranks at their own pace when to meet. Return the epoch's last step."""
+        trainer = self.trainer
+        epoch, within = divmod(self.step, trainer.steps_an_epoch)
+        if within == 0:
+            self._totals = EpochTotals()
+        end_of_epoch = (epoch + 1) * trainer.steps_an_epoch
+        if trainer.pace is not None:
+            periods = [one for one in (self._every.save.steps, self._every.evaluation) if one and math.isfinite(one)]
+            next_due = [int((self.step // period + 1) * period) for period in periods]
+            trainer.pace.until = min(end_of_epoch, trainer.batches.last, *next_due)
+        return end_of_epoch
+
+    def _is_evaluation_due(self, before: int, end_of_epoch: int) -> bool:
+        """Return whether to evaluate after the steps that have followed the step `before`."""
+        if self._every.evaluation is None:
+            return self.step == end_of_epoch
+        is_last = self.step == self.trainer.batches.steps
+        return self.step > before and (is_last or self.step % self._every.evaluation == 0)
+
+    def _check_last_replay(self) -> None:
+        """Compare the latest replay with a plain pass, if the run ends before the step that would do that."""
+        replay = self.trainer.passes.replay
+        if replay is not None and self.step < self.trainer.batches.last:
+            with self.trainer._products:
+                replay.check_last()
 
     def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
         trainer, world, files = self.trainer, self.world, self.files
@@ -278,61 +350,6 @@ class TrainingLoop(Run):
             itself, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
         )
         self._checks = HardwareChecks(trainer, self._life.attempt, before_end=self._life.writer.finish)
-
-    def _steps(self) -> bool:
-        """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
-        self._checks.check_at_start()
-        self._life.start()
-        try:
-            has_ended = self._steps_until_asked()
-            if self.trainer.passes.replay is not None and self.step < self.trainer.batches.last:
-                with self.trainer._products:
-                    self.trainer.passes.replay.check_last()
-            if not has_ended:
-                self._leave()
-                return False
-            self._evaluate_at_the_end()
-        except EvaluationCutShort:
-            self._signals.stuck = self.step == self._life.first
-            self._leave()
-            return False
-        return True
-
-    def _steps_until_asked(self) -> bool:
-        """Take steps, with the evaluations and checkpoints that are due. Return False if a signal asks to end."""
-        trainer, last, every = self.trainer, self.trainer.batches.last, self._every
-        to_end = self.evaluation_due and self._evaluate_and_save(saves=True)
-        while self.has_steps_left:
-            if to_end:
-                return False
-            before = trainer.done
-            if before % trainer.steps_an_epoch == 0:
-                self._totals = EpochTotals()
-            end = (before // trainer.steps_an_epoch + 1) * trainer.steps_an_epoch
-            asked = self._advance(min(end, last))
-            saves = self._life.hear(asked)
-            if asked.to_end:
-                self._hooks.agree()  # whether a callback has asked for it, or a signal
-            ended = trainer.done == end
-            due = ended
-            if every.evaluation is not None:
-                due = trainer.done > before and (
-                    trainer.done % every.evaluation == 0 or trainer.done == trainer.batches.steps
-                )
-            to_end = bool(asked.to_end) and self.stopped is None
-            self.evaluation_due = due
-            if due:
-                if to_end:
-                    return False
-                to_end = self._evaluate_and_save(saves or self._life.saves_epochs)
-            elif ended:
-                self._report(epoch_ended=True, evaluate=False)
-                if saves or self._life.saves_epochs:
-                    self._life.save()
-            elif trainer.done < last and not asked.to_end and saves:
-                self._life.save()
-            self._life.see_to_snapshot(asked, to_end)
-        return not to_end or self._held_out[0] == self.step
 
     def _evaluate_and_save(self, saves: bool) -> bool:
         """Do the evaluation that is due, report it, and save if it `saves`. Return True if a signal has come meanwhile.
@@ -381,17 +398,6 @@ class TrainingLoop(Run):
         if self._written_after == self.step:
             self._warn_of_write("after_evaluation", TOO_LATE)
 
-    def _advance(self, end: int) -> Asked:
-        """Take one step; where each rank goes at its own pace, all steps until they meet."""
-        trainer = self.trainer
-        if trainer.pace is not None:
-            periods = [one for one in (self._every.save.steps, self._every.evaluation) if one and math.isfinite(one)]
-            trainer.pace.until = min([end, *(int((trainer.done // one + 1) * one) for one in periods)])
-        asked = self._step()
-        while trainer.pace is not None and not self._last_done.met:
-            asked = self._step()
-        return asked
-
     def _all_totals(self) -> EpochTotals:
         """Return the totals of all replicas, where each has its own. Collective."""
         trainer = self.trainer
@@ -399,7 +405,7 @@ class TrainingLoop(Run):
             return self._totals
         return self._totals.over(self.world, trainer.together.size, trainer.replica.terms.has_modules)
 
-    def _step(self) -> Asked:
+    def _train_step(self) -> Asked:
         """Take a step, and return what the ranks have asked for meanwhile."""
         trainer, hooks = self.trainer, self._hooks
         asked = self._life.ask()
@@ -426,15 +432,24 @@ class TrainingLoop(Run):
             if trainer.strategy.alike and self.world.allreduce(np.array([int(hooks.wish is not None)]), "max")[0]:
                 hooks.agree()
         if self.world.rank == 0:
-            self._write("step", done.step, done.epoch, {
-                "loss": done.loss, trainer.task.score.key: done.score, "lr": done.lr, "samples": done.samples,
-                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds,
-                "gradient_norm": getattr(trainer.update, "norm", None), **done.terms, **done.results,
-            })  # fmt: skip
+            self._write_step(done)
         self._screen.step(done)
         if done.exchanged.asked is None and trainer.pace is None:
             return self._questions.ask(asked, done.ended - done.begun)
         return Asked(*done.exchanged.asked or ())
+
+    def _write_step(self, done: StepDone) -> None:
+        """Add the line of a step to the metrics."""
+        values = {
+            "loss": done.loss,
+            self.trainer.task.score.key: done.score,
+            "lr": done.lr,
+            "samples": done.samples,
+            "seconds": done.ended - done.begun,
+            "exchange_seconds": done.exchanged.seconds,
+            "gradient_norm": getattr(self.trainer.update, "norm", None),
+        }
+        self._write("step", done.step, done.epoch, {**values, **done.terms, **done.results})
 
     def _call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
         """Call the callbacks as `Hooks.call` does, and adopt what those of the program write into the weights."""

@@ -31,7 +31,7 @@ from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 if TYPE_CHECKING:
-    from mpitrain.console import Console
+    from mpitrain.messages.console import Console
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
@@ -51,7 +51,7 @@ def replicas_alike(trainer: BaseTrainer) -> bool:
     arrays = [one.strategy.masters for one in trainer._learners.values() if one.is_replicated]
     for frozen in (one.replica.frozen for one in trainer._learners.values()):
         arrays += [] if frozen.is_divided else [piece.array for _, piece in frozen.pieces()]
-    return first_rank(trainer.world, differs(trainer.mesh[trainer.partition.replica_sides], hash_of(arrays))) is None
+    return first_rank(trainer.world, differs(trainer.mesh[trainer.partition.sides.same_state], hash_of(arrays))) is None
 
 
 def apart(trainer: BaseTrainer) -> float:
@@ -256,7 +256,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     """Print the table at the end of a run: first the result, then the lines about the system."""
     from rich.table import Table
 
-    from mpitrain.console import styled
+    from mpitrain.messages.console import styled
 
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 
@@ -353,7 +353,7 @@ def ranks_as(ranks: int, mesh: str) -> str:
 
 def _exchange(summary: dict[str, Any]) -> str:
     """Say how replicas learn from each other, and why so."""
-    names = {kind.__name__: name for name, kind in STRATEGIES.items()}
+    names = {home.partition(":")[2]: name for name, home in STRATEGIES.homes.items()}
     if summary["collective"] == "gossip" and summary["algorithm_why"] == "requested" and summary["strategy"] in names:
         return f"{names[summary['strategy']]} on the graph {summary['algorithm'].partition('(')[0]}"
     return f"{summary['algorithm']} ({summary['algorithm_why']})" if summary["algorithm"] else summary["strategy"]

@@ -24,24 +24,23 @@ from typing import Any
 import numpy as np
 
 from mpitrain.engines.agreement import first_rank, from_rank_0
-from mpitrain.generators import put_back
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.record import JobRecord
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.ops.changes import checksum
+from mpitrain.process.global_generators import put_back
 from mpitrain.replay.guards import Settings
 from mpitrain.tape.refusals import users_frame
 from mpitrain.training.description.changes import changes
 from mpitrain.training.description.forward import differing, sketch_of
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.reach import Reach
-from mpitrain.training.loop.start import OpenFolder, notes_of, open_folder, stored_summary
+from mpitrain.training.loop.start import OpenFolder, newest_state, notes_of, open_folder, stored_summary
 from mpitrain.training.store.experiment import plain_settings
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.base import BaseTrainer
@@ -180,7 +179,7 @@ class UnnamedRun:
     def _match(self, path: Path) -> Match:
         """Try the newest state in a folder. The trainer stays as it is. Collective."""
         trainer, world, run = self._trainer, self._trainer.world, RunFolder(path)
-        if (saved := newest_state(world, run, current_attempt())) is None:
+        if (saved := newest_state(world, run)) is None:
             return Match.UNKNOWN
         if first_rank(world, any(changes(saved.origin.description, trainer.description))) is not None:
             return Match.OTHER

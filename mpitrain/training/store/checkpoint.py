@@ -39,13 +39,13 @@ from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, te
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
-from mpitrain.log import logger
+from mpitrain.files.tensor_files import map_safetensors, open_safetensors, safetensors
+from mpitrain.messages.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.old_padding import MARK, implied_marks, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
-from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import check_attempt

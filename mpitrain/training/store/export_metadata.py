@@ -10,7 +10,7 @@ from pathlib import Path
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.files import parsing
-from mpitrain.tensor_files import map_safetensors
+from mpitrain.files.tensor_files import map_safetensors
 from mpitrain.training.store.damage import reading
 
 FIELDS = (

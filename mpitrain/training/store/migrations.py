@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data import NAMES, Form, load
+from mpitrain.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.old_padding import READS_PADDING, UNREVERSED_MASK
-from mpitrain.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 from mpitrain.training.store.damage import MISSING, Damaged, checking
 from mpitrain.training.store.formats import FORMAT, Manifest

@@ -16,9 +16,9 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from mpitrain.errors import UsageError
+from mpitrain.files.tensor_files import mapped, tensors_in
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Piece
-from mpitrain.tensor_files import mapped, tensors_in
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 
 FILE = re.compile(r"(\d+)-([0-9a-f]{8})\.safetensors")

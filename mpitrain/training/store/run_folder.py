@@ -18,7 +18,7 @@
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
 Files appear whole or not at all: they are written under another name and then renamed. A new kind of file needs
-an entry in `FILE_OF_A_RUN` of mpitrain/outputs.py, so that no command's output replaces it.
+an entry in `FILE_OF_A_RUN` of mpitrain/files/output_checks.py, so that no command's output replaces it.
 """
 
 import errno
@@ -39,18 +39,10 @@ from typing import Any, TextIO
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, private_name, read, write_at_once
+from mpitrain.files.tensor_files import map_safetensors
 from mpitrain.launch.machine_faults import is_failure
-from mpitrain.log import logger
-from mpitrain.models.published.files import (
-    ADAPTER_TRAINING,
-    COMPANIONS,
-    CONFIG,
-    EDITION_FILE,
-    MORE_TEMPLATES,
-    TYPES,
-    matches,
-)
-from mpitrain.tensor_files import map_safetensors
+from mpitrain.messages.log import logger
+from mpitrain.parts import pretrained
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.backlog import LARGEST, Backlog
 from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES, Damaged, checking, reading
@@ -254,10 +246,7 @@ class RunFolder:
             )
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not (self.metrics.exists() and about_best(self.best)) else []
-        ours = (self.pretrained / TYPES).exists()  # written first
-        copied = (*COMPANIONS, MORE_TEMPLATES, CONFIG, EDITION_FILE, ADAPTER_TRAINING, TYPES) if ours else (TYPES,)
-        names = {path: path.relative_to(self.pretrained).as_posix() for path in sorted(self.pretrained.rglob("*"))}
-        found += [path for path, name in names.items() if not matches(name.removesuffix(".unfinished"), copied)]
+        found += pretrained.foreign_files(self.pretrained) if self.pretrained.exists() else []
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
         found += [path for path in sorted(self.calls.glob("*")) if not re.fullmatch(r".+\.calls|\.nfs.+", path.name)]

@@ -19,10 +19,10 @@ import numpy as np
 
 from mpitrain.engines.agreement import TREE, agreed
 from mpitrain.errors import UsageError
+from mpitrain.files.tensor_files import dtype_named
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Joined, LazyArray, Piece, held_before, overlap
-from mpitrain.tensor_files import dtype_named
 from mpitrain.training.store.rank_files import RankFile
 from mpitrain.world import World
 

@@ -136,7 +136,7 @@ class Trainer(BaseTrainer):
             return self._record_meeting(step)
         counted, reported = self._begin_batch(step, asked)
         with self._products:
-            descended = self._main.descent.step(step, counted, reported, self._ask_rate)  # passes, exchange and update
+            descended = self._main.descent.descend(step, counted, reported, self._ask_rate)  # passes, allreduce, update
         self._main.unify_copies(after_step=True)
         return self._record(descended, counted, reported)
 

@@ -17,7 +17,7 @@ from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, first_rank, first_text
 from mpitrain.errors import UsageError
 from mpitrain.graph import Graph
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.models.forecast import unrolled, with_lead_times
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
@@ -33,22 +33,21 @@ from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.optimiser import needs_of
-from mpitrain.ownership import is_ours
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.frozen import FrozenWeights, Types, frozen_types
 from mpitrain.parallel.lockstep import Lockstep
-from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, Mesh, sharding_sides
+from mpitrain.parallel.mesh import OWN_SAMPLES, SIDES, Mesh, ReplicaSides
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import unconverted
-from mpitrain.parallel.pipeline_trial import try_own_forward
 from mpitrain.parallel.sequence import check_subclasses
 from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup
 from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.parallel.survey import stage_costs
 from mpitrain.parallel.update import GroupSettings, Update
-from mpitrain.planning.survey import stage_costs
+from mpitrain.process.ownership import is_ours
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
 from mpitrain.training.description import rules
@@ -64,21 +63,16 @@ from mpitrain.training.description.run import (
     Ranks,
     TaskTraits,
 )
-from mpitrain.training.trainer.balance import BalancedPasses
+from mpitrain.training.trainer import variants
 from mpitrain.training.trainer.capacity import Activations, activations_of, check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
-from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
 from mpitrain.training.trainer.model_checks import doubts_of_groups, unused_code
-from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
-from mpitrain.training.trainer.purity import is_pure
 from mpitrain.training.trainer.replay import Replay, allows_graphs
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
-from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
-from mpitrain.training.trainer.slab_replica import SlabReplica
 from mpitrain.world import World
 
 
@@ -172,7 +166,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         _warn_without_kernels(world)
     warn_without_integers(world, options.precision)
     if options.reproducible:
-        prepare(world, run)
+        variants.prepare(world, run)
     if world.rank == 0:
         describe_start(start)
         for warning in unused_code(model, mesh):
@@ -196,7 +190,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition, types, fields)
         run = _with_made(run, given.strategy, strategy)
         agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
-        if not run.exchange.one_model and mesh.size(partition.replica_sides) > mesh.sides["data"]:
+        if not run.exchange.one_model and mesh.size(partition.sides.same_state) > mesh.sides["data"]:
             raise UsageError(
                 f"strategy={run.exchange.kind}: expected a class or a functools.partial on mesh {mesh}, with `alike` "
                 f"and `of_own_samples` as attributes of the class",
@@ -204,7 +198,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
             )
         sharded = not getattr(strategy, "keeps_values", True)
         frozen = FrozenWeights(mesh, partition, types, device, strategy.values.dtype, options.seed, sharded)
-        kind = Replica if partition.slabs is None else SlabReplica
+        kind = Replica if partition.slabs is None else variants.SlabReplica
         replica = kind(partition, task_for(given.task, samples), strategy.values, device, frozen)
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), run)
     except InputMismatch as error:
@@ -252,18 +246,20 @@ def _needs_probe(loss: Loss, options: Options, mesh: Mesh) -> bool:
     `Task(loss)` is left alone where it gets whole batches, and where more calls could change what it does.
     """
     is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
-    return not (loss.is_built_in or loss.sees_whole_batch) and (loss.is_taped or (is_cut and is_pure(loss.function)))
+    return not (loss.is_built_in or loss.sees_whole_batch) and (
+        loss.is_taped or (is_cut and variants.is_pure(loss.function))
+    )
 
 
 def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
     """Return the class of a run's passes. The rules let no run ask for two."""
     if run.options.reproducible:
-        return partial(ReproduciblePasses, making=making)
+        return partial(variants.ReproduciblePasses, making=making)
     if run.options.balance:
-        return BalancedPasses
+        return variants.BalancedPasses
     if run.options.graphs and run.options.device != "cpu":
-        return GraphedPasses
-    return OwnPace if run.exchange.own_pace else Passes
+        return variants.GraphedPasses
+    return variants.OwnPace if run.exchange.own_pace else Passes
 
 
 def _check_counts(samples: Any) -> None:
@@ -345,7 +341,7 @@ def _partition(
     schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
     costs = partial(stage_costs, given.model, inputs, mesh["pipeline"])
     if mesh.sides["pipeline"] > 1:
-        try_own_forward(given.model, inputs, mesh.world)
+        variants.try_own_forward(given.model, inputs, mesh.world)
     partition = ModelPartition(given.model, mesh, schedule, costs, device.xp.empty, frozen, run.exchange.one_model)
     check_subclasses(given.model, sample, mesh["sequence"])
     if initial:
@@ -370,12 +366,12 @@ def _maker(
         if not options.reproducible:
             return making
         learning = whole.only(whole.parameters.keys() - set(run.learners[0].frozen))
-        return partial(making, **algorithm_for(making, mesh, learning, side))
+        return partial(making, **variants.algorithm_for(making, mesh, learning, side))
 
     outer: Callable[..., Strategy] = in_order(asked, "data")
     if mesh.sides["shard"] == 1:
         return outer
-    group, is_shared = mesh[sharding_sides(mesh.sides["shard"])], options.weights == "shared"
+    group, is_shared = mesh[ReplicaSides.of(mesh.sides["shard"]).summing], options.weights == "shared"
     if is_shared and (rank := first_rank(mesh.world, group.node_size < group.size)) is not None:
         raise UsageError(
             f"{run.given('weights')}: on mesh {mesh}, rank {rank} would share them with another node; expected a "
@@ -400,7 +396,7 @@ def _strategy(
 ) -> Strategy:
     """Make the strategy, which makes the vectors and the optimiser."""
     precision = PRECISIONS[options.precision]
-    world = mesh[partition.replica_sides if partition.copying_sides else sharding_sides(mesh.sides["shard"])]
+    world = mesh[partition.sides.summing]
     updating = partial(
         Update,
         world=world,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from itertools import chain
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 import numpy as np
 
@@ -15,19 +15,21 @@ from mpitrain.array import Array, namespace
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.ops.product_precision import Products
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
-from mpitrain.training.trainer.own_pace import OwnPace
-from mpitrain.training.trainer.reproducible import ReproduciblePasses
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer.own_pace import OwnPace
+    from mpitrain.training.trainer.reproducible import ReproduciblePasses
 
 MOST_NAMED = 20
 """Parameters in one warning."""
@@ -222,14 +224,14 @@ class BaseTrainer(ABC):
         self.passes.clock.slowdown = factor
 
     @property
-    def pace(self) -> OwnPace | None:
+    def pace(self) -> "OwnPace | None":
         """The passes, if each rank goes at its own pace: set their `until` to the step at which ranks are to meet."""
-        return self.passes if isinstance(self.passes, OwnPace) else None
+        return cast("OwnPace", self.passes) if self.passes.has_own_pace else None
 
     @property
-    def parts(self) -> ReproduciblePasses | None:
+    def parts(self) -> "ReproduciblePasses | None":
         """The passes, if the run is reproducible."""
-        return self.passes if isinstance(self.passes, ReproduciblePasses) else None
+        return cast("ReproduciblePasses", self.passes) if self.passes.is_reproducible else None
 
     @property
     def optimisation(self) -> Optimisation:

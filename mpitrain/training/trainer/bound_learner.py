@@ -18,10 +18,10 @@ from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.old_padding import marks_of
 from mpitrain.optim.loss_scale import LEAST_SCALE
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
-from mpitrain.parallel.strategies.sharded import gathered_on_first
+from mpitrain.parallel.strategies.sharded import gather_range
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
@@ -195,7 +195,7 @@ class BoundLearner:
         own = strategy.masters if own is None else own
         if not to_all and self.mesh.at["data"] and self.mesh.sides["shard"] > 1:  # the first replica has all
             return iter(())
-        of = partial(strategy.whole, own) if to_all else partial(gathered_on_first, strategy, own)
+        of = partial(strategy.whole, own) if to_all else partial(gather_range, strategy, own)
         return self.partition.blocks(own, of, self.replica.frozen, but, to_all)
 
     def weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:

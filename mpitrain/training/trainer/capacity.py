@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.allowance import Limit, memory_limits
 from mpitrain.device import Device
 from mpitrain.engines.agreement import first_rank, from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.messages.sizes import format_size
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
@@ -31,12 +31,12 @@ from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.footprint import footprint, snapshot_bytes, snapshots_on_a_node, state_numbers, unwrapped
 from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
-from mpitrain.parallel.mesh import REPLICAS, Mesh, sharding_sides, shown
+from mpitrain.parallel.mesh import REPLICAS, Mesh, ReplicaSides, shown
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.strategy import Strategy, wide
-from mpitrain.planning.survey import survey
-from mpitrain.sizes import format_size
+from mpitrain.parallel.survey import survey
+from mpitrain.process.resource_limits import Limit, memory_limits
 from mpitrain.tape.traced import flattened
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
@@ -232,7 +232,11 @@ def _needs(
     mesh: Mesh, partition: ModelPartition, strategy: Callable[..., Strategy], state: int, dtype: np.dtype, types: Types
 ) -> dict[str, Need]:
     """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
-    layout, ranks, master = partition.layout, mesh.size(sharding_sides(mesh.sides["shard"])), wide(dtype).itemsize
+    layout, ranks, master = (
+        partition.layout,
+        mesh.size(ReplicaSides.of(mesh.sides["shard"]).summing),
+        wide(dtype).itemsize,
+    )
     nodes = node_among_replicas(mesh)[1] if types else 1
     blocks = frozen_blocks(partition.model, partition.frozen) if types else {}
     frozen = cache(partial(_frozen_need, mesh, partition, blocks, types, dtype))

@@ -19,11 +19,11 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.graph_targets import is_named
 from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.files.tensor_files import pack_arrays, unpack_arrays
+from mpitrain.messages.log import logger
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
 from mpitrain.tape.traced import flattened, is_inexact, mapped
-from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 

@@ -22,12 +22,12 @@ from mpitrain.array import Array, namespace
 from mpitrain.data.samples.batch import Batch, count_targets
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.replay.guards import Settings
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
@@ -133,7 +133,7 @@ class GraphedPasses(Passes):
         replica = self.replica
         work = replica.work(len(batch.targets), batch.mask)
         self.computed((replica.flops(0, back=False) + sum(replica.unit_flops.values())) * work)
-        self.gradients.all_finished(number)
+        self.gradients.add_all_units(number)
 
     def _pass(self, call: Call, scale: float, accumulate: bool, given: Given) -> tuple[tuple[Any, Any], Summands]:
         """Do all that happens on the device between a batch and its gradients. Return its sums, and its terms."""

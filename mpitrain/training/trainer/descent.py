@@ -17,7 +17,7 @@ import numpy as np
 
 from mpitrain.array import Array, to_host
 from mpitrain.data.samples.batch import Batch
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, is_plain
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -46,20 +46,20 @@ class Descent:
     def __init__(self, passes: Passes, batches: Batches):
         self.passes, self.batches, self.strategy = passes, batches, passes.strategy
 
-    def step(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
+    def descend(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
         """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective.
 
         The `schedule` is asked once for the learning rate of this step.
         """
-        self._forward_and_backward(self.batches, step, counted)
+        with self.passes.clock.watching_gpu():
+            self.passes.forward_and_backward(self.batches, step, counted)
+        self._await_passes()
         lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
-        exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
+        exchanged, updated = self.strategy.step(lr)  # waits for the allreduces, and updates
         return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples), lr)
 
-    def _forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
-        """Run the passes, and wait for the device. Raise `IndexOutOfRange` if it has met such an index."""
-        with self.passes.clock.watching_gpu():
-            self.passes.forward_and_backward(batches, step, counted)
+    def _await_passes(self) -> None:
+        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
         self.passes.replica.check_bound()
         wait_for_passes(self.passes.world)
         self.passes.clock.lag()
@@ -108,7 +108,7 @@ class LineSearch(Descent):
         self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it
         self._gradients = self.strategy.summed().copy()  # of that trial; during a search, of the step's own pass
 
-    def step(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
+    def descend(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
         lr = schedule(step)
         strategy, clock, buffers = self.strategy, self.passes.clock, self.passes.replica.buffers
         held, publish, passed = HeldBatches(self.batches, step), clock.timed(strategy.publish), list[Passed]()
@@ -159,7 +159,8 @@ class LineSearch(Descent):
         """Compute the loss and the summed gradients at the present weights. Running statistics stay as they are."""
         passes, buffers = self.passes, self.passes.replica.buffers
         before = buffers.copy()
-        self._forward_and_backward(cast(Batches, held), step, counted)
+        passes.forward_and_backward(cast(Batches, held), step, counted)
+        self._await_passes()
         exchanged = passes.summed(self.strategy._sum_gradients())
         terms, after = passes.loss_terms(counted.samples), buffers.copy()
         buffers[...] = before

@@ -10,8 +10,8 @@ from mpitrain.array import to_host
 from mpitrain.nn.container import Sequential, Wrapper
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.observer import Observed, PassObserver, float_arrays
+from mpitrain.parallel import space
 from mpitrain.parallel.mesh import OWN_SAMPLES
-from mpitrain.parallel.space.array import Split
 from mpitrain.tape.traced import flattened
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.diagnosis import observing
@@ -53,7 +53,7 @@ class StepRecord(PassObserver):
         self._earlier[kind] += 1
         for number, one in enumerate(flattened(results.gradient if observed.method == "loss" else results, False)[0]):
             axis, places = 0, None
-            if isinstance(one, Split):
+            if isinstance(one, space.Split):
                 axis, places = one.axis - 1, list(one.slabs.own(one.length))
             elif back and self._has_slabs:  # each slab has only a part of such a gradient
                 continue

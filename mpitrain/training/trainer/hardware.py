@@ -29,8 +29,8 @@ from mpitrain.array import Array, to_host
 from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.engines.agreement import differs, first_rank, from_rank_0, gathered_values, vector_from
 from mpitrain.engines.cores import blas_threads, instruction_set
-from mpitrain.generators import put_back
 from mpitrain.launch.environment import environment_rank
+from mpitrain.messages.rank_names import numbered
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
@@ -39,7 +39,7 @@ from mpitrain.nn.predict import rows_of
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, SIDES
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.rank_names import numbered
+from mpitrain.process.global_generators import put_back
 from mpitrain.tape.traced import flattened, is_array
 from mpitrain.world import World
 
@@ -155,7 +155,7 @@ class Comparisons:
 
     def of_replicas(self) -> Dissent | None:
         """Compare what all replicas hold alike. A shard that exists once, or a model of its own, has no peer."""
-        sides = self.trainer.partition.replica_sides
+        sides = self.trainer.partition.sides.same_state
         if self.trainer.mesh.size(sides) == 1 or not self.trainer.strategy.alike:
             return None
         return self._vote(sides, {0: hash_of(self._replicated())})

@@ -2,24 +2,16 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
 from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from mpitrain.array import Array
-from mpitrain.data import Stream, share
-from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.protocols import Form
-from mpitrain.data.samples.schema import Schema, schema_in
+from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
-from mpitrain.models.published.model import Pretrained
-from mpitrain.models.published.source import Published
-from mpitrain.models.published.vocabulary import GrownTable
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes
@@ -28,8 +20,7 @@ from mpitrain.nn.old_adapters import with_own_adapters
 from mpitrain.nn.old_padding import UNKNOWN_RULE, implied_marks, marks_of, take_marks, with_marks
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
-from mpitrain.tape.traced import flattened
-from mpitrain.training.batches import name_of
+from mpitrain.parts import pretrained
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
 from mpitrain.training.store.export_metadata import exported_schema, is_older_than_marks
 from mpitrain.training.store.run_folder import RunFolder
@@ -38,9 +29,6 @@ from mpitrain.training.trainer.matching import Matching, scaled_as
 from mpitrain.world import World
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
-
-AT_ONCE = 256
-"""Samples that are searched together for their highest id."""
 
 OTHER_NORMALISATION = (
     "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
@@ -99,64 +87,18 @@ def start_of(
     """
     if isinstance(initial, Start):
         return initial
-    parts = [(path, part) for path, part in descendants(model) if isinstance(part, Pretrained)]
+    parts = [(path, part) for path, part in descendants(model) if pretrained.is_model(part)]
     for _, part in parts:
         part._shrink_tables()
     start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
     for path, part in parts:
-        published = part.published
-        if tokens := _tokens_around(model, path, published) or _tokens_needed(world, published, samples):
-            start = _with_grown_tables(start, path, part, tokens)
+        start = pretrained.with_grown_tables(world, start, samples, model, path, part)
     take_marks(model, start.weights)
     return start
 
 
-def _tokens_around(model: Layer, path: str, published: Published) -> int:
-    """Return the size of a larger tokenizer if the layers around the part at a `path` are built for it; else 0."""
-    sides = {side for one in model.parameters() if not one.name.startswith(f"{path}.") for side in one.shape}
-    return published.tokens if path and published.vocabulary < published.tokens in sides else 0
-
-
-def _with_grown_tables(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
-    """Give the pretrained `part` at a `path` rows for so many `tokens`, and return the start with these."""
-    before, weights = part.shapes(), {**start.weights}
-    part._replace_tables(part.published.grown(tokens))
-    published = _loaded(part)[0]
-    for name, shape in part.shapes().items():
-        if name not in before and name in published:  # it was tied to a table that learns now
-            weights[joined(path, name)] = published[name]
-        elif shape != before.get(name) and joined(path, name) in weights:
-            weights[joined(path, name)] = GrownTable(weights[joined(path, name)], tokens)
-    return start._replace(weights=weights, notes=[*start.notes, *part._growth()])
-
-
-def _tokens_needed(world: World, published: Published, samples: Any) -> int:
-    """Return the size to which a table of tokens must grow for these samples; 0 if it is large enough. Collective."""
-    if (schema := schema_in(samples)) is not None:
-        return schema.vocabulary if 0 < published.vocabulary < schema.vocabulary else 0
-    if published.tokens <= published.vocabulary:
-        return 0
-    if isinstance(samples, Stream):  # nobody can know its ids
-        return published.tokens
-    place = world.rank, world.size
-    highest = agreed(
-        world, lambda: _highest_id(samples, share(samples.count, *place), share(samples.test_count, *place))
-    )
-    return published.tokens if world.allreduce(np.array([highest]), "max")[0] >= published.vocabulary else 0
-
-
-def _highest_id(samples: Any, trained: range, held_out: range) -> int:
-    """Return the highest whole number in some of a program's samples to train on, and in some held-out ones."""
-    batches = chain(
-        (samples.batch(np.array(trained[at : at + AT_ONCE])) for at in range(0, len(trained), AT_ONCE)),
-        (samples.test_batch(slice(at, min(at + AT_ONCE, held_out.stop))) for at in held_out[::AT_ONCE]),
-    )
-    arrays = (array for batch in batches for array in flattened(as_batch(batch, name_of(samples))[:2])[0])
-    return max((int(array.max(initial=0)) for array in arrays if array.dtype.kind in "iu"), default=0)
-
-
 def _own_start(model: Layer, initial: Initial, reinitialise: str | Sequence[str], samples: Any, matches: bool) -> Start:
-    weights, before = _loaded(model) if initial is None else _read(initial)
+    weights, before = loaded_weights(model) if initial is None else _read(initial)
     if initial is not None:
         take_shapes(model, weights)
     layout, where = Layout.of(model), "initial" if isinstance(initial, Mapping) else str(initial)
@@ -220,7 +162,7 @@ def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
     return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema
 
 
-def _loaded(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
+def loaded_weights(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
     """Return the weights that `load` or a published model has given to layers, and the schema of the first's run."""
     weights, schema = dict[str, Array](), None
     for path, layer in leaves(model):

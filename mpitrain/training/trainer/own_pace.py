@@ -13,6 +13,7 @@ from mpitrain.training.trainer.passes import Meeting, Passes
 class OwnPace(Passes):
     """Passes over the batches that a rank draws from a queue. `until` is the step at which the ranks meet next."""
 
+    has_own_pace = True
     until: int
 
     def __init__(self, *arguments: Any):

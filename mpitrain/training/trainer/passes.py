@@ -12,7 +12,6 @@ On a CPU, each of these may run its microbatches from records: see replay.py.
 
 import math
 from collections.abc import Callable
-from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -27,7 +26,6 @@ from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
 from mpitrain.parallel.gradients import GradientAccumulator, UnsummedGradients
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.parallel.strategies.robust import TrimmedMean
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.tape.traced import mapped
 from mpitrain.training.batches import Batches, StreamBatches, Totals
@@ -60,6 +58,9 @@ class Passes:
         replay: On a CPU, runs the microbatches from records; None if all passes are plain.
     """
 
+    has_own_pace = False  # it is an `OwnPace`
+    is_reproducible = False  # it is a `ReproduciblePasses`
+
     def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy):
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
         self.world, self.partition = mesh.world, replica.partition
@@ -70,6 +71,7 @@ class Passes:
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
+        self._is_repeating = False  # then nobody hears of the loss, or counts operations
         self.is_plain = False  # for a profile: every layer runs, even if a graph could stand for all
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
 
@@ -120,7 +122,7 @@ class Passes:
         replica.terms.begin()
         if self.replay is not None and step + 1 == batches.last:
             self.replay.check_soon()
-        self._run(microbatches, step, counted)
+        self._run_microbatches(microbatches, step, counted)
 
     def make_room(self) -> None:
         """Free what would keep a pass from fitting into memory, unless it runs as a CUDA graph."""
@@ -134,11 +136,16 @@ class Passes:
 
         `finished` gets each unit with a microbatch's gradient of it.
         """
-        again: Any = copy(self)
-        again.gradients = UnsummedGradients(self.partition, self.strategy, finished)
-        again.probe = again.replay = None
-        again._forward_done = again.computed = lambda *_: None
-        Passes.forward_and_backward(again, batches, step, counted)
+        usual = self.gradients, self.probe, self.replay, self.own_sums
+        self.gradients = UnsummedGradients(self.partition, self.strategy, finished)
+        self.probe = None
+        self.replay = None
+        self._is_repeating = True
+        try:
+            Passes.forward_and_backward(self, batches, step, counted)
+        finally:
+            self._is_repeating = False
+            self.gradients, self.probe, self.replay, self.own_sums = usual
 
     def _forward_only(self, microbatches: list[Microbatch]) -> None:
         """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""
@@ -160,12 +167,13 @@ class Passes:
             probe.judge(self.mesh[OWN_SAMPLES if alike else OWN_SAMPLES[1:]], everyone, self.world)
         return self.replica.terms.means(everyone, samples, self.replica.task)
 
-    def _run(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
+    def _run_microbatches(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
+        """Run the forward and backward of each microbatch: in the order of the pipeline's schedule, or by replays."""
         self.gradients.begin()
         if self.replay is None or not self.replay.is_on or self.is_plain or self.probe is not None:
             self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
         else:
-            self.own_sums = self.replay.run(microbatches, self._forward_done, step, self._scale(counted))
+            self.own_sums = self.replay.run_all(microbatches, self._forward_done, step, self._scale(counted))
         self.gradients.end()
 
     def _microbatch(
@@ -179,7 +187,7 @@ class Passes:
         weight = self.strategy.update.scale / (counted.samples or 1) / self.mesh.sides["space"]
         reduce = self._sum_over_samples()
         call = self.make_call(True, self.options.seed, step, samples, reduce, counts=counts, sample_weight=weight)
-        finished, accumulate = partial(self._finished, number), self.gradients.accumulate(number)
+        finished, accumulate = partial(self._note_unit, number), self.gradients.accumulate(number)
         return replica.microbatch(
             read, call, finish, self.computed, not batches.fixed, finished=finished, accumulate=accumulate
         )
@@ -196,15 +204,18 @@ class Passes:
 
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""
-        self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
+        if not self._is_repeating:
+            self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
 
-    def _finished(self, number: int, samples: float, unit: str) -> None:
-        """Take note that a microbatch's backward is past a unit."""
+    def _note_unit(self, number: int, samples: float, unit: str) -> None:
+        """Count the work of a unit whose backward is done for a microbatch, and pass its gradients on."""
         self.computed(self.replica.unit_flops.get(unit, 0.0) * samples)
-        self.gradients.finished(number, unit)
+        self.gradients.add_unit(number, unit)
 
     def computed(self, flops: float) -> None:
         """Take note of operations within the passes, where a rank that is to be slow loses its time."""
+        if self._is_repeating:
+            return
         self.count(flops)
         if self.clock.slowdown > 1:
             self.clock.lag()
@@ -226,8 +237,8 @@ class Passes:
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
         if math.isnan(loss):
             self.partition.stage.raise_fault(summing)
-        if isinstance(between, TrimmedMean):
-            loss, score = between._totals(self.together.allreduce(np.array([*map(float, self.own_sums)])))
+        if between._robust_totals is not None:
+            loss, score = between._robust_totals(self.together.allreduce(np.array([*map(float, self.own_sums)])))
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
 

@@ -19,6 +19,7 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.errors import UsageError
+from mpitrain.files.tensor_files import release_pages
 from mpitrain.graph import Graph, arrays_of
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.loss import Scored
@@ -33,7 +34,6 @@ from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.tape.traced import flattened
-from mpitrain.tensor_files import release_pages
 from mpitrain.training.bar import Bar
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.turns import Consume, Results, in_order

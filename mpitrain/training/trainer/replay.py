@@ -17,19 +17,19 @@ from typing import Any
 import numpy as np
 
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
+from mpitrain.messages.sizes import format_size
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
 from mpitrain.nn.container import all_layers
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call, Finished, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
-from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.replay import with_effects
+from mpitrain.parallel.pipeline import LossSums, Microbatch
+from mpitrain.process.capturing import with_effects
 from mpitrain.replay.capture import Capture
 from mpitrain.replay.guards import Settings, Used
 from mpitrain.replay.lines import Uses, watching_lines
 from mpitrain.replay.record import SHARED_BYTES, Record
-from mpitrain.sizes import format_size
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
@@ -82,7 +82,7 @@ class Reports:
     microbatch: Microbatch
 
     def __init__(self) -> None:
-        self.sums: tuple[Any, Any] = 0.0, 0.0  # of loss and score, in this step so far
+        self.losses = LossSums()
         self.forward_done: Callable[[Any, Any], None] | None = None  # is set for the last microbatch
         self._held: list[partial[None]] | None = None
 
@@ -100,18 +100,20 @@ class Reports:
             self._held.append(partial(self.scored, loss_sum, score_sum))
             return
         self.microbatch.passed(0, False)
-        if self.microbatch.scored is not None:
-            self.microbatch.scored(loss_sum, score_sum)
-        self.sums = self.sums[0] + loss_sum, self.sums[1] + score_sum
+        self.losses.add(self.microbatch, loss_sum, score_sum)
         if self.forward_done is not None:
-            self.forward_done(*self.sums)
+            self.forward_done(*self.losses.sums)
 
-    def finished(self, unit: str) -> None:
+    def report_unit(self, unit: str) -> None:
         """Report that the backward is past a unit."""
         if self._held is not None:
-            self._held.append(partial(self.finished, unit))
+            self._held.append(partial(self.report_unit, unit))
         elif self.microbatch.finished is not None:
             self.microbatch.finished(unit)
+
+    def for_units(self) -> Finished | None:
+        """Return what the backward is to call after each unit. Only a capture or a check needs the way through here."""
+        return self.microbatch.finished if self._held is None else partial(with_effects, self.report_unit)
 
     @contextmanager
     def held(self) -> Iterator[list[partial[None]]]:
@@ -150,18 +152,19 @@ class Replay:
         self._settings: Settings | None = None
         self._last: tuple[Any, ...] = ()  # the latest microbatch that had a record, and the arguments of its check
 
-    def run(
+    def run_all(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
     ) -> tuple[Any, Any]:
         """Do what `PipelineStage.run` does, in a `step` whose loss has this `scale`."""
         reports = self._reports
-        reports.sums, reports.forward_done = (0.0, 0.0), None
+        reports.losses = LossSums()
+        reports.forward_done = None
         changed = self._settings.changed() if self._settings else ""
         for microbatch in microbatches:
             reports.microbatch = microbatch
             if microbatch is microbatches[-1]:
                 reports.forward_done = forward_done
-            self._run_one(microbatch, step, scale, changed)
+            self._replay_or_run(microbatch, step, scale, changed)
             if changed:
                 self.forget()
                 self._renewals += 1
@@ -170,7 +173,7 @@ class Replay:
                 changed = ""
         del reports.microbatch  # with its batch
         reports.forward_done = None
-        return reports.sums
+        return reports.losses.sums
 
     def check_soon(self) -> None:
         """Compare each record with a plain pass when it runs next."""
@@ -188,7 +191,7 @@ class Replay:
         self._gradients[...], replica.buffers[...], replica.terms.summands = saved
         del self._reports.microbatch
 
-    def _run_one(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
+    def _replay_or_run(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
         x, call, is_taped = microbatch.inputs(), microbatch.call, self._replica.objective.is_taped
         arrays = [x] if type(x) is np.ndarray else flattened(x)[0]
         targets = None
@@ -198,27 +201,27 @@ class Replay:
             is_masked |= counted is not None
             arrays.append(targets)
         if is_masked or not (self.is_on and microbatch.samples):
-            return self._pass(x, targets, call)
+            return self._run_pass(x, targets, call)
         forms = [(one.shape, one.dtype, one.strides) for one in arrays]
         kind = (microbatch.accumulate, call.sample_weight, is_taped and scale, *forms)
         if (kept := self.records.get(kind)) is None or (changed and not self._is_asked):
             if changed or not self._is_worth_recording(kind, microbatch.samples, step):
-                return self._pass(x, targets, call)
+                return self._run_pass(x, targets, call)
             return self._capture(kind, step, x, targets, call)
         inputs = [*arrays, step, call.samples]
         kept.used = step
         if self._is_asked and not microbatch.accumulate:
-            self._last = microbatch, kept.record, inputs, partial(self._pass, x, targets, call), step
+            self._last = microbatch, kept.record, inputs, partial(self._run_pass, x, targets, call), step
         if changed or (step >= kept.due and not microbatch.accumulate):
             kept.due = step + CHECK_EVERY
-            for report in self._check(kept.record, inputs, partial(self._pass, x, targets, call), step, changed):
+            for report in self._check(kept.record, inputs, partial(self._run_pass, x, targets, call), step, changed):
                 report()
             return None
         self.replayed += 1
         self._renewals = 0
         return kept.record.replay(inputs)
 
-    def _pass(self, x: Any, targets: Any, call: Call) -> None:
+    def _run_pass(self, x: Any, targets: Any, call: Call) -> None:
         """Run the forward, the loss and the backward of the present microbatch, in a capture or plainly."""
         reports, microbatch = self._reports, self._reports.microbatch
         model = for_capture(self._replica.partition.stage.parts[0])
@@ -228,7 +231,7 @@ class Replay:
         else:
             *sums, kept[0] = microbatch.loss(kept[0], microbatch.batch()._replace(targets=targets))
             with_effects(reports.scored, *sums)
-        model.backward(kept.pop(), kept.pop(), microbatch.accumulate, partial(with_effects, reports.finished), False)
+        model.backward(kept.pop(), kept.pop(), microbatch.accumulate, reports.for_units(), False)
 
     def _is_worth_recording(self, kind: Any, samples: int, step: int) -> bool:
         """Count a microbatch without a record, and return whether to record it. If so, an old record may be dropped."""
@@ -259,7 +262,7 @@ class Replay:
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
         watching = watching_lines(self._uses, _is_world) if self._is_asked else nullcontext()
         with self._reports.held() as reports, capture.opened(), watching:
-            self._pass(x, targets, call)
+            self._run_pass(x, targets, call)
         if capture.fault:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
         elif changed := settings.changed():

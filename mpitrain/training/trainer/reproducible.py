@@ -20,7 +20,7 @@ from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.engines.agreement import different_texts, text_of
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel import Strategy
@@ -141,6 +141,8 @@ class ReproduciblePasses(Passes):
 
     gradients: TreeAccumulator | ShardedTreeAccumulator
 
+    is_reproducible = True
+
     def __init__(self, *arguments: Any, making: Callable[..., Strategy]):
         self._making = making
         super().__init__(*arguments)
@@ -176,10 +178,11 @@ class ReproduciblePasses(Passes):
     def _sum_over_samples(self) -> None:
         """Let batch norm see each part alone."""
 
-    def _run(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
+    def _run_microbatches(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
         self._sums, self._moves, self._before[...] = {}, {}, self._buffers
         turns = zip(microbatches, self.turns.own, strict=True)
-        super()._run([self._watched(one, part, counted.samples) for one, part in turns], step, counted)
+        watched = [self._watched(one, part, counted.samples) for one, part in turns]
+        super()._run_microbatches(watched, step, counted)
 
     def _watched(self, microbatch: Microbatch, part: int | None, samples: int) -> Microbatch:
         """Return a microbatch of a step of so many `samples`, so that its results are noted."""

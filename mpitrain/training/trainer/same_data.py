@@ -12,11 +12,11 @@ from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
-from mpitrain.generators import seeded
 from mpitrain.graph import Graph, arrays_of, as_graph
+from mpitrain.messages.rank_names import numbered
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.reading import SlabSamples
-from mpitrain.rank_names import numbered
+from mpitrain.process.global_generators import seeded
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import HELD_OUT, name_of
 from mpitrain.training.description.options import Options

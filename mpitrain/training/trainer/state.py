@@ -31,11 +31,11 @@ from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.nn.old_padding import copy_marks, implied_marks, marks_of, take_marks
-from mpitrain.ownership import is_ours
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 from mpitrain.training.trainer.base import BaseTrainer
@@ -94,7 +94,7 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 
 
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
-    strategy, replicas = learner.strategy, learner.mesh[learner.partition.replica_sides]
+    strategy, replicas = learner.strategy, learner.mesh[learner.partition.sides.same_state]
     state = _statistics(learner, statistics_differ)
     own = dict(strategy.own_state())
     frozen = learner.replica.frozen
@@ -146,7 +146,7 @@ def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
 
 def _sides_within(learner: BoundLearner) -> list[str]:
     """Return the sides along which ranks belong to one replica."""
-    return [side for side in SIDES if side not in learner.partition.replica_sides]
+    return [side for side in SIDES if side not in learner.partition.sides.same_state]
 
 
 def _place(learner: BoundLearner) -> str:
@@ -399,7 +399,7 @@ def _sources(
 
     `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
     """
-    mesh, sides, found = learner.mesh, learner.partition.replica_sides, {}
+    mesh, sides, found = learner.mesh, learner.partition.sides.same_state, {}
     for name, like in kept.items():
         replicas = saved.replicas(key for key in saved.keys if key.partition("/")[0] == EACH + name)
         is_own = name in own and len(replicas) == mesh.size(sides) == replicas[-1] + 1
@@ -455,7 +455,7 @@ def _read(learner: BoundLearner, kept: Mapping[str, Array], sources: Mapping[str
     strategy, layout, replicas = (
         learner.strategy,
         learner.partition.layout,
-        learner.mesh[learner.partition.replica_sides],
+        learner.mesh[learner.partition.sides.same_state],
     )
     found = {name: _buffer(learner, name, kept[name]) for name in sources}
     common = repr([(name, found[name].shape, found[name].dtype) for name, one in sources.items() if one.alike])

@@ -159,7 +159,7 @@ class StepLearner(BoundLearner):
         self.passes.own_sums = sum(total for _, total in self.replica.terms.summands), float(bool(recording.uses))
         strategy.scored(*self.passes.own_sums)
         accumulator.begin()
-        objective.backward(recording, None, finished=partial(accumulator.finished, 0), input_gradient=False)
+        objective.backward(recording, None, finished=partial(accumulator.add_unit, 0), input_gradient=False)
         accumulator.end()
         self.replica.check_bound()
         wait_for_passes(self.world)

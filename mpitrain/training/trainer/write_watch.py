@@ -14,7 +14,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.engines.agreement import differs, first_rank
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.ops.cast import cast
 from mpitrain.ops.changes import checksum, take_changes
 from mpitrain.parallel.mesh import REPLICAS, Mesh

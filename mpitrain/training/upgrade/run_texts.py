@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import Layer, described, is_plain
 from mpitrain.nn.layers.attention import Attention
-from mpitrain.ownership import is_ours
+from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.changes import Change
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description

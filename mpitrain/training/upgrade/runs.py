@@ -14,7 +14,7 @@ from mpitrain.data.catalogue import notes_of, reader_of
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.log import logger
+from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention

@@ -5,8 +5,8 @@ import gc
 import pytest
 
 import mpitrain.emulated as xp
+from mpitrain.emulated.nccl import Nccl, NcclError
 from mpitrain.emulated.ndarray import bytes_at
-from mpitrain.engines.devices.emulated_nccl import Nccl, NcclError
 from mpitrain.engines.solo import SoloWorld
 
 

@@ -8,7 +8,7 @@ import pytest
 from deadlines import LIMIT
 
 from mpitrain.engines.watch.stacks import variables_of
-from mpitrain.garbage import collector_paused
+from mpitrain.process.garbage_collection import collector_paused
 
 WATCHED = """
 import gc, queue, threading

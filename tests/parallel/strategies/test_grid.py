@@ -8,7 +8,7 @@ from mpitrain import virtual
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 
 pytestmark = pytest.mark.thorough
 gate = pytest.mark.gate
@@ -23,7 +23,7 @@ GRID += [pytest.param(name, how, 3) for name in COMPRESSED for how in COMPRESSOR
 
 
 def run(settings, ranks, resumed=None):
-    return virtual.run(lambda world: train(world, settings, resumed), ranks).results[0]
+    return virtual.run(lambda world: run_training(world, settings, resumed), ranks).results[0]
 
 
 @pytest.mark.thorough(one_in=3)

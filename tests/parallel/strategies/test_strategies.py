@@ -16,7 +16,7 @@ from mpitrain.interconnect import Network, Straggler
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.train import train
+from mpitrain.training.command.train import run_training
 from mpitrain.training.store.checkpoint import newest_in
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer.state import load_state
@@ -31,7 +31,7 @@ def config(tmp_path, **options):
 
 def run(settings, ranks, resumed=None, network="flat"):
     """The summary of a run on virtual ranks; None if it has not reached its end."""
-    return virtual.run(lambda world: train(world, settings, resumed), ranks, network).results[0]
+    return virtual.run(lambda world: run_training(world, settings, resumed), ranks, network).results[0]
 
 
 @pytest.mark.parametrize("name", ["local", "sgp", "adpsgd", "server"])

@@ -15,13 +15,13 @@ import numpy as np
 
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.cf_conventions import Coding, attribute_text
 from mpitrain.data.loading.chunked import library_faults
-from mpitrain.data.loading.datasets import is_netcdf3, open_dataset, open_netcdf3
 from mpitrain.data.loading.extras import install_command, library
 from mpitrain.data.loading.folders import ending, stores_in
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
+from mpitrain.data.parsing.cf_conventions import Coding, attribute_text
+from mpitrain.data.parsing.datasets import is_netcdf3, open_dataset, open_netcdf3
+from mpitrain.data.parsing.stores import Store, open_hdf5, open_zarr
 from mpitrain.data.readers.npy_files import check_members, open_npz
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.parts import parts_of

@@ -17,7 +17,7 @@ import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, SMALLEST
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store
+from mpitrain.data.parsing.stores import Store
 from mpitrain.data.readers.simulations.axis_roles import (
     FILE,
     check_stated,

@@ -14,8 +14,8 @@ import numpy as np
 import xarray as xr
 from xarray.core import indexing
 
-from mpitrain.data.loading.cf_conventions import CODING_ATTRIBUTES, attribute_text
-from mpitrain.data.loading.stores import Store
+from mpitrain.data.parsing.cf_conventions import CODING_ATTRIBUTES, attribute_text
+from mpitrain.data.parsing.stores import Store
 from mpitrain.data.readers.simulations.axis_roles import DIRECTION_OF_NAME
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import Label, axes_of

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.chunked import library_faults
-from mpitrain.data.loading.stores import Store
+from mpitrain.data.parsing.cf_conventions import attribute_text
+from mpitrain.data.parsing.stores import Store
 from mpitrain.data.readers.simulations.file_sets import TIME, FileArray, attributes_of, axes_of, values_of
 from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.report import Coordinate, Grid, OutputArray

@@ -9,12 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.budget import check_room
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.cf_conventions import attribute_text
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.stores import Store
+from mpitrain.data.parsing.cf_conventions import attribute_text
+from mpitrain.data.parsing.stores import Store
 from mpitrain.data.readers.simulations.axis_roles import SPACE_NAMES, TIME_NAMES
 from mpitrain.data.readers.simulations.calendars import DIGITS, SINCE_1970, Clock
 from mpitrain.data.readers.simulations.file_sets import (
@@ -27,6 +26,7 @@ from mpitrain.data.readers.simulations.file_sets import (
     values_of,
 )
 from mpitrain.data.wording import folded
+from mpitrain.files.unpack_limit import check_room
 
 DURATIONS = "timedelta64[ns]"
 FILES_IN_TASK = 128

@@ -11,10 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.budget import CELL, COLUMN, Budget, check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import BLOCK, decoded_blocks, encoding_of, head_of, unpacked_blocks, wide_encoding
+from mpitrain.data.parsing.text_files import BLOCK, decoded_blocks, encoding_of, head_of, unpacked_blocks, wide_encoding
 from mpitrain.data.readers.tables.cells import Cells, Coded, number_text
 from mpitrain.data.readers.tables.json_shapes import JsonDocument, is_chat
 from mpitrain.data.readers.tables.json_values import not_json
@@ -23,6 +22,7 @@ from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, Table
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
+from mpitrain.files.unpack_limit import CELL, COLUMN, Budget, check_room
 
 CELLS_AT_ONCE = 1 << 22
 NESTED: dict[type, str] = {list: "list", dict: "object"}

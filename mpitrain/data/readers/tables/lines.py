@@ -7,10 +7,9 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.budget import PARSED_BYTE, Budget
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import (
+from mpitrain.data.parsing.text_files import (
     head_of,
     is_packed,
     is_text,
@@ -21,6 +20,7 @@ from mpitrain.data.loading.text_files import (
 )
 from mpitrain.errors import UsageError
 from mpitrain.files import size
+from mpitrain.files.unpack_limit import PARSED_BYTE, Budget
 
 PIECE = 1 << 21  # bytes
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of
+from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.json_lines import JsonLines
 from mpitrain.data.readers.tables.parquet import Parquet

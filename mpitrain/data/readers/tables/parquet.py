@@ -11,10 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.budget import CELL, PARSED_BYTE, Budget, check_room
-from mpitrain.data.loading.cf_conventions import NAT
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
+from mpitrain.data.parsing.cf_conventions import NAT
 from mpitrain.data.readers.tables.cells import Cells, Coded, canonical
 from mpitrain.data.readers.tables.delimited import from_arrow
 from mpitrain.data.readers.tables.parquet_pages import page_sizes
@@ -22,6 +21,7 @@ from mpitrain.data.readers.tables.periods import FREQUENCY, beginnings
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
 from mpitrain.files import parsing
+from mpitrain.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 
 CELLS_AT_ONCE = 1 << 18
 BYTES_AT_ONCE = 1 << 25

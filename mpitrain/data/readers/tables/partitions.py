@@ -8,7 +8,7 @@ import numpy as np
 
 from mpitrain.data.loading.folders import ending
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of
+from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.cells import Coded
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
 from mpitrain.data.samples.schema import Column

@@ -4,7 +4,7 @@ import re
 
 import numpy as np
 
-from mpitrain.data.loading.cf_conventions import NAT
+from mpitrain.data.parsing.cf_conventions import NAT
 
 MONTHS = ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"]
 WEEKDAYS = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"]

@@ -12,11 +12,10 @@ from typing import IO, Any
 
 import numpy as np
 
-from mpitrain.budget import CELL, PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import BLOCK
+from mpitrain.data.parsing.text_files import BLOCK
 from mpitrain.data.readers.tables.cells import Coded, number_text
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.source import Batch
@@ -24,6 +23,7 @@ from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
+from mpitrain.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 
 NEWLINE, RETURN = "\v", "\f"
 """What stands for line ends in the CSV file. They count as spaces, and XML cannot hold them."""

@@ -1,0 +1,4 @@
+"""The course's exercises and their marking. The core uses nothing of it."""
+
+FOLDERS = ("teach",)
+COMMANDS = ("teach",)

@@ -1,0 +1,47 @@
+"""Names whose modules are imported when they are first used, so that a run loads only what it needs."""
+
+import sys
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def offer_lazily(module: str, homes: Mapping[str, str]) -> None:
+    """Give the `module` of this name a `__getattr__` that imports further names from their `homes`.
+
+    Args:
+        module: The caller's `__name__`. For type checkers, it imports the same names under `if TYPE_CHECKING`.
+        homes: For each module, without "mpitrain." in front, the names that it defines, separated by spaces.
+    """
+    known = vars(sys.modules[module])
+    home_of = {name: f"mpitrain.{home}" for home, names in homes.items() for name in names.split()}
+
+    def fetch(name: str) -> Any:
+        if name not in home_of:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(home_of[name]), name)
+
+    known.update(__getattr__=fetch, __dir__=lambda: sorted({*known, *home_of}))
+
+
+class LazyTable(Mapping[str, T]):
+    """A catalogue whose entries are written as "module:name", without "mpitrain." in front, and imported on use."""
+
+    def __init__(self, **homes: str):
+        self.homes = homes
+
+    def __getitem__(self, key: str) -> T:
+        module, _, name = self.homes[key].partition(":")
+        found: T = getattr(import_module(f"mpitrain.{module}"), name)
+        return found
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.homes
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.homes)
+
+    def __len__(self) -> int:
+        return len(self.homes)

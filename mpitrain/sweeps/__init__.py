@@ -1,0 +1,8 @@
+"""Many trials in one job, for `sweep` and `compare`.
+
+search.py   which options the trials get
+trials.py   runs them on groups of ranks
+sweep.py    the whole of a sweep; folder.py has its files
+
+A group of ranks takes a trial by making a folder. So no rank has to answer while it computes.
+"""

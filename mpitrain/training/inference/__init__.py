@@ -1,1 +1,0 @@
-"""Inference on many ranks: where the weights are, which rank computes which samples, and results in their order."""

@@ -1,0 +1,1 @@
+"""Runs that start from a pretrained model: config.py fetches it, and tables.py lets its tables of tokens grow."""
