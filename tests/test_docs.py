@@ -63,22 +63,22 @@ def test_the_links_of_the_manual_lead_to_files():
 
 
 def test_the_map_has_every_package_in_the_order_of_the_import_contracts():
-    lines = (DOCS / "architecture.md").read_text(encoding="utf-8").split("```")[1].splitlines()
+    page = (DOCS / "architecture.md").read_text(encoding="utf-8")
+    lines = page.partition("## The map")[2].split("```")[1].splitlines()
     rows = {Path(name).stem: row for row, line in enumerate(lines) for name in line[13:52].split()}
     packages = {path.parent.name for path in DOCS.parent.glob("mpitrain/*/__init__.py")}
-    assert packages - {"course"} <= rows.keys()
+    assert packages - {"course", "kernels"} <= rows.keys()
     setup = ConfigParser()
     setup.read(DOCS.parent / "setup.cfg", encoding="utf-8")
-    contracts = [one["layers"] for one in setup.values() if "layers" in one and "containers" not in one]
-    assert contracts
-    for contract in contracts:
-        levels = [re.findall(r"mpitrain\.(\w+)", line) for line in contract.strip().splitlines()]
-        for upper, lower in pairwise(levels):
-            assert max(rows[name] for name in upper) < min(rows[name] for name in lower), (upper, lower)
+    levels = [re.findall(r"\w+", line) for line in setup["importlinter:contract:levels"]["layers"].splitlines()]
+    shown = [[rows[name] for name in level if name in rows] for level in levels]
+    for upper, lower in pairwise(filter(None, shown)):
+        assert max(upper) < min(lower), (lines[max(upper)], lines[min(lower)])
 
 
 def test_the_files_to_open_exist():
     page = (DOCS / "architecture.md").read_text(encoding="utf-8")
     table = page.partition("| to change | open |\n")[2].partition("\n\n")[0]
     paths = [path for row in table.splitlines() for path in re.findall(r"`(.*?)`", row.split("|")[2])]
+    paths += re.findall(r"(?m)^\d+\. `(.*?)`", page)
     assert paths and [path for path in paths if not (DOCS.parent / "mpitrain" / path).exists()] == []

@@ -1,0 +1,133 @@
+"""The core works without the optional parts, and docs/architecture.md shows the path that the default command takes."""
+
+import ast
+import json
+import re
+import shutil
+from configparser import ConfigParser
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from deadlines import LIMIT
+
+from mpitrain import parts
+
+ROOT = Path(__file__).parents[1]
+PAGE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+PARTS = {name: import_module(f"mpitrain.parts.{name}") for name in parts.NAMES}
+OPTIONAL = [one for part in PARTS.values() for one in (*part.FOLDERS, *(f"cli.{name}" for name in part.COMMANDS))]
+SHORT = ("--steps", "3", "--progress", "none")
+
+
+def output(launch, ranks, *arguments, **environment):
+    job = launch(ranks, *arguments, **environment)
+    out, errors = job.communicate(timeout=LIMIT)
+    assert job.returncode == 0, errors[-3000:]
+    return out
+
+
+@pytest.fixture
+def core(tmp_path, launch):
+    """Runs a command with a copy of the package that lacks the parts; gives its output."""
+    package = tmp_path / "mpitrain"  # in the working directory, so it comes first
+    shutil.copytree(ROOT / "mpitrain", package, ignore=shutil.ignore_patterns("kernels"))
+    shutil.copytree(ROOT / "kernels", package / "kernels")
+    for name in OPTIONAL:
+        path = package.joinpath(*name.split("."))
+        shutil.rmtree(path) if path.is_dir() else path.with_suffix(".py").unlink()
+    # An editable installation would find the modules that are missing here in the checkout.
+    (tmp_path / "core.py").write_text(
+        "import runpy, sys\n"
+        "sys.meta_path[:] = [one for one in sys.meta_path if 'editable' not in one.__module__]\n"
+        "runpy.run_module('mpitrain', run_name='__main__')\n"
+    )
+    return lambda ranks, *arguments: output(launch, ranks, "core.py", *arguments)
+
+
+def weights_of(folder):
+    return (folder / "weights.safetensors").read_bytes()
+
+
+@pytest.mark.thorough
+def test_the_core_alone_trains_on_a_mesh_resumes_and_gossips(core, launch, tmp_path):
+    mesh = ("--mesh", "data=2,pipeline=2", "--progress", "none", "--epochs", "1")
+    core(4, *mesh, "--folder", "alone")
+    core(4, "--resume", "alone", "--epochs", "2")
+    core(3, "--strategy", "gossip", *SHORT, "--folder", "gossip")
+    shutil.rmtree(tmp_path / "mpitrain")
+    output(launch, 4, "-m", "mpitrain", *mesh, "--folder", "whole")
+    output(launch, 4, "-m", "mpitrain", "--resume", "whole", "--epochs", "2")
+    assert weights_of(tmp_path / "alone") == weights_of(tmp_path / "whole")
+    assert json.loads((tmp_path / "gossip" / "summary.json").read_text())["strategy"] == "DPSGD"
+
+
+@pytest.mark.thorough
+def test_the_core_alone_proves_draws_prices_and_writes_a_job_script(core):
+    assert "ring" in core(0, "prove", "ring", "--ranks", "5")
+    assert "rank" in core(0, "draw", "ring", "--ranks", "3")
+    assert "ring" in core(0, "price", "--ranks", "8")
+    assert "#SBATCH" in core(0, "submit", "--nodes", "2", "--dry-run")
+    with pytest.raises(AssertionError, match=r"mpitrain\.cli\.doctor"):
+        core(0, "doctor")
+
+
+def test_the_contract_and_the_manual_name_the_folders_of_the_parts():
+    setup = ConfigParser()
+    setup.read(ROOT / "setup.cfg", encoding="utf-8")
+    for key in ("protected_modules", "allowed_importers"):
+        assert setup["importlinter:contract:parts"][key].split() == [f"mpitrain.{name}" for name in OPTIONAL]
+    for name, part in PARTS.items():
+        row = re.search(rf"(?m)^\| {name} \|.*\| (.*) \|$", PAGE)[1]
+        assert [one.removesuffix(".py").strip("/").replace("/", ".") for one in re.findall(r"`(.*?)`", row)] == [
+            *part.FOLDERS
+        ]
+
+
+def test_names_that_are_loaded_on_use_are_those_that_type_checkers_see():
+    files = [path for path in (ROOT / "mpitrain").rglob("*.py") if "\noffer_lazily(" in path.read_text("utf-8")]
+    assert len(files) > 8
+    for path in files:
+        body = ast.parse(path.read_bytes()).body
+        (call,) = (one.value for one in body if ast.unparse(one).startswith("offer_lazily("))
+        homes = ast.literal_eval(call.args[1])
+        offered = {(f"mpitrain.{home}", name) for home, names in homes.items() for name in names.split()}
+        imports = (line for one in body if isinstance(one, ast.If) for line in one.body)
+        assert offered <= {(line.module, alias.name) for line in imports for alias in line.names}, path
+
+
+FOLLOW = """
+import json, runpy, sys
+
+def name_of(frame):
+    return [frame.f_code.co_filename.rpartition("/mpitrain/")[2], frame.f_code.co_qualname]
+
+def note(frame, event, argument):
+    if event == "call" and frame.f_code.co_name == "_proceed":
+        calls = []
+        while frame:
+            if (frame.f_globals.get("__package__") or "").startswith("mpitrain"):
+                calls.insert(0, name_of(frame))
+            frame = frame.f_back
+        if any(name == "BucketedStrategy.finished" for _, name in calls):
+            found.append(calls)
+            sys.setprofile(None)
+
+found = []
+sys.setprofile(note)
+try:
+    runpy.run_module("mpitrain", run_name="__main__")
+finally:
+    loaded = [name for name in sys.modules if name.startswith("mpitrain")]
+    print(json.dumps([found[0], loaded]), flush=True)
+"""
+
+
+@pytest.mark.thorough
+def test_the_default_command_takes_the_path_of_the_manual_and_loads_no_part(launch):
+    calls, loaded = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
+    listed = PAGE.partition("## From the command to the bytes")[2].split("```")[1]
+    assert calls == [line.split()[:2] for line in listed.strip().splitlines()]
+    assert len(calls) <= 28
+    assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
+    assert len(loaded) <= 480
