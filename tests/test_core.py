@@ -64,8 +64,8 @@ def test_the_core_alone_trains_on_a_mesh_resumes_and_gossips(core, launch, tmp_p
 
 @pytest.mark.thorough
 def test_the_core_alone_proves_draws_prices_and_writes_a_job_script(core):
-    assert "ring" in core(0, "prove", "ring", "--ranks", "5")
-    assert "rank" in core(0, "draw", "ring", "--ranks", "3")
+    assert "ring" in core(0, "prove", "allreduce", "--algorithm", "ring", "--ranks", "5")
+    assert "rank" in core(0, "draw", "allreduce", "--algorithm", "ring", "--ranks", "3")
     assert "ring" in core(0, "price", "--ranks", "8")
     assert "#SBATCH" in core(0, "submit", "--nodes", "2", "--dry-run")
     with pytest.raises(AssertionError, match=r"mpitrain\.cli\.doctor"):

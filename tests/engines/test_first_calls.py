@@ -91,6 +91,5 @@ def test_the_formulas_of_the_trees_of_sums_say_what_a_walk_finds(monkeypatch, si
 
 
 def test_the_tree_of_a_sum_is_found_in_steps_linear_in_the_ranks(steps_of):
-    assert list(CATALOGUE["allreduce"])  # which imports all algorithms
     for ranks in (64, 1024, 32768):
         assert steps_of(trees.sum_tree, CATALOGUE["allreduce"]["halving_doubling"], ranks) < 200 + ranks
