@@ -111,23 +111,25 @@ def note(frame, event, argument):
             frame = frame.f_back
         if any(name == "BucketedStrategy.finished" for _, name in calls):
             found.append(calls)
+            at_first_step.update(sys.modules)
             sys.setprofile(None)
 
-found = []
+found, at_first_step = [], set()
 sys.setprofile(note)
 try:
     runpy.run_module("mpitrain", run_name="__main__")
 finally:
     loaded = [name for name in sys.modules if name.startswith("mpitrain")]
-    print(json.dumps([found[0], loaded]), flush=True)
+    print(json.dumps([found[0], loaded, [name for name in loaded if name not in at_first_step]]), flush=True)
 """
 
 
 @pytest.mark.thorough
 def test_the_default_command_takes_the_path_of_the_manual_and_loads_no_part(launch):
-    calls, loaded = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
+    calls, loaded, late = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
     listed = PAGE.partition("## From the command to the bytes")[2].split("```")[1]
     assert calls == [line.split()[:2] for line in listed.strip().splitlines()]
     assert len(calls) <= 28
     assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
-    assert len(loaded) <= 480
+    assert len(loaded) <= 500
+    assert late == []  # the installation may change while a run trains

@@ -21,8 +21,18 @@ ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
 
 WITHOUT_MPI = {"--help", "-h", "--version", "--virtual"}
 
-IMPORTED_LATE = ("mpitrain.engines.init", "numpy.random", "safetensors.numpy", "threadpoolctl")
-"""What the ranks of most runs need, but their command does not import at once."""
+IMPORTED_LATE = (
+    "mpitrain.analysis.card",
+    "mpitrain.analysis.prove",
+    "mpitrain.engines.init",
+    "numpy.random",
+    "safetensors.numpy",
+    "threadpoolctl",
+)
+"""What the ranks of most runs need, but their command does not import at once.
+
+After its first step a run imports nothing of ours: the installation may change, or go away, while it trains.
+"""
 
 _PREFLIGHT_DUE = Event()
 

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from functools import cache, lru_cache
+from functools import lru_cache
 from importlib import import_module
 from importlib.util import find_spec
 from inspect import signature
@@ -240,11 +240,11 @@ def in_family(name: str, collective: str) -> Algorithm | None:
 
 def written_for(collective: str) -> dict[str, Algorithm]:
     """All that this folder's files have for a collective, by name."""
-    return {name: found for name in families() if (found := in_family(name, collective)) is not None}
+    return {name: found for name in _families() if (found := in_family(name, collective)) is not None}
 
 
-@cache
-def families() -> list[str]:
+@lru_cache(maxsize=1)
+def _families() -> list[str]:
     """Return the names of this folder's modules."""
     return [module.name for module in iter_modules(import_module("mpitrain.collectives").__path__) if not module.ispkg]
 

@@ -1,11 +1,10 @@
 """Every algorithm, by collective and name. To add one, write its file in this folder."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import cached_property
 
-from mpitrain.collectives.algorithm import KINDS, SHORT_NAMES, Algorithm, Opaque, families, in_family, near, written_for
+from mpitrain.collectives.algorithm import KINDS, SHORT_NAMES, Algorithm, Opaque, near, written_for
 from mpitrain.collectives.load import algorithms_in, in_file
 from mpitrain.collectives.schedule import Value
 from mpitrain.errors import ScheduleError
@@ -23,29 +22,10 @@ def _rank(name: str) -> tuple[int, str]:
     return (FIRST_OF_EQUALS.index(name) if name in FIRST_OF_EQUALS else len(FIRST_OF_EQUALS)), name
 
 
-class _Algorithms(Mapping[str, Algorithm]):
-    """The algorithms of one collective. To take one by its name imports only its file."""
-
-    def __init__(self, collective: str):
-        self._collective = collective
-
-    @cached_property
-    def _names(self) -> list[str]:
-        return sorted(written_for(self._collective), key=_rank)
-
-    def __getitem__(self, name: str) -> Algorithm:
-        if name not in families() or (found := in_family(name, self._collective)) is None:
-            raise KeyError(name)
-        return found
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
-
-    def __len__(self) -> int:
-        return len(self._names)
-
-
-CATALOGUE: Mapping[str, Mapping[str, Algorithm]] = {collective: _Algorithms(collective) for collective in KINDS}
+CATALOGUE: Mapping[str, Mapping[str, Algorithm]] = {
+    collective: {name: found for name, found in sorted(written_for(collective).items(), key=lambda own: _rank(own[0]))}
+    for collective in KINDS
+}
 """What the files of this folder define: the function `allreduce` in ring.py is the algorithm ring of allreduce."""
 
 UNMEASURED = frozenset({"trivance.allreduce", "multiport_swing.allreduce", "circulant.bcast"})

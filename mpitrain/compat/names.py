@@ -66,6 +66,7 @@ NAMES = {
     "collectives.schedule": {name: f"collectives.steps.{name}" for name in STEPS}
     | {"ScheduleError": "errors.ScheduleError"},
     "data": {"Dataset": "data.Images", "Kind": "data.SampleKind"},
+    "models": {},  # but it had the module `generation`
     "nn": {"Parallel": "nn.Branches"},
     "parallel": {"Sharded": "parallel.ShardedOptimiser"},
     "tuning": {"LIBRARY_WAY": "tuning.THE_LIBRARY", "Place": "tuning.JobShape", "Way": "tuning.Candidate"},

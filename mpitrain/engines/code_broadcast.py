@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from types import CodeType
@@ -118,7 +118,9 @@ def _broadcast(packed: Modules, at_hand: Collection[str]) -> Modules:
             tree.reached.add(child)
         else:
             say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {seconds:g} s")
-    return message[1] if comm.rank != 0 and message[0] == own else {}
+    if comm.rank == 0:  # so that all ranks run the same code, even if the files change
+        return {name: module for name, module in packed.items() if name not in sys.modules}
+    return message[1] if message[0] == own else {}
 
 
 def _drop_late_code() -> None:
@@ -149,8 +151,10 @@ def _pack_unloaded() -> Modules:
     modules: Modules = {}
     for file in PACKAGE.rglob("*.py"):
         name = ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
-        if name not in sys.modules and not f"{name}.".startswith(omitted):
-            folders = [str(file.parent)] if file.stem == "__init__" else None
+        if name in sys.modules or f"{name}.".startswith(omitted):
+            continue
+        folders = [str(file.parent)] if file.stem == "__init__" else None
+        with suppress(OSError, SyntaxError, ValueError):  # such as an editor's lock file; whoever needs it will see why
             modules[name] = str(file), folders, marshal.dumps(SourceFileLoader(name, str(file)).get_code(name))
     return modules
 

@@ -1,4 +1,4 @@
-"""Readers of users' files: tables, images, audio, arrays, fields and text. data/catalogue.py names each format's."""
+"""Readers of users' files: tables, images, audio, arrays, fields and text."""
 
 from typing import TYPE_CHECKING
 

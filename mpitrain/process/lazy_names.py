@@ -21,7 +21,8 @@ def offer_lazily(module: str, homes: Mapping[str, str]) -> None:
     def fetch(name: str) -> Any:
         if name not in home_of:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        return getattr(import_module(home_of[name]), name)
+        known[name] = getattr(import_module(home_of[name]), name)
+        return known[name]
 
     known.update(__getattr__=fetch, __dir__=lambda: sorted({*known, *home_of}))
 

@@ -8,6 +8,7 @@ import sys
 import pytest
 from deadlines import LIMIT
 
+from mpitrain.engines import code_broadcast
 from mpitrain.launch.installation import PACKAGE
 from mpitrain.launch.library import description, name_of
 
@@ -216,3 +217,12 @@ def test_a_program_gets_the_thread_level_of_mpi4py_and_no_import_hook(launch, tm
     process = launch(2, "program.py", setting, level)
     said = process.communicate(timeout=LIMIT)
     assert process.returncode == 0, said
+
+
+def test_files_that_are_no_modules_are_not_sent(tmp_path, monkeypatch):
+    (package := tmp_path / "mpitrain").mkdir()
+    (package / "unloaded.py").write_text("x = 1")
+    (package / "._unloaded.py").write_bytes(b"\0\5\26\7Mac OS X")
+    (package / ".#unloaded.py").symlink_to("user@host.123")
+    monkeypatch.setattr(code_broadcast, "PACKAGE", package)
+    assert list(code_broadcast._pack_unloaded()) == ["mpitrain.unloaded"]

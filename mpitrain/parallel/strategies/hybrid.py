@@ -31,25 +31,14 @@ from mpitrain.parallel.update import Update
 from mpitrain.process.ownership import is_ours
 from mpitrain.world import World
 
-
-class OfOuter:
-    """An attribute of a `Hybrid` that is the one of its outer strategy."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, hybrid: "Hybrid | None", owner: type) -> Any:
-        return getattr(Strategy, self._name, self) if hybrid is None else getattr(hybrid.outer, self._name)
-
-    def __set__(self, hybrid: "Hybrid", value: Any) -> None:
-        setattr(hybrid.outer, self._name, value)
+AS_THE_OUTER = ("masters", "update", "feedback", "every", "alike", "of_own_samples", "own_pace", "collectives")
+"""The attributes that the trainer reads, and that are those of the outer strategy."""
 
 
 class Hybrid(Strategy):
     """Shard within a group by one strategy, and run another between the ranks that hold the same shard.
 
-    Its own attributes are those of its class and of its constructor. All others are those of the `outer` strategy, so
-    that a program reads and sets them as on a mesh without groups.
+    A program can read and set the attributes of the `outer` strategy here, as on a mesh without groups.
 
     Args:
         world: The ranks of this replica that have the same part of the model.
@@ -64,14 +53,6 @@ class Hybrid(Strategy):
     """
 
     part: Shard
-    masters: Any = OfOuter()
-    update: Any = OfOuter()
-    feedback: Any = OfOuter()
-    every: Any = OfOuter()
-    alike: Any = OfOuter()
-    of_own_samples: Any = OfOuter()
-    own_pace: Any = OfOuter()
-    collectives: Any = OfOuter()
     _is_stale = False  # the model reads other values than the outer strategy has
 
     def __init__(
@@ -110,18 +91,21 @@ class Hybrid(Strategy):
 
         self._shard = ShardLayout.of_part(layout, self.part)
         self.outer = outer(peers, self._shard, update_shard, seed=seed, dtype=outer_dtype)
+        vars(self).update({name: getattr(self.outer, name) for name in AS_THE_OUTER})
         self.plans = [*self.inner.plans, *self.outer.plans]
         self.inner._work_on(self.outer.values, self.outer.gradients)
 
     def __getattr__(self, name: str) -> Any:
+        """Return an attribute that only the outer strategy has. Programs read those of their own strategies here."""
         return getattr(object.__getattribute__(self, "outer"), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        is_own = "outer" not in vars(self) or name in vars(self) or hasattr(Hybrid, name)
-        if is_own:
-            super().__setattr__(name, value)
-        else:
+        """Set an attribute where a program would read it: in the outer strategy, if only that has one of this name."""
+        is_outers = name not in vars(self) and not hasattr(Hybrid, name) and hasattr(vars(self).get("outer"), name)
+        if is_outers or name in AS_THE_OUTER:
             setattr(self.outer, name, value)
+        if not is_outers:
+            super().__setattr__(name, value)
 
     @property
     def _between_replicas(self) -> Strategy:

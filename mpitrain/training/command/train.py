@@ -102,7 +102,7 @@ def run_training(
 
 
 def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
-    """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
+    """Raise the `UsageError` that `run_training` would raise before a new run's first step. Make no run. Collective."""
     with on_device(world, config.device, node_rank) as (reaching, device):
         _, trainer = _build_trainer(reaching, device, config, into, None, signals)
         trainer.close()

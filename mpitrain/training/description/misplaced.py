@@ -22,14 +22,14 @@ FrontEnd = Caller | Literal["compare"]
 """Where a word was typed. The command `compare` takes strategies and algorithms in one option."""
 
 VALUES: Mapping[str, Collection[str]] = {
-    "algorithm": CATALOGUE["allreduce"],
+    "algorithm": (*CATALOGUE["allreduce"], LIBRARY),
     "strategy": STRATEGIES,
     "compress": COMPRESSORS,
     "model": MODELS,
     "data": NAMES,
     **{name: declared.choices for name, declared in OPTIONS.items() if declared.choices},
 }
-"""The words that each option takes. The algorithm may also be the `LIBRARY`."""
+"""The words that each option takes."""
 
 KINDS_OF_VALUES = {
     "algorithm": "one allreduce",
@@ -67,8 +67,7 @@ EXCHANGING = ("algorithm", "strategy", "compress")
 def options_taking(word: str) -> list[str]:
     """Return the names of the options that take a word, which may have parameters, as in `local(every=4)`."""
     name = full_strategy_name(full_name(word)).partition("(")[0]
-    found = [option for option, values in VALUES.items() if name in values and name not in DEFAULTS]
-    return ["algorithm", *found] if name == LIBRARY else found
+    return [option for option, values in VALUES.items() if name in values and name not in DEFAULTS]
 
 
 def is_comparable(word: str) -> bool:
