@@ -96,10 +96,9 @@ _VARIANT: ContextVar[Any] = ContextVar("variant", default=None)
 """What an `attend` without that parameter was not given, while it runs."""
 
 
-def adapt_overrides_without_variant(attention: type, subclass: type) -> None:
-    """Let a `subclass` of `attention` override `attend` and `attend_backward` without the parameter `variant`."""
-    for name in ("attend", "attend_backward"):
-        count = getattr(attention, name).__wrapped__.__code__.co_argcount
+def adapt_overrides_without_variant(subclass: type) -> None:
+    """Let a `subclass` of `Attention` override `attend` and `attend_backward` without the parameter `variant`."""
+    for name, count in (("attend", 5), ("attend_backward", 7)):  # their parameters today, with self
         own = getattr(subclass, name)  # it may come from a mixin
         if not hasattr(own, "takes_variant") and _lacks_variant(own, count):
             setattr(subclass, name, _without_variant(own))

@@ -3,12 +3,14 @@
 from typing import TYPE_CHECKING
 
 from mpitrain.compat.names import add_old_names
+from mpitrain.data.samples.letters import transcribed
 from mpitrain.models.catalogue import MODELS, Model
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
 from mpitrain.models.drive import drive
 from mpitrain.models.gpt import gpt
 from mpitrain.models.mlp import mlp
+from mpitrain.models.objectives import embedding, preference
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task, balanced_weights
@@ -18,9 +20,7 @@ from mpitrain.models.wav import wav
 from mpitrain.process.lazy_names import offer_lazily
 
 if TYPE_CHECKING:
-    from mpitrain.data.samples.letters import transcribed
     from mpitrain.inference.decoding import generate
-    from mpitrain.models.objectives import embedding, preference
     from mpitrain.models.published.export import save_pretrained
     from mpitrain.models.published.model import Pretrained, pretrained
 
@@ -34,8 +34,6 @@ offer_lazily(
     __name__,
     {
         "inference.decoding": "generate",
-        "data.samples.letters": "transcribed",
-        "models.objectives": "embedding preference",
         "models.published.export": "save_pretrained",
         "models.published.model": "Pretrained pretrained",
     },

@@ -1,11 +1,12 @@
 """A small convolutional network in the manner of LeNet: blocks of convolution and pooling, then linear layers."""
 
-from mpitrain import nn
 from mpitrain.errors import UsageError
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.pooling import MaxPool2d
 from mpitrain.nn.layers.shape import Flatten
 
 
@@ -38,8 +39,8 @@ def cnn(
         )
     layers: dict[str, Layer] = {}
     for number, outputs in enumerate(channels, start=1):
-        layers[f"conv{number}"] = nn.Conv2d(inputs, outputs, kernel=3, padding=1)
-        layers[f"pool{number}"] = nn.MaxPool2d(2)
+        layers[f"conv{number}"] = Conv2d(inputs, outputs, kernel=3, padding=1)
+        layers[f"pool{number}"] = MaxPool2d(2)
         layers[f"relu{number}"] = ReLU()
         height, width, inputs = height // 2, width // 2, outputs
     return Sequential(**layers, flatten=Flatten(), **fully_connected(height * width * inputs, classes, hidden))

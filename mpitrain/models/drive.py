@@ -4,12 +4,12 @@ Convolutions with strides instead of pools, since what matters is where things a
 numbers. The paper's images are 66 x 200 pixels, through five convolutions; here are as many as fit, three by default.
 """
 
-from mpitrain import nn
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 
@@ -41,7 +41,7 @@ def drive(
                 f"drive halves the image {len(channels)} times, which needs at least {2 ** len(channels)} x "
                 f"{2 ** len(channels)} pixels, found {shape[0]} x {shape[1]}; use fewer channels"
             )
-        layers[f"conv{number}"] = nn.Conv2d(inputs, outputs, kernel=3, stride=2, padding=1)
+        layers[f"conv{number}"] = Conv2d(inputs, outputs, kernel=3, stride=2, padding=1)
         layers[f"relu{number}"] = ReLU()
         height, width, inputs = (height + 1) // 2, (width + 1) // 2, outputs
     layers["flatten"], features = Flatten(), height * width * inputs

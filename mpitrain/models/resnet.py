@@ -11,7 +11,6 @@ from typing import Any, Self
 
 import numpy as np
 
-from mpitrain import nn
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Residual, Sequential
@@ -20,7 +19,9 @@ from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.activation import ReLU
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 from mpitrain.nn.layers.shape import AxisWindow, Windowed
 
 STAGES = (16, 32, 64)
@@ -80,7 +81,7 @@ def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "
     if blocks < 1 or rest:
         raise ValueError(f"depth {depth}: expected 6 n + 2, such as 20, 32, 44, 56")
     layers: dict[str, Layer] = {
-        "conv": nn.Conv2d(shape[2], STAGES[0], kernel=3, padding=1, bias=False),
+        "conv": Conv2d(shape[2], STAGES[0], kernel=3, padding=1, bias=False),
         "norm": norm(STAGES[0]),
         "relu": ReLU(in_place=True),
     }
@@ -89,16 +90,16 @@ def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "
         for number in range(1, blocks + 1):
             layers[f"block{stage}_{number}"] = _block(inputs, outputs, norm)
             inputs = outputs
-    return Sequential(**layers, mean=nn.GlobalAveragePool(), fc=Linear(inputs, classes, initialise=lecun_normal))
+    return Sequential(**layers, mean=GlobalAveragePool(), fc=Linear(inputs, classes, initialise=lecun_normal))
 
 
 def _block(inputs: int, outputs: int, norm: Callable[[int], Layer]) -> Sequential:
     stride = 1 if inputs == outputs else 2
     body = Sequential(
-        conv1=nn.Conv2d(inputs, outputs, kernel=3, stride=stride, padding=1, bias=False),
+        conv1=Conv2d(inputs, outputs, kernel=3, stride=stride, padding=1, bias=False),
         norm1=norm(outputs),
         relu1=ReLU(in_place=True),
-        conv2=nn.Conv2d(outputs, outputs, kernel=3, padding=1, bias=False),
+        conv2=Conv2d(outputs, outputs, kernel=3, padding=1, bias=False),
         norm2=norm(outputs),
     )
     return Sequential(sum=Residual(body, None if stride == 1 else Subsample(outputs)), relu=ReLU(in_place=True))

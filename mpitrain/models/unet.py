@@ -10,15 +10,19 @@ the paper's, the convolutions are padded and normalised, a stride halves the sid
 inputs of any size give outputs of that size.
 """
 
-from mpitrain import nn
+from collections.abc import Callable
+
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.activation import ReLU
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d
+from mpitrain.nn.layers.skip import Skip
+from mpitrain.nn.layers.upsample import Upsample
 
-CONVOLUTIONS = {2: "Conv1d", 3: "Conv2d", 4: "Conv3d"}
+CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d, 4: Conv3d}
 """By the number of axes of one input."""
 
 
@@ -44,7 +48,7 @@ def unet(
         raise UsageError(f"unet: inputs of shape {shape}, expected one, two or three sides, and then the channels")
     if not channels:
         raise UsageError("unet: no channels, expected a number for each grid, such as 16 32 64")
-    convolution, norm = getattr(nn, CONVOLUTIONS[len(shape)]), NORMALISATIONS[batch_norm]
+    convolution, norm = CONVOLUTIONS[len(shape)], NORMALISATIONS[batch_norm]
 
     def block(inputs: int, middle: int, last: int, stride: int = 1) -> Sequential:
         return Sequential(
@@ -61,12 +65,8 @@ def unet(
         width = widths[0]
         if len(widths) == 1:
             return {"down": block(inputs, width, last, stride)}
-        coarser = Sequential(**grid(width, widths[1:], width, stride=2), enlarge=nn.Upsample(2))
-        return {
-            "down": block(inputs, width, width, stride),
-            "skip": nn.Skip(coarser),
-            "up": block(2 * width, width, last),
-        }
+        coarser = Sequential(**grid(width, widths[1:], width, stride=2), enlarge=Upsample(2))
+        return {"down": block(inputs, width, width, stride), "skip": Skip(coarser), "up": block(2 * width, width, last)}
 
     head = convolution(channels[0], outputs, kernel=1, initialise=lecun_normal)
     return Sequential(**grid(shape[-1], channels, channels[0], stride=1), head=head)

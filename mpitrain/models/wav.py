@@ -4,13 +4,14 @@ Three 1-D convolutions, each normalised and with a ReLU, then the mean over time
 is nothing to choose but the widths. The paper's are 128, 256, 128 with kernels of 8, 5 and 3.
 """
 
-from mpitrain import nn
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.activation import ReLU
 from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv1d
 from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 
 KERNELS = (7, 5, 3)  # odd ones, so that the length stays
 
@@ -29,8 +30,8 @@ def wav(inputs: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), ba
     """
     layers: dict[str, Layer] = {}
     for number, (outputs, kernel) in enumerate(zip(channels, KERNELS, strict=False), start=1):
-        layers[f"conv{number}"] = nn.Conv1d(inputs, outputs, kernel, padding=kernel // 2, bias=False)
+        layers[f"conv{number}"] = Conv1d(inputs, outputs, kernel, padding=kernel // 2, bias=False)
         layers[f"norm{number}"] = NORMALISATIONS[batch_norm](outputs)
         layers[f"relu{number}"] = ReLU(in_place=True)
         inputs = outputs
-    return Sequential(**layers, mean=nn.GlobalAveragePool(), fc=Linear(inputs, classes, initialise=lecun_normal))
+    return Sequential(**layers, mean=GlobalAveragePool(), fc=Linear(inputs, classes, initialise=lecun_normal))

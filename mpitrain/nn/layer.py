@@ -301,7 +301,7 @@ class Layer(CheckedAttributes):
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
     _runs_on_tape = False  # it is a module
-    _is_pretrained = False  # see parts/pretrained.py
+    _is_of_published_family = False  # see parts/pretrained.py
     _repeats: tuple["Layer", ...] = ()  # itself, and the copies that work where it was given once more
 
     def __repr__(self) -> str:

@@ -33,7 +33,7 @@ offer_lazily(
 
 def is_model(layer: "Layer") -> TypeGuard["Pretrained"]:
     """Return whether a layer is a pretrained model. This imports nothing."""
-    return layer._is_pretrained
+    return type(layer)._is_of_published_family
 
 
 def is_fetched(config: "Config") -> TypeGuard["PublishedConfig"]:

@@ -227,3 +227,9 @@ def test_a_metric_with_its_own_constructor_can_be_replaced():
     renamed = TopK(3)._replace(name="best3")
     assert (type(renamed), renamed.k, renamed.whole, *renamed) == (TopK, 3, True, "best3", np.add, np.sum, True)
     assert not renamed._replace(whole=False).whole and renamed.whole
+
+
+def test_layers_can_be_built_by_name_and_patched(monkeypatch):
+    assert set(nn.__all__) - {"in_torch", "Parallel"} <= set(vars(nn))
+    monkeypatch.setattr(nn.Attention, "attend", lambda *arguments: "patched")
+    assert type("Mine", (nn.Attention,), {})(4, 2).attend(None, None, False, None) == "patched"

@@ -59,7 +59,7 @@ class Pretrained(Sequential):
         notes: What the user should know: which layers are new, and what of the model is left out.
     """
 
-    _is_pretrained = True
+    _is_of_published_family = True
 
     def __init__(
         self,

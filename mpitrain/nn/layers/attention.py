@@ -200,7 +200,7 @@ class Attention(Layer):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        adapt_overrides_without_variant(Attention, cls)
+        adapt_overrides_without_variant(cls)
 
     @with_default_variant
     def attend(self, heads: Heads, mask: Array | None, causal: bool, variant: Variant) -> tuple[Array, Array]:

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain import nn
 from mpitrain.array import Array
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
@@ -26,6 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.container import Sequential, joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.lora import A, B
@@ -337,4 +337,4 @@ def _output_axes(layer: Layer) -> dict[str, int]:
     """Return the axis of each parameter that has a place for each output; none if the layer is of an unknown kind."""
     if isinstance(layer, Linear):
         return {"weight": 0 if layer.transposed else 1, "bias": 0, B: 1}
-    return {"weight": 3, "bias": 0} if isinstance(layer, nn.Conv2d) and layer.groups == 1 else {}
+    return {"weight": 3, "bias": 0} if isinstance(layer, Conv2d) and layer.groups == 1 else {}
