@@ -356,9 +356,11 @@ def pipeline(name: str, stages: int, microbatches: int) -> Film:
 
 
 WORDS = {
-    "Forward": "forward of microbatch {}", "Backward": "backward of microbatch {}",
-    "BackwardInput": "gradient of the input, microbatch {}", "Weights": "gradients of the weights, microbatch {}",
-}  # fmt: skip
+    "Forward": "forward of microbatch {}",
+    "Backward": "backward of microbatch {}",
+    "BackwardInput": "gradient of the input, microbatch {}",
+    "BackwardWeights": "gradients of the weights, microbatch {}",
+}
 
 
 def _action(timed: Timed, parts: int) -> tuple[str, int, int, str]:

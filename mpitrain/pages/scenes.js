@@ -458,7 +458,7 @@ class PipelineScene {
 
   static LOOKS = {
     Forward: ["F", "#0072b2", "white"], Backward: ["B", "#e69f00", "black"],
-    BackwardInput: ["I", "#e69f00", "black"], Weights: ["W", "#009e73", "white"],
+    BackwardInput: ["I", "#e69f00", "black"], BackwardWeights: ["W", "#009e73", "white"],
   };
 
   rankAt(x, y) {
@@ -517,7 +517,7 @@ class PipelineScene {
     pen.lineTo(x, 12 + 46 * this.size);
     pen.stroke();
     const second = film.parts > 1 ? "  White: the stage's second part." : "";
-    const legend = this.programs.flat().some(({ kind }) => kind === "Weights")
+    const legend = this.programs.flat().some(({ kind }) => kind === "BackwardWeights")
       ? "F: forward  I: gradient of the input  W: gradients of the weights" : "F: forward  B: backward";
     write(pen, `${legend}  Striped: the stage waits.${second}`, left, 12 + 46 * this.size + 16, 14, FAINT, "left");
   }
@@ -528,7 +528,7 @@ class PipelineScene {
       const busy = program.reduce((sum, { begun, ended }) => sum + ended - begun, 0);
       let kept = 0, most = 0;
       for (const { kind } of program) {
-        kept += (kind === "Forward") - (kind === "Backward" || kind === "Weights");
+        kept += (kind === "Forward") - (kind === "Backward" || kind === "BackwardWeights");
         most = Math.max(most, kept);
       }
       return [stage, `${Math.round(100 * (1 - busy / this.film.end))} %`, +(most / this.film.parts).toFixed(1)];

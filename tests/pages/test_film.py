@@ -1,17 +1,21 @@
 """Films: what a page is told of a schedule."""
 
+import re
 from collections import Counter
 from fractions import Fraction
+from pathlib import Path
 from textwrap import dedent, indent
 
 import pytest
 from clocked_price import clocked
 
+from mpitrain import pages
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Cable, Network
 from mpitrain.interconnect.read import read
 from mpitrain.pages.film import film, pipeline
+from mpitrain.parallel.pipeline_schedules import SCHEDULES as PIPELINES
 
 FLAT = Network.flat(alpha=1.5e-6, beta=8e-11, gamma=5e-11)
 ALGORITHMS = [pytest.param(a, id=str(a)) for family in CATALOGUE.values() for a in family.values()]
@@ -172,3 +176,10 @@ def test_only_the_part_of_a_torus_that_the_job_uses_is_drawn():
     assert (made["torus"]["shape"], made["torus"]["ranks"]) == ([4, 4], list(range(16)))
     assert film(find("allreduce", "ring"), 1, torus((4, 4)))[0]["torus"] is None
     assert film(find("allreduce", "ring"), 4, FLAT)[0]["torus"] is None
+
+
+@pytest.mark.parametrize("name", PIPELINES)
+def test_the_page_has_a_colour_for_each_action_of_each_pipeline(name):
+    script = (Path(pages.__file__).parent / "scenes.js").read_text(encoding="utf-8")
+    kinds = set(re.findall(r"'((?:Forward|Backward)\w*)'", str(pipeline(name, 3, 6)["programs"])))
+    assert kinds and all(f" {kind}: [" in script for kind in kinds)
