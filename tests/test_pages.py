@@ -89,7 +89,7 @@ WORDS = {
 """What stands in the place of some words. Of alternatives, as in mlp|cnn, the first is taken."""
 
 LEFT_OUT = (
-    r"circle\.py|stencil\.py|cuda|--size small|run -n 2 doctor --report|"
+    r"circle\.py|ddp\.py|stencil\.py|cuda|--size small|run -n 2 doctor --report|"
     r"--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
     r"--model \w+[\w-]*/|--model NAME|--layout (transformers|peft)|damaged\.toml|FILE\.xml|"

@@ -141,7 +141,7 @@ MODELS = {
     ),
 }
 """The models by name, as `--model` takes them."""
-MODELS = {name: model._replace(build=partial(build_from_samples, model.build)) for name, model in MODELS.items()}
+MODELS.update({name: one._replace(build=partial(build_from_samples, one.build)) for name, one in MODELS.items()})
 
 SUITED = {"images": "cnn", "features": "mlp", "series": "wav", "text": "gpt", "texts": "textcnn", "table": "dlrm"}
 """The model for each kind of samples, if the user names none."""
