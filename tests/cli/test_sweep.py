@@ -160,14 +160,14 @@ def test_each_trial_has_the_bits_that_it_has_alone(here, ranks, each):
 
 @pytest.mark.thorough
 def test_a_free_rank_takes_the_next_trial(here, monkeypatch):
-    taken, train = {}, mechanism.train
+    taken, train = {}, mechanism.run_training
 
     def noted(group, config, *more):
         taken.setdefault(group, []).append(config.epochs)
         group.sleep(config.epochs)
         return train(group, config, *more)
 
-    monkeypatch.setattr(mechanism, "train", noted)
+    monkeypatch.setattr(mechanism, "run_training", noted)
     assert here("sweep", "--vary", "epochs=9,1,2,3,4,5", "--folder", "F", *TABLE, "--steps", 1, "--virtual", 2)[0] == 0
     assert sorted(taken.values()) == [[1, 2, 3, 4], [9, 5]]
 
