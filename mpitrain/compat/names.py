@@ -30,7 +30,7 @@ MODULES = {
     "analysis.estimate": "analysis.price",
     **{f"analysis.estimate.{name}": f"analysis.price.{name}" for name in ("bound", "curve", "estimate")},
     "analysis.lowering": "engines.shared.lowering",
-    **{name: f"messages.{name}" for name in ("console", "escaping")},
+    **{name: f"messages.{name}" for name in ("console", "escaping", "log")},
     "data.prefetch": "training.batches",
     **{f"data.{name}": f"data.samples.{name}" for name in ("adapters", "batch", "labelled", "preprocessing", "schema")},
     "data.images": "data.mnist_cifar",

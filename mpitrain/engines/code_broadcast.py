@@ -1,7 +1,7 @@
 """One rank reads the program from the disk, and the others get its code through MPI.
 
-A rank imports 800 modules, with several operations on files for each. Thousands of ranks that do so at the same time
-bring down a shared file system. So:
+A rank imports hundreds of modules, with several operations on files for each. Thousands of ranks that do so at the same
+time bring down a shared file system. So:
 
     rank 0     imports the command, starts MPI, and sends the compiled modules down a tree
     others     start MPI at once, and import from memory

@@ -80,7 +80,15 @@ class Recipe:
 
 
 FINE_TUNING = partial(
-    Recipe, data="", optimiser="adamw", scaling="none", weight_decay=0.01, decays="weights", warmup_steps=10, clip=1.0,
-    epochs=3, dropout=None,
-)  # fmt: skip
-"""What the recipes of all families have in common."""
+    Recipe,
+    data="",
+    optimiser="adamw",
+    scaling="none",
+    weight_decay=0.01,
+    decays="weights",
+    warmup_steps=10,
+    clip=1.0,
+    epochs=3,
+    dropout=None,
+)
+"""What the recipes of all pretrained families have in common."""

@@ -160,5 +160,6 @@ class Adagrad(Optimiser):
             np.divide(slope, move, out=move)
             np.multiply(move, rate, out=move)
             np.subtract(value, move, out=value)
-            for piece in decayed.within(tile) if self.weight_decay else ():
-                flat.drop_tiny(value[piece])
+            if self.weight_decay:
+                for piece in decayed.within(tile):
+                    flat.drop_tiny(value[piece])

@@ -99,10 +99,10 @@ class Recurrent(Layer):
         """Fill states[1:], and turn `gates` from the inputs' part into the gates. Return what else to keep."""
         raise NotImplementedError
 
-    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+    def _run_back(self, context: Any, output_gradients: Array, weight: Array) -> tuple[Array, Array]:
         """Return the gradients of the gates before their nonlinearity: of the inputs' part, and of the states'.
 
-        Both are (length, batch, gates hidden). `slopes` (length, batch, hidden) are the gradients of the results.
+        Both are (length, batch, gates hidden). `output_gradients` (length, batch, hidden) are those of the results.
         """
         raise NotImplementedError
 
@@ -112,14 +112,14 @@ class Recurrent(Layer):
             return context, dy
         x, states, *_, ends = context
         if ends is not None:
-            slopes = ends * widened(dy)
+            output_gradients = ends * widened(dy)
         elif self.last:
-            slopes = namespace(dy).zeros(states[1:].shape, states.dtype)
-            slopes[-1:] = dy
+            output_gradients = namespace(dy).zeros(states[1:].shape, states.dtype)
+            output_gradients[-1:] = dy
         else:
-            slopes = widened(time_first(dy))
-        slopes = namespace(slopes).ascontiguousarray(slopes, states.dtype)
-        of_inputs, of_states = self._run_back(context[:-1], slopes, widened(self.values["state_weight"]).T)
+            output_gradients = widened(time_first(dy))
+        output_gradients = namespace(output_gradients).ascontiguousarray(output_gradients, states.dtype)
+        of_inputs, of_states = self._run_back(context[:-1], output_gradients, widened(self.values["state_weight"]).T)
         of_inputs, of_states = of_inputs.astype(x.dtype, copy=False), of_states.astype(x.dtype, copy=False)
         return GateGradients(of_inputs, of_states, x, states), dy
 
@@ -186,24 +186,24 @@ class LSTM(Recurrent):
                 state += skipped[t] * states[t]
         return cells
 
-    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+    def _run_back(self, context: Any, output_gradients: Array, weight: Array) -> tuple[Array, Array]:
         _, states, gates, cells, skipped = context
         xp, hidden = namespace(gates), self.hidden
         gradients = empty(gates.shape, gates.dtype, xp)
-        if kernels := _kernels_for(gates, weight, slopes):
+        if kernels := _kernels_for(gates, weight, output_gradients):
             spare = empty((2, *states.shape[1:]), states.dtype)
-            given = gates, states, cells, Panels(weight).numbers, _flags(skipped), spare, slopes
+            given = gates, states, cells, Panels(weight).numbers, _flags(skipped), spare, output_gradients
             kernels.recurrence_back(*given, gradients, None)
             return gradients, gradients
         of_state, of_cell = (xp.zeros(states.shape[1:], states.dtype) for _ in range(2))
-        given = gates, cells, skipped, slopes, of_state, of_cell, gradients
+        given = gates, cells, skipped, output_gradients, of_state, of_cell, gradients
         if step := _device_step("lstm_back", given, states):
             for t in reversed(range(len(gates))):
                 step(t)
                 matmul(gradients[t], weight, of_state, accumulate=True)
             return gradients, gradients
         for t in reversed(range(len(gates))):
-            of_state += slopes[t]
+            of_state += output_gradients[t]
             _drop_vanished(t, of_state, of_cell)
             i, f, o, g = _columns(gates[t], hidden)
             di, df, do, dg = _columns(gradients[t], hidden)
@@ -280,17 +280,17 @@ class GRU(Recurrent):
             after += n
         return offers
 
-    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+    def _run_back(self, context: Any, output_gradients: Array, weight: Array) -> tuple[Array, Array]:
         _, states, gates, offers, _ = context
         xp, hidden = namespace(gates), self.hidden
         of_inputs, of_states = (empty(gates.shape, gates.dtype, xp) for _ in range(2))
-        if kernels := _kernels_for(gates, weight, slopes):
+        if kernels := _kernels_for(gates, weight, output_gradients):
             spare = empty((2, *states.shape[1:]), states.dtype)
-            given = gates, states, offers, Panels(weight).numbers, None, spare, slopes
+            given = gates, states, offers, Panels(weight).numbers, None, spare, output_gradients
             kernels.recurrence_back(*given, of_inputs, of_states)
             return of_inputs, of_states
         of_state = xp.zeros(states.shape[1:], states.dtype)
-        given = gates, states, offers, slopes, of_state, of_inputs, of_states
+        given = gates, states, offers, output_gradients, of_state, of_inputs, of_states
         if step := _device_step("gru_back", given, states):
             for t in reversed(range(len(gates))):
                 step(t)
@@ -300,7 +300,7 @@ class GRU(Recurrent):
         for t in reversed(range(len(gates))):
             r, z, n = _columns(gates[t], hidden)
             dr, dz, dn = _columns(of_inputs[t], hidden)
-            of_state += slopes[t]
+            of_state += output_gradients[t]
             _drop_vanished(t, of_state)
             xp.multiply(of_state, states[t] - n, out=dz)
             xp.multiply(of_state, (1 - z) * (1 - n * n), out=dn)

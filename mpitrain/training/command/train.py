@@ -173,8 +173,9 @@ class Announcer(Callback):
             if self._new:
                 ranks = ranks_as(run.world.size, str(trainer.mesh))
                 logger.info("%s on %s, ranks: %s, in %s", config.model, trainer.batches.name, ranks, run.folder)
-                for note in trainer.model.notes if pretrained.is_model(trainer.model) else ():
-                    logger.info("%s", note)
+                if pretrained.is_model(trainer.model):
+                    for note in trainer.model.notes:
+                        logger.info("%s", note)
                 if config.is_published and trainer.frozen:
                     _say_frozen(trainer)
             _say_rate(config, trainer.global_batch)

@@ -146,9 +146,7 @@ def with_model_of(config: Config, run: Path, ranks: int = 1) -> Config:
 
 
 def fetched(config: Config) -> Config:
-    """Return the options with their published model, if any, which this process fetches and checks before a job."""
-    if not config.is_published:
-        return config
+    """Return the options with the pretrained model that they name, which this process fetches and checks."""
     published = Published.fetch(config.model, config.takes_weights, tokenizer=config.tokenizer)
     classes = ["any"] if Head.CLASSES in published.family.architectures else None  # the data will tell
     network = Pretrained(
