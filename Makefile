@@ -218,13 +218,13 @@ dist: .venv-dist/installed  ## an sdist, and a wheel for all Pythons from 3.11 o
 	$(DIST)/bin/python -m pip install --quiet build auditwheel patchelf twine
 	@touch $@
 
-bench: $(VENV)/installed  ## renew this processor's columns in docs/performance.md: 35 minutes for each of ARGS="--jobs 3", on a quiet machine
+bench: $(VENV)/installed  ## renew this processor's columns in docs/explanation/performance.md: 35 minutes for each of ARGS="--jobs 3", on a quiet machine
 	$(INSTALL_PROGRAM)
 	@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed
 	$(if $(filter x86_64,$(MACHINE)),@$(MAKE) --silent MPI=intel VENV=.venv-intel .venv-intel/installed)
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
-gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes its results into docs/gpu.md
+gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes its results into docs/guides/train-on-gpus.md
 	$(PYTHON) benchmarks/gpu_check $(ARGS)
 
 clean:  ## remove the environments and what tools left behind

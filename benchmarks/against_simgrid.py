@@ -1,4 +1,6 @@
-"""Virtual ranks against SimGrid: `python benchmarks/against_simgrid.py` prints the table of docs/networks.md.
+"""Virtual ranks against SimGrid: `python benchmarks/against_simgrid.py`.
+
+It prints the table of docs/reference/describe-an-interconnect.md.
 
 Both simulate the same messages. SimGrid builds the flat network, the torus and the fat tree itself, with its own
 routes. Of the others it gets our links and routes, so only the sharing of links is compared. It needs `smpicc` and

@@ -1,4 +1,6 @@
-"""What `run --survive` costs, on four hosts of this machine with one rank each: the table of docs/failures.md.
+"""What `run --survive` costs, on four hosts of this machine with one rank each.
+
+docs/guides/survive-failures.md has the results.
 
 python benchmarks/failures.py cost --model cnn      CPU time with and without --survive, in turns
 python benchmarks/failures.py replicas --model cnn  the comparison of replicas, without --survive

@@ -1,4 +1,6 @@
-"""Hybrid sharding between two hosts, beside sharding over all ranks and PyTorch's HSDP: the table of docs/meshes.md.
+"""Hybrid sharding between two hosts, beside sharding over all ranks and PyTorch's HSDP.
+
+docs/reference/rules-and-costs-of-meshes.md has the results.
 
     python benchmarks/hosts/hosts.py --ranks-per-host 2 --rate 1gbit --seconds 900 -- $PWD/benchmarks/hybrid.py
 

@@ -55,7 +55,7 @@ def planted(a: np.ndarray, b: np.ndarray, *rest: Any) -> None:
 def gradients(name: str, product: Callable[..., None]) -> dict[str, np.ndarray]:
     """Return the gradients of a model's first step, with this function for its large products."""
     tokenizer = Tokenizer.from_file(hf_hub_download(name, "tokenizer.json"))
-    ids = np.array(tokenizer.encode((Path(__file__).parents[1] / "docs/tutorial.md").read_text()).ids)
+    ids = np.array(tokenizer.encode((Path(__file__).parents[1] / "docs/start/tutorial.md").read_text()).ids)
     texts, classes = ids[: TEXTS * (LENGTH + 1)].reshape(TEXTS, -1), MODELS[name]
     pairs = list(zip(texts[:, :-1], np.arange(TEXTS) if classes else texts[:, 1:], strict=True))
     model, task = pretrained(name, classes=classes, dropout=0.0), CLASSES if classes else NEXT_TOKEN

@@ -1,4 +1,4 @@
-"""Measure what docs/performance.md tells, and write it there: `make bench`.
+"""Measure what docs/explanation/performance.md tells, and write it there: `make bench`.
 
     python benchmarks/performance.py [--jobs 3] [--only allreduce plain ...]
 
@@ -24,7 +24,7 @@ from mpitrain.launch.launcher import plan, survey
 from mpitrain.measure.alternating import cpu_model
 
 HERE = Path(__file__).resolve().parent
-PAGE = HERE.parent / "docs" / "performance.md"
+PAGE = HERE.parent / "docs/explanation/performance.md"
 RANKS = (2, 4, 8)
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")
 FEW = "--rounds 9"  # there are several jobs
@@ -187,13 +187,13 @@ def draw_layers(ratios: Mapping[str, Mapping[str, float]], processor: str) -> No
     axes.set_xlabel(f"PyTorch's time over ours, on one core ({processor}). Right of the line, ours is faster")
     axes.spines[["top", "right"]].set_visible(False)
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "layers"}):
-        figure.savefig(PAGE.with_name("layer_speed.svg"), metadata={"Date": None, "Creator": None})
+        figure.savefig(HERE.parent / "docs/pictures/layer_speed.svg", metadata={"Date": None, "Creator": None})
 
 
 def main(
     *, jobs: int = 3, only: Annotated[tuple[str, ...], cyclopts.Parameter(consume_multiple=True, negative="")] = ()
 ) -> None:
-    """Measure, and rewrite docs/performance.md.
+    """Measure, and rewrite docs/explanation/performance.md.
 
     Parameters
     ----------

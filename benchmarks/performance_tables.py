@@ -1,4 +1,4 @@
-"""The tables of docs/performance.md: from what jobs measured to Markdown, and into the page between its markers. Pure.
+"""The tables of docs/explanation/performance.md: from what jobs measured to Markdown between its markers. Pure.
 
 A result is what a command writes with --json. Several jobs of one command become one by medians, line by line.
 Every table has a column for each processor. A measurement renews one of them, and keeps the others from the page.

@@ -1,4 +1,4 @@
-"""What each strategy reaches on the included images, and what it sends: the table in docs/strategies.md.
+"""What each strategy reaches on the included images, and what it sends: the table in docs/guides/strategies.md.
 
     python benchmarks/strategies_accuracy.py
 

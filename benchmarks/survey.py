@@ -2,7 +2,7 @@
 
     python benchmarks/survey.py [FILES ...]
 
-It needs the extra `arrays`. docs/fields.md has the result.
+It needs the extra `arrays`. docs/reference/fields-and-forecasts.md has the result.
 """
 
 import os

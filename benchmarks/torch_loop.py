@@ -1,4 +1,6 @@
-"""A step under `mpitrain.torch.State` beside PyTorch's own, in one job and in turns: the table of docs/pytorch.md.
+"""A step under `mpitrain.torch.State` beside PyTorch's own, in one job and in turns.
+
+docs/guides/bring-your-pytorch-training.md has the results.
 
     python benchmarks/torch_loop.py --model mlp --batch 256     beside a plain loop
     mpirun -n 2 python benchmarks/torch_loop.py --model gpt     beside DistributedDataParallel over gloo

@@ -1,4 +1,4 @@
-"""An allreduce of one's own, in a program of one's own. docs/own-algorithm.md continues from here.
+"""An allreduce of one's own, in a program of one's own. docs/guides/write-your-own-algorithm.md continues from here.
 
 python examples/own_algorithm.py                                   one process, needs no MPI
 mpitrain run -n 4 examples/own_algorithm.py                        four ranks

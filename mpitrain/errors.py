@@ -10,7 +10,7 @@ from mpitrain.messages.escaping import visible
 if TYPE_CHECKING:
     from mpitrain.collectives.steps import Chunks
 
-TORCH_LOOP = "mpitrain.torch.State around your own loop: see docs/pytorch.md"
+TORCH_LOOP = "mpitrain.torch.State around your own loop: see docs/guides/bring-your-pytorch-training.md"
 """The remedy for those who bring a PyTorch model to another place."""
 
 

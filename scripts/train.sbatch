@@ -23,7 +23,7 @@
 set -uo pipefail
 
 # Python with mpitrain in it, in a folder that every node sees. VENV=... sbatch ... names another than the clone's;
-# docs/install.md says how to make one for your site's MPI.
+# docs/start/install.md says how to make one for your site's MPI.
 source "${VENV:-.venv}/bin/activate" || exit
 
 # To use the site's MPI, load its module here; mpi4py must then have been built against it, or find its library:

@@ -1,4 +1,4 @@
-"""The core works without the optional parts, and docs/architecture.md shows the path that the default command takes."""
+"""The core works without the optional parts, and the manual shows the path that the default command takes."""
 
 import ast
 import json
@@ -14,7 +14,7 @@ from deadlines import LIMIT
 from mpitrain import parts
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
 PARTS = {name: import_module(f"mpitrain.parts.{name}") for name in parts.NAMES}
 OPTIONAL = [one for part in PARTS.values() for one in (*part.FOLDERS, *(f"cli.{name}" for name in part.COMMANDS))]
 SHORT = ("--steps", "3", "--progress", "none")

@@ -26,7 +26,9 @@ from mpitrain.collectives.load import algorithms_in
 pytestmark = pytest.mark.docs
 
 ROOT = Path(__file__).parents[1]
-PAGES = {path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("docs/*.md")}
+PAGES = {
+    path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("docs/*/*.md") if path.parent.name != "course"
+}
 PAGES["README"] = (ROOT / "README.md").read_text(encoding="utf-8")
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -210,13 +212,17 @@ def test_the_code_of_the_library_page_runs(tmp_path):
         "    mpitrain.Trainer(world, nn.Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
         "print('right:', (classes == inside).mean() > 0.95)\n"
     )
-    blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"] + PAGES["trainer.md"]) if kind == "python"]
+    blocks = [
+        block
+        for kind, block in BLOCK.findall(PAGES["train-from-python.md"] + PAGES["rules-of-the-trainer.md"])
+        if kind == "python"
+    ]
     (tmp_path / "page.py").write_text("\n".join([*blocks, uses]))
     assert shell("python page.py", tmp_path).endswith("96 frozen\nright: True\n")
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("page", ["graphs.md", "modules.md", "own-step.md", "tutorial.md"])
+@pytest.mark.parametrize("page", ["graph-neural-networks.md", "modules.md", "custom-steps.md", "tutorial.md"])
 def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     code = "\n".join(block for kind, block in BLOCK.findall(PAGES[page]) if kind == "python")
     (tmp_path / "page.py").write_text(code)
@@ -235,7 +241,7 @@ def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     ],
 )
 def test_the_guide_to_debugging_shows_what_is_printed(tmp_path, number, ranks, changes):
-    blocks = BLOCK.findall(PAGES["debugging.md"])
+    blocks = BLOCK.findall(PAGES["debug-a-training.md"])
     program, branch = (block for kind, block in blocks if kind == "python")
     for old, new in changes.items():
         program = program.replace(old, new)
@@ -250,7 +256,7 @@ def test_the_guide_to_debugging_shows_what_is_printed(tmp_path, number, ranks, c
 
 def test_the_stencil_of_the_guide_is_learnt_on_a_split_field(tmp_path):
     program, command = re.search(
-        r"`stencil.py`:\s+```python\n(.*?)```\s+```\n(.*?)```", PAGES["parallel.md"], re.DOTALL
+        r"`stencil.py`:\s+```python\n(.*?)```\s+```\n(.*?)```", PAGES["share-a-model-between-ranks.md"], re.DOTALL
     ).groups()
     (tmp_path / "stencil.py").write_text(program)
     shell(command, tmp_path)
@@ -262,8 +268,10 @@ def test_the_stencil_of_the_guide_is_learnt_on_a_split_field(tmp_path):
 @pytest.mark.gate
 def test_the_picture_of_the_readme_shows_the_textbook_costs():
     """On 8 ranks: 2 (p - 1) rounds of p pieces; 2 log2 p rounds with 2 (p - 1) messages; two messages of each rank."""
-    script = runpy.run_path(str(ROOT / "docs/reductions_picture.py"))
-    assert (ROOT / "docs/reductions.svg").read_text("utf-8") == script["picture"](), "python docs/reductions_picture.py"
+    script = runpy.run_path(str(ROOT / "docs/pictures/reductions_picture.py"))
+    assert (ROOT / "docs/pictures/reductions.svg").read_text("utf-8") == script["picture"](), (
+        "python docs/pictures/reductions_picture.py"
+    )
     found = [list(script["messages_of"](panel.schedule)) for panel in script["PANELS"]]
     assert [(len(sent), max(one.round for one in sent), {one.share for one in sent}) for sent in found] == [
         (112, 14, {1 / 8}),
@@ -294,7 +302,7 @@ def test_the_code_of_the_guide_to_inference_runs(tmp_path):
 
 def test_the_guide_leads_to_a_forecast_that_beats_persistence(tmp_path):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    for kind, block in BLOCK.findall(PAGES["simulation.md"]):
+    for kind, block in BLOCK.findall(PAGES["learn-from-a-simulation.md"]):
         if kind == "python":
             (tmp_path / "page.py").write_text(block)
             shell("python page.py", tmp_path)

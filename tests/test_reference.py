@@ -106,10 +106,10 @@ def test_the_site_shows_linked_files_and_loads_nothing_from_elsewhere(tmp_path):
 @pytest.mark.docs
 def test_a_search_for_the_words_of_other_libraries_finds_our_names(tmp_path):
     ours = {
-        "gradient accumulation": ("docs/parallel", "`--microbatches"),
-        "activation checkpointing": ("docs/parallel", "`--recompute"),
-        "context parallel": ("docs/parallel", "`--mesh sequence="),
-        "validation": ("docs/data", "held-out"),
+        "gradient accumulation": ("docs/guides/share-a-model-between-ranks", "`--microbatches"),
+        "activation checkpointing": ("docs/guides/share-a-model-between-ranks", "`--recompute"),
+        "context parallel": ("docs/guides/share-a-model-between-ranks", "`--mesh sequence="),
+        "validation": ("docs/guides/train-on-your-own-data", "held-out"),
     }
     pages = {f"{page}.md": (SITE.parents[1] / f"{page}.md").read_text("utf-8") for page, _ in ours.values()}
     build(tmp_path, pages)  # it fails for the links to other pages, but writes the index

@@ -2,8 +2,8 @@
 
 For a machine with a GPU and whatever Python it has: NumPy and CuPy are needed; PyTorch, ml_dtypes, and mpi4py with an
 MPI library are used if they are there. It runs from a clone, installed or not, and writes its results into
-docs/gpu.md. Each part runs in a process of its own, so that one that hangs or breaks the device takes nothing with it.
-Exit code 0 if nothing failed, 1 if something did, 2 without a GPU.
+docs/guides/train-on-gpus.md. Each part runs in a process of its own, so that one that hangs or breaks the device
+takes nothing with it. Exit code 0 if nothing failed, 1 if something did, 2 without a GPU.
 
 `--device emulated` runs the same on the CPU, at tiny sizes and without times: for testing this program itself. Over
 the mock of CUDA (python -m mock_cuda benchmarks/gpu_check) the sizes are tiny, too. Neither writes into docs/.
@@ -26,7 +26,7 @@ from mpitrain.device import find  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
 
 HERE = Path(__file__).parent
-PAGE = clone.ROOT / "docs" / "gpu.md"
+PAGE = clone.ROOT / "docs/guides/train-on-gpus.md"
 # Seconds that each may take; 15 minutes in all.
 PARTS = {
     "machine": 20,

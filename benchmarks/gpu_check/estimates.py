@@ -1,6 +1,6 @@
-"""The steps whose times docs/gpu-internals.md estimates for an A100, measured: how wrong are the estimates?
+"""Measure the steps whose times docs/explanation/how-the-gpu-code-works.md estimates for an A100.
 
-They are of the GPU's own time, so the step with graphs is the one to compare: there the GPU does not wait for Python.
+Those are of the GPU's own time, so the step with graphs is the one to compare: there the GPU does not wait for Python.
 """
 
 import gc
@@ -16,7 +16,7 @@ from timing import seconds_per_call
 
 from mpitrain.device import Device
 
-PAGE = ROOT / "docs" / "gpu-internals.md"
+PAGE = ROOT / "docs/explanation/how-the-gpu-code-works.md"
 COLUMN = "estimated ms"
 
 

@@ -1,4 +1,4 @@
-"""What the check finds: lines of a table, from the process of each part as JSON, in the end in docs/gpu.md."""
+"""What the check finds: lines of a table, from the process of each part as JSON, in the end in the guide to GPUs."""
 
 import json
 import os

@@ -3,10 +3,10 @@
 The pages are plain Markdown, so Sphinx reads a copy of them with these additions:
 
     navigation   the groups and links of docs/README.md; a page that is missing there is an error
-    reference    a page for each module of docs/reference.md, from its docstrings
+    reference    a page for each module of docs/reference/python-interface.md, from its docstrings
     generated    all commands, and the fields of metrics.jsonl, at the end of their pages
     lessons      the notebooks of the course, with their output and their films
-    gallery      a film of every algorithm, to which docs/gallery.md and docs/algorithms.md link
+    gallery      a film of every algorithm, to which docs/guides/teaching.md and docs/reference/algorithms.md link
     files        a page for each source file and folder that a page links to
 """
 
@@ -69,7 +69,7 @@ def show(root: Path, path: Path) -> str:
         return f"# `{path}`\n\n" + "".join(f"- [`{name}`]({path.name}/{name})\n" for name in names)
     text = (root / path).read_text("utf-8")
     if path.suffix == ".md":
-        return link_films(text) if path == Path("docs/algorithms.md") else text
+        return link_films(text) if path == Path("docs/reference/algorithms.md") else text
     download = f"{{download}}`Download {path.name} <{path.name}>`"
     if path.suffix == ".ipynb":
         return f"{lesson_page(root / path)}\n{download}"
@@ -90,7 +90,7 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: 
     endings = {
         Path("README.md"): navigation(root),
         Path("docs/course/README.md"): toctree([str(page_of(lesson)) for lesson in lessons]),
-        Path("docs/reference.md"): toctree([str(page) for page in modules.values()]),
+        Path("docs/reference/python-interface.md"): toctree([str(page) for page in modules.values()]),
         **{Path(page): f"\n{text}\n" for page, text in generated.items()},
     }
     paths = manual + lessons
@@ -100,7 +100,7 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: 
         target = Path(os.path.normpath(path.parent / (link["path"] or "")))
         if not link["path"] or target.parts[:1] == ("..",) or not (root / target).exists():
             return link[0]
-        if path == Path("docs/reference.md") and target in modules:
+        if path == Path("docs/reference/python-interface.md") and target in modules:
             return os.path.relpath(modules[target], path.parent)
         if target not in paths:
             paths.append(target)
@@ -135,7 +135,7 @@ def build(root: Path, site: Path, reference: Mapping[str, str], generated: Mappi
 def main(site: Path) -> int:
     """Build the whole site, and return the exit code. The galleries are written meanwhile, by another process."""
     with subprocess.Popen([sys.executable, Path(__file__).with_name("gallery_pages.py"), site]) as galleries:
-        code = build(ROOT, site, reference_pages(), generated_pages() | {"docs/gallery.md": gallery_page()})
+        code = build(ROOT, site, reference_pages(), generated_pages() | {"docs/guides/teaching.md": gallery_page()})
     return code or galleries.returncode
 
 

@@ -25,12 +25,12 @@ GALLERIES = {"flat": ("8 ranks of a flat network", 8, read("flat")), "torus": ("
 
 
 def link(folder: str, page: str, text: str) -> str:
-    """Return a link from a page of docs/ to a page of a gallery."""
-    return f'<a href="../gallery/{folder}/{page}.html">{text}</a>'
+    """Return a link from a page in a folder of docs/ to a page of a gallery."""
+    return f'<a href="../../gallery/{folder}/{page}.html">{text}</a>'
 
 
 def gallery_page() -> str:
-    """Return the end of docs/gallery.md: the links to all films, and one film."""
+    """Return the end of docs/guides/teaching.md: the links to all films, and one film."""
     rows = [["", *(title for title, _, _ in GALLERIES.values())], ["---"] * (1 + len(GALLERIES))]
     rows.append(["overview", *(link(folder, "index", "**which algorithm is the fastest?**") for folder in GALLERIES)])
     for collective, family in CATALOGUE.items():
@@ -39,11 +39,11 @@ def gallery_page() -> str:
         rows.append([collective, *cells])
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     race = mpitrain.play(find("allreduce", "trivance"), find("allreduce", "ring"), ranks=9, network=torus(3))
-    return f"## All animations\n\n{table}\n\n## Trivance beside the ring, on a torus of 3 x 3\n\n{framed(race)}"
+    return f"### All animations\n\n{table}\n\n### Trivance beside the ring, on a torus of 3 x 3\n\n{framed(race)}"
 
 
 def link_films(algorithms: str) -> str:
-    """Return the text of docs/algorithms.md, with each algorithm's name as a link to its film."""
+    """Return the text of docs/reference/algorithms.md, with each algorithm's name as a link to its film."""
     head, *sections = algorithms.split("\n## ")
     for section in sections:
         film = link("flat", section.partition("\n")[0] + r"-\2", r"\1")
@@ -53,7 +53,7 @@ def link_films(algorithms: str) -> str:
 
 def write_galleries(site: Path) -> None:
     """Write each gallery into its folder below `site`. Its overview leads back to the manual."""
-    back = '<body>\n<p><a href="../../docs/gallery.html">Back to the manual</a></p>'
+    back = '<body>\n<p><a href="../../docs/guides/teaching.html">Back to the manual</a></p>'
     for folder, (_, ranks, network) in GALLERIES.items():
         (site / "gallery" / folder).mkdir(parents=True, exist_ok=True)
         for name, text in gallery(ranks, network, most=MOST_RANKS):

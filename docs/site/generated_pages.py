@@ -18,7 +18,7 @@ CODE = re.compile(r"`[^`]+`|(?<![\w-])--?[a-z][\w-]*|(?P<special>[\\*_<>|$\[\]`]
 
 def generated_pages() -> dict[str, str]:
     """Return the text that the site adds to the end of a page, by the page's path."""
-    return {"docs/commands.md": commands_page(), "docs/metrics.md": metrics_page()}
+    return {"docs/reference/commands.md": commands_page(), "docs/reference/metrics.md": metrics_page()}
 
 
 def metrics_page() -> str:

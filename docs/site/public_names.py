@@ -26,8 +26,10 @@ class Definition(NamedTuple):
 
 
 def public_modules() -> list[str]:
-    """Return the modules that docs/reference.md lists."""
-    return re.findall(r"^\| \[(mpitrain[\w.]*)\]", (ROOT / "docs/reference.md").read_text("utf-8"), re.MULTILINE)
+    """Return the modules that docs/reference/python-interface.md lists."""
+    return re.findall(
+        r"^\| \[(mpitrain[\w.]*)\]", (ROOT / "docs/reference/python-interface.md").read_text("utf-8"), re.MULTILINE
+    )
 
 
 def file_of(module: str) -> Path:
@@ -83,7 +85,7 @@ def exported(module: str) -> dict[str, Definition]:
     """Return the definitions of the names in a module's `__all__`."""
     names = definitions(module, parse(module).body).get("__all__")
     if names is None:
-        raise LookupError(f"{module} is in docs/reference.md: expected a list __all__ in it")
+        raise LookupError(f"{module} is in docs/reference/python-interface.md: expected a list __all__ in it")
     found = {}
     for name in sorted(ast.literal_eval(names.node.value), key=str.lower):
         if (definition := find(module, name)) is None:

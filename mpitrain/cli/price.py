@@ -63,7 +63,7 @@ def price(
 ) -> None:
     """Compute what each algorithm costs on an interconnect, for up to 262,144 ranks.
 
-    A price is exact, or a range where messages share links (docs/prices.md).
+    A price is exact, or a range where messages share links (docs/guides/predict-what-a-collective-costs.md).
 
     Parameters
     ----------

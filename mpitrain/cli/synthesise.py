@@ -21,7 +21,8 @@ def synthesise(
 ) -> None:
     """Make an algorithm for one interconnect, prove it, and write it to a file that --algorithm takes.
 
-    If an algorithm of the catalogue is as fast on virtual ranks, that one is written (docs/synthesis.md).
+    If an algorithm of the catalogue is as fast on virtual ranks, that one is written
+    (docs/guides/synthesise-an-algorithm.md).
 
     Parameters
     ----------

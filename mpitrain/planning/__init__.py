@@ -1,4 +1,4 @@
-"""The planner: how ranks should share a training, found without running it. docs/planner.md says how to use it.
+"""The planner: how ranks should share a training, found without running it. docs/guides/plan-a-mesh.md is its guide.
 
 auto_mesh.py  the options of a run become a question, and the first answer becomes options
 work.py       what a rank of a mesh computes, sends and keeps for one sample, by parallel/survey.py

@@ -39,7 +39,8 @@ def value_and_grad(
         >>> print(value, gradient)
         5.0 [2. 4.]
 
-    The function may use NumPy, layers, collectives, and `grad` itself. docs/autodiff.md lists what has a gradient.
+    The function may use NumPy, layers, collectives, and `grad` itself.
+    docs/reference/automatic-differentiation.md lists what has a gradient.
 
     Args:
         function: Returns one real number.

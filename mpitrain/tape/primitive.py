@@ -247,8 +247,8 @@ def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> S
     def refuse(gradients: list[Array], sink: Any) -> Any:
         raise UsageError(
             f"{line}: {name} has no second derivative: expected NumPy's functions, or the layers that "
-            f"docs/layers.md lists, in a function whose gradient is differentiated again; to treat that gradient as "
-            f"a constant, use nn.stop_gradient"
+            f"docs/reference/layers.md lists, in a function whose gradient is differentiated again; to treat that "
+            f"gradient as a constant, use nn.stop_gradient"
         )
 
     def guarded(gradients: list[Array], sink: Any) -> list[Array | None]:

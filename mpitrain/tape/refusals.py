@@ -44,6 +44,6 @@ def refusal(text: str) -> UsageError:
 def no_rule(name: str) -> UsageError:
     """Return the error for a function that the tape cannot differentiate."""
     return refusal(
-        f"{name} has no gradient, expected a function that docs/autodiff.md lists; give it a rule with "
-        f"nn.custom_gradient; {CUT_IT}"
+        f"{name} has no gradient, expected a function that docs/reference/automatic-differentiation.md lists; "
+        f"give it a rule with nn.custom_gradient; {CUT_IT}"
     )

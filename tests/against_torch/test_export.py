@@ -170,7 +170,7 @@ def from_the_manual(here, *options):
     assert here(*options, "--folder", "run", "--epochs", 3, "--progress", "none")[0] == 0
     code, said, _ = here("checkpoint", "export", "run")
     assert code == 0 and "the model expects normalised inputs: (x - mean) / deviation\n" in said
-    page = (Path(__file__).parents[2] / "docs/inference.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guides/inference.md").read_text()
     names = {"network": twin(mpitrain.load("run"))}
     exec(re.search(r"## PyTorch.*?```python\n(.*?)```", page, re.DOTALL)[1], names)
     return names, said

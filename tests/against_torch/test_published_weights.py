@@ -121,7 +121,7 @@ def test_losses_on_two_ranks(case, options):
 
 
 def test_the_page_leads_from_a_text_to_a_model_that_transformers_loads(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/pretrained.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guides/fine-tune-a-pretrained-model.md").read_text()
     write_data(tmp_path)
     write_photos(tmp_path / "photos")
     (tmp_path / "news.conll").write_text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20)

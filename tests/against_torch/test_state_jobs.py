@@ -324,7 +324,7 @@ def test_the_breakpoint_of_torch_distributed_stops_the_rank_that_it_names():
 
 def hashes_of_the_guide(name):
     """Run a program of the guide by the commands that follow it."""
-    page = (ROOT / "docs/pytorch.md").read_text("utf-8")
+    page = (ROOT / "docs/guides/bring-your-pytorch-training.md").read_text("utf-8")
     program, commands = re.search(rf"`{name}`:\s+```python\n(.*?)```\s+```\n(.*?)```", page, re.DOTALL).groups()
     Path(name).write_text(program)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}

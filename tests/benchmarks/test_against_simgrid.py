@@ -7,7 +7,7 @@ from against_simgrid import CASES, build, our_seconds, row, simgrid_seconds
 
 pytestmark = pytest.mark.simgrid
 
-PAGE = Path(__file__).parents[2] / "docs" / "networks.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/describe-an-interconnect.md"
 
 
 @pytest.fixture(scope="module")

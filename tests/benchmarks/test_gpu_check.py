@@ -12,7 +12,7 @@ from deadlines import LIMIT
 pytestmark = pytest.mark.thorough
 
 FOLDER = Path(__file__).parents[2] / "benchmarks" / "gpu_check"
-PAGE = FOLDER.parents[1] / "docs" / "gpu.md"
+PAGE = FOLDER.parents[1] / "docs/guides/train-on-gpus.md"
 
 
 def run(*command, **environment):

@@ -1,6 +1,6 @@
 """Every layer, and subclasses of it, with all that reads its declaration. Each gives right results, or is refused.
 
-`PYTHONPATH=tests/support python tests/nn/test_declarations.py` writes the table of docs/layers.md.
+`PYTHONPATH=tests/support python tests/nn/test_declarations.py` writes the table of docs/reference/layers.md.
 """
 
 import re
@@ -26,7 +26,7 @@ from mpitrain.nn.layer import INFERENCE
 from mpitrain.parallel.partition import cut
 from mpitrain.testing import assert_equals_serial
 
-PAGE = Path(__file__).parents[2] / "docs/layers.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/layers.md"
 NAMES = sorted(name for name in LAYERS if "," not in name)
 
 

@@ -13,7 +13,7 @@ CHECK = ROOT / "benchmarks" / "gpu_check"
 
 
 def test_all_of_it_runs_and_leaves_the_manual_alone(python):
-    manual = (ROOT / "docs" / "gpu.md").read_bytes()
+    manual = (ROOT / "docs/guides/train-on-gpus.md").read_bytes()
     code, out, errors = python(0, "-m", "mock_cuda", CHECK, MOCK_CUDA="gpus=1")
     rows = out.split("\n\n")[0].splitlines()
     assert [row for row in rows if not row.startswith(("ok ", "below goal ", "skipped  step: "))] == [
@@ -22,7 +22,7 @@ def test_all_of_it_runs_and_leaves_the_manual_alone(python):
     assert (code, errors) == (0, "")
     for what in ("compile: all others", "by ring, ranks: 4", "a hang in NCCL", "several communicators", "step: resnet"):
         assert any(what in row for row in rows if row.startswith("ok ")), what
-    assert (ROOT / "docs" / "gpu.md").read_bytes() == manual
+    assert (ROOT / "docs/guides/train-on-gpus.md").read_bytes() == manual
 
 
 def test_the_manual_has_the_estimates_that_the_counters_give(python):

@@ -84,8 +84,12 @@ def examples(release):
 
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
-LEFT_OUT = re.compile(r"communicator|debugging|frameworks|gpu|metrics|model-inputs|pretrained|programs|pytorch")
-"""The pages whose code is not a whole program, fails on purpose, or needs a GPU, another framework or a download."""
+PAGES = r"README\.md|docs/(?!course/)[\w/-]+\.md"
+"""The manual. Up to 0.6.0 its pages lie in one folder, and have other names."""
+
+LEFT_OUT = re.compile(r"communicator|debug|frameworks|gpus?$|metrics|model-inputs|pretrained|programs|pytorch")
+"""Words in the names of the pages whose code is not a whole program, fails on purpose, or needs a GPU, another
+framework or a download."""
 
 PREPARATIONS = {
     "README": "manual_files.write_small_files()",
@@ -93,7 +97,7 @@ PREPARATIONS = {
     "simulation": "manual_files.simulate({simulation!r})",
     "trainer": "from mpitrain import nn; from mpitrain.models import Task",
 }
-"""What the code of a page takes for granted."""
+"""What the code of a page takes for granted, by the last word of its name."""
 
 TRAINING = re.compile(r"(?:^|`|\$ )(?:python -m )?mpitrain (?:run -n (\d) )?(?:train )?(--[^`#\n]*)", re.MULTILINE)
 NOT_RUNNABLE = re.compile(
@@ -105,11 +109,11 @@ NOT_RUNNABLE = re.compile(
 def pages(release):
     """Yield a program for each page of the release's manual: all its blocks of Python in a row."""
     simulation = shortened(release.read("examples/shallow_water.py"))
-    for path in release.files(r"README\.md|docs/[\w-]+\.md"):
-        page = path.removeprefix("docs/").removesuffix(".md")
+    for path in release.files(PAGES):
+        page = path.rpartition("/")[2].removesuffix(".md")
         blocks = [block for block in BLOCK.findall(release.read(path)) if not OTHER_FRAMEWORKS.search(block)]
-        if blocks and not LEFT_OUT.fullmatch(page):
-            preparation = PREPARATIONS.get(page, "").format(simulation=simulation)
+        if blocks and not LEFT_OUT.search(page):
+            preparation = PREPARATIONS.get(page.rpartition("-")[2], "").format(simulation=simulation)
             yield fixed(
                 f"page-{page}", support_of(release), "import manual_files", preparation, *map(shortened, blocks)
             )
@@ -117,7 +121,7 @@ def pages(release):
 
 def commands(release):
     """Yield a program for each command of the release's manual that trains. Its ranks are virtual."""
-    manual = "\n".join(map(release.read, release.files(r"README\.md|docs/[\w-]+\.md")))
+    manual = "\n".join(map(release.read, release.files(PAGES)))
     for ranks, options in sorted({(ranks or "1", options.strip()) for ranks, options in TRAINING.findall(manual)}):
         if not NOT_RUNNABLE.search(options):
             words = shlex.split(options)

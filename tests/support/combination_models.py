@@ -164,7 +164,7 @@ def _llama(ties):
 
 
 class Kind(NamedTuple):
-    """How to `build` a model, with or without ties; its `data`; and the `sides` on which docs/meshes.md allows it.
+    """How to `build` a model, with or without ties; its `data`; and the `sides` on which the manual allows it.
 
     A pipeline may cut it into so many `parts`. A model with `local_statistics` evaluates differently on each mesh.
     """

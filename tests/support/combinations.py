@@ -125,7 +125,7 @@ def keywords(run):
 
 
 def takes_writes(run):
-    """Return whether docs/trainer.md promises that a write into any weight of this run lasts."""
+    """Return whether docs/reference/rules-of-the-trainer.md promises that a write into any weight of this run lasts."""
     sharded = run["sharded"] or ("parameters" if run["shard"] > 1 else None)
     is_whole = run["pipeline"] == run["tensor"] == run["expert"] == 1 and sharded != "parameters"
     return is_whole and run["strategy"] != "server"

@@ -15,7 +15,10 @@ from mpitrain import emulated, grad, nn, value_and_grad, virtual
 X = np.array([1.0, 2.0, 3.0])
 LOST = "would lose the gradient of x: expected NumPy's functions on x itself; to join arrays use np.stack"
 WRITES = "writes into an array, which would lose the gradient: expected a result; write y = y + x"
-NO_RULE = "has no gradient, expected a function that docs/autodiff.md lists; give it a rule with nn.custom_gradient"
+NO_RULE = (
+    "has no gradient, expected a function that docs/reference/automatic-differentiation.md lists; "
+    "give it a rule with nn.custom_gradient"
+)
 SHARED = "shares its memory with one that was changed in place at model.py:2, expected one without views"
 
 

@@ -31,7 +31,7 @@ def test_a_notebook_runs(path, tmp_path):
 
 
 def test_the_cells_of_the_tutorial_run_again_and_fit_shows_its_curve(tmp_path):
-    cells = re.findall(r"^```python\n(.*?)^```$", (COURSE.parent / "tutorial.md").read_text("utf-8"), re.M | re.S)
+    cells = re.findall(r"^```python\n(.*?)^```$", (COURSE.parent / "start/tutorial.md").read_text("utf-8"), re.M | re.S)
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(one) for one in (*cells, cells[-1])])
     nbclient.NotebookClient(notebook, timeout=LIMIT, resources={"metadata": {"path": str(tmp_path)}}).execute()
     for cell in notebook.cells[-2:]:

@@ -22,7 +22,7 @@ Purpose = Literal["train", "score", "predict"]
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """How data are to be read. Each field is the command line's option of that name; docs/data.md explains them."""
+    """How data are to be read. Each field is the command line's option of that name."""
 
     target: tuple[str, ...] = ()
     inputs: tuple[str, ...] = ()

@@ -136,7 +136,8 @@ def _of_file(request: Request, path: Path) -> str:
             raise UsageError(f"{path}: a tar archive, expected data; unpack it, and give the folder")
         if by_ending is None and head[8:10] != b'{"':
             raise UsageError(
-                f"{path}: an unknown format, expected a table, arrays, text or tokens; docs/data.md lists them"
+                f"{path}: an unknown format, expected a table, arrays, text or tokens; "
+                "docs/guides/train-on-your-own-data.md lists them"
             )
         return by_ending or "safetensors"
     text = head.decode(wide_encoding(head) or "utf-8", "replace")

@@ -10,5 +10,5 @@ export.py       records a forward, and runs the file before it is written
 - `functions.py` and `layers.py` have the rules. What the tape composes of its primitives needs none. A layer is written
   by its operator, else by its declared definition; a custom one runs its forward.
 - The forward is recorded twice, with 2 samples and with 3. Constants that differ are computed from the size of the
-  batch (`graph.py`). `export.py` then checks the file (docs/inference.md).
+  batch (`graph.py`). `export.py` then checks the file (docs/guides/inference.md).
 """

@@ -20,7 +20,7 @@ from mpitrain.tape.traced import FUNCTIONS, Distributed, Operand, Traced, consta
 RULES: dict[Any, Callable[..., Any]] = {}
 """The table: for a function of NumPy or of the tape, what records a call of it."""
 
-LISTED = "expected what docs/inference.md lists"
+LISTED = "expected what docs/guides/inference.md lists"
 
 
 class NoOperator(UsageError):

@@ -382,7 +382,7 @@ def pretrained(
     batch_norm: str = "sync",
     tokenizer: str | os.PathLike[str] | None = None,
 ) -> Pretrained:
-    """Build a pretrained model with its weights. docs/pretrained.md has the families, and examples.
+    """Build a pretrained model with its weights. docs/guides/fine-tune-a-pretrained-model.md has the families.
 
     A `Trainer` starts from these weights, and each rank reads only its share. `predict` reads them when it needs them.
     If several ranks call this for a name that is not in the cache, the cache's lock lets one of them download it.

@@ -149,7 +149,7 @@ class Module(Inlined):
 
     Its layers and its `Weight`s are its attributes, also in lists, tuples and dicts. It may call them in any order,
     many times or never. Buckets go out earliest if the attributes are set in the order of their use. A batch that is a
-    tuple becomes several arguments, and several results are a tuple. docs/modules.md has the rest.
+    tuple becomes several arguments, and several results are a tuple. docs/guides/modules.md has the rest.
 
     Attributes:
         ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.

@@ -25,7 +25,10 @@ from mpitrain.tape.traced import Distributed, any_traced
 RULES: dict[Any, Callable[..., Any]] = {}
 """For a function of NumPy or of the tape: what is called instead, with that function first. rules/ fills it."""
 
-LISTED = "expected a function that docs/autodiff.md lists under 'Split arrays'; reduce that axis first"
+LISTED = (
+    "expected a function that docs/reference/automatic-differentiation.md lists under 'Split arrays'; "
+    "reduce that axis first"
+)
 
 
 class SplitError(UsageError):

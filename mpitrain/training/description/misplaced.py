@@ -48,7 +48,8 @@ GPU_LIBRARIES = ("nccl", "cupy")
 IN_A_PROGRAM = {
     "algorithm": "strategy=functools.partial(mpitrain.parallel.DataParallel, algorithm={!r})",
     "compress": "strategy=mpitrain.parallel.strategy_named('sync', compress={!r})",
-    "device": "device=mpitrain.device.find({!r}, world.node_rank) with the world of reach_devices (docs/gpu.md)",
+    "device": "device=mpitrain.device.find({!r}, world.node_rank) with the world of reach_devices "
+    "(docs/guides/train-on-gpus.md)",
     "engine": "the world of mpitrain.init({!r})",
     **{name: f"{name}={{!r}}" for name in ("pipeline", "precision", "shard", "strategy", "weights")},
 }

@@ -500,7 +500,7 @@ class Options(DataOptions, Subject):
         "How replicas learn from each other. By allreduce: sync, in each step; local and diloco, once in several. "
         "By gossip with neighbours: dpsgd (or gossip), sgp, and the asynchronous adpsgd. Also server, median, "
         'trimmed_mean, or a file with your own. Parameters follow the name, such as "local(every=4)". '
-        "docs/strategies.md says when to take which.",
+        "docs/guides/strategies.md says when to take which.",
         resume=FREE,
     )
     compress: str | None = option(

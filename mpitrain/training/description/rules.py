@@ -1,4 +1,4 @@
-"""What goes together: one table for the command line, `Trainer`, the planner, `submit` and docs/limits.md.
+"""What goes together: one table for the command line, `Trainer`, the planner, `submit` and docs/reference/limits.md.
 
 A `Trait` is something that a run may have, such as CUDA graphs or a pipeline. A `Rule` names two that clash. Which
 values one option takes is part of its declaration, in options.py.
@@ -617,7 +617,7 @@ def check(run: Description) -> list[str]:
 
 
 def table() -> str:
-    """Return the rules as the table of docs/limits.md, in Markdown."""
+    """Return the rules as the table of docs/reference/limits.md, in Markdown."""
     rows: dict[str, list[str]] = {}
     for rule in RULES:
         rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.tolerated)

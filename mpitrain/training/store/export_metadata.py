@@ -1,6 +1,6 @@
 """The metadata of exported weights: what another program must know of the data to get the run's answers.
 
-Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSON. docs/inference.md lists them.
+Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSON. docs/guides/inference.md lists them.
 """
 
 import json
@@ -47,7 +47,7 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
         "tokenizer": schema.tokenizer and "the tokenizer",
     }
     if words := [text for name, text in held.items() if text and name in metadata]:
-        yield f'the metadata of the file hold {", ".join(words)}; see "PyTorch" in docs/inference.md'
+        yield f'the metadata of the file hold {", ".join(words)}; see "PyTorch" in docs/guides/inference.md'
     if lacking := [name for name in FIELDS if name not in metadata]:
         yield f"too long for the metadata: {', '.join(lacking)}; take them from schema.json in the run's checkpoint"
 

@@ -1,8 +1,8 @@
 """What a held-out score is worth: what guessing gets, and the results for each class or target.
 
-The details are plain values, as summary.json holds them; docs/runs.md lists their keys. The definitions are
-scikit-learn's. A value that is not defined, such as the precision of a class that is never predicted, is None.
-In the macro means it counts as 0, as in `classification_report`.
+The details are plain values, as summary.json holds them; docs/reference/runs-and-checkpoints.md lists their keys.
+The definitions are scikit-learn's. A value that is not defined, such as the precision of a class that is never
+predicted, is None. In the macro means it counts as 0, as in `classification_report`.
 """
 
 import math

@@ -64,7 +64,9 @@ def test_a_training_in_a_lesson_prints_the_same_in_each_build():
     assert first == second and b"epoch 3/3" in first
 
 
-@pytest.mark.parametrize(("name", "galleries"), [("algorithms", ["flat"]), ("gallery", ["flat", "torus"])])
+@pytest.mark.parametrize(
+    ("name", "galleries"), [("reference/algorithms", ["flat"]), ("guides/teaching", ["flat", "torus"])]
+)
 def test_links_lead_to_the_film_of_every_algorithm(page, site, name, galleries):
     page.goto((site / f"docs/{name}.html").as_uri())
     links = set(page.locator("table a").evaluate_all("all => all.map((link) => link.href)"))

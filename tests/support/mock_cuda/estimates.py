@@ -1,6 +1,6 @@
 """From the counters of a launch to an ESTIMATE of its time on an A100 of 80 GB. Nothing here is a measurement.
 
-docs/gpu-internals.md says how good the estimates may be, and what they assume.
+docs/explanation/how-the-gpu-code-works.md says how good the estimates may be, and what they assume.
 """
 
 import math
