@@ -20,6 +20,7 @@ from typing import Annotated, Any, NamedTuple
 import cyclopts
 import performance_tables as tables
 
+from mpitrain import __version__
 from mpitrain.launch.launcher import plan, survey
 from mpitrain.measure.alternating import cpu_model
 
@@ -208,7 +209,7 @@ def main(
     chosen = {name: section for name, section in known.items() if not only or name in only}
     results = measure(list(dict.fromkeys(c for section in chosen.values() for c in section.commands.values())), jobs)
     page = PAGE.read_text()
-    processor = tables.processor_title(cpu_model())
+    processor = tables.processor_title(cpu_model(), __version__)
     for name, (shown, commands, table) in chosen.items():
         column = table({title: results[command] for title, command in commands.items()})
         page = tables.renewed(page, name, shown, processor, column)

@@ -2,6 +2,7 @@
 
 A result is what a command writes with --json. Several jobs of one command become one by medians, line by line.
 Every table has a column for each processor. A measurement renews one of them, and keeps the others from the page.
+Tables have ratios and no times, since times of different jobs cannot be compared.
 """
 
 import re
@@ -25,9 +26,16 @@ class Column(NamedTuple):
     cells: Cells
 
 
-def processor_title(cpu: str) -> str:
-    """Return the title of a processor's column: its name by Linux, without marks and filler words."""
-    return " ".join(re.sub(r"\((R|TM)\)|\bCPU\b|\bProcessor\b|\d+-Core|[@|]", " ", cpu).split())
+def processor_title(cpu: str, version: str) -> str:
+    """Return the title of a column: the processor's name by Linux, without filler words, and mpitrain's `version`."""
+    name = " ".join(re.sub(r"\((R|TM)\)|\bCPU\b|\bProcessor\b|\d+-Core|[@|,]", " ", cpu).split())
+    return f"{name}, {version}"
+
+
+def two_digits(ratio: float) -> str:
+    """Return a ratio with two significant digits. From job to job, it differs by a tenth or more."""
+    rounded = float(f"{ratio:.2g}")
+    return f"{rounded:.{2 if rounded < 1 else 1 if rounded < 10 else 0}f}"
 
 
 def renewed(page: str, name: str, command: str, processor: str, column: Column) -> str:
@@ -37,7 +45,11 @@ def renewed(page: str, name: str, command: str, processor: str, column: Column) 
         raise ValueError(f"section {name}: expected one {begin} and after it one {end}")
     before, _, rest = page.partition(begin)
     old, _, after = rest.partition(end)
-    columns = _read_columns(old, len(column.titles)) | {processor: column.cells}
+    columns = {
+        processor if title.partition(",")[0] == processor.partition(",")[0] else title: cells
+        for title, cells in _read_columns(old, len(column.titles)).items()
+    }
+    columns[processor] = column.cells
     labels = dict.fromkeys(label for cells in (column.cells, *columns.values()) for label in cells)
     rows = [[*column.titles, *columns], ["---"] * len(column.titles) + ["---:"] * len(columns)]
     rows += [[*label, *(cells.get(label, "") for cells in columns.values())] for label in labels]
@@ -98,10 +110,10 @@ def _overview(jobs: Mapping[tuple[str, int], Sequence[Result]], counts: Callable
 
 
 def collective(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
-    """Return the time and the ratio of the plain call at each size."""
+    """Return the ratio of the plain call at each size."""
     (jobs,) = by_ranks.values()
     records = _of_call("adhoc", medians(jobs))
-    return Column(("bytes",), {(_bytes(one),): f"{one['median_us']:,.1f} us; {one['ratio']:.2f}" for one in records})
+    return Column(("bytes",), {(_bytes(one),): two_digits(one["ratio"]) for one in records})
 
 
 def hosts(by_title: Mapping[str, Sequence[Result]]) -> Column:
@@ -118,7 +130,7 @@ def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> Column:
     """Return the time of a call on each half type over that on float32."""
     times = {name: medians(jobs)[0]["median_us"] for name, jobs in by_dtype.items()}
     single = times.pop("float32")
-    return Column(("type",), {(name,): f"{time / single:.2f}" for name, time in times.items()})
+    return Column(("type",), {(name,): two_digits(time / single) for name, time in times.items()})
 
 
 def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
@@ -129,8 +141,8 @@ def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
         ratios.setdefault((record["collective"], record["nbytes"]), []).append(record["ratio"])
     found = [statistics.median(each) for each in ratios.values()]
     cells = {
-        ("mean",): f"{statistics.geometric_mean(found):.3f}",
-        ("largest",): f"{max(found):.2f}",
+        ("mean",): f"{statistics.geometric_mean(found):.2f}",
+        ("largest",): two_digits(max(found)),
         ("sizes above 1.15",): f"{sum(ratio > 1.15 for ratio in found)} of {len(found)}",
     }
     return Column(("",), cells)
@@ -142,17 +154,15 @@ def steps(by_model: Mapping[str, Sequence[Result]]) -> Column:
 
 
 def versus(by_model: Mapping[str, Sequence[Result]]) -> Column:
-    """Return our step's time and share of the peak, and the ratios of PyTorch's fastest eager variant and of others."""
+    """Return the ratios of PyTorch's fastest eager variant, and of the other sides."""
     cells: Cells = {}
     for model, jobs in by_model.items():
         sides = [job["seconds"] for job in jobs]
-        share = statistics.median(job["flops"] / job["seconds"]["mpitrain"] / job["peak"] for job in jobs)
-        cells[model, "our step; of the peak"] = f"{_milliseconds(sides, 'mpitrain')}; {100 * share:.0f} %"
-        cells[model, "beside PyTorch"] = f"**{_median(jobs, 'ratio'):.2f}**"
+        cells[model, "PyTorch"] = two_digits(_median(jobs, "ratio"))
         for side in (side for side in sides[0] if side != "mpitrain" and not side.startswith("PyTorch")):
             ratio = statistics.median(seconds[side] / seconds["mpitrain"] for seconds in sides)
-            cells[model, f"beside {side}"] = f"{ratio:.2f}"
-    return Column(("model", ""), cells)
+            cells[model, side] = two_digits(ratio)
+    return Column(("model", "beside"), cells)
 
 
 def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> Column:
@@ -161,7 +171,7 @@ def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> Column:
     cells: Cells = {}
     for name in jobs[0]:
         found = [job[name] for job in jobs]
-        cells[name,] = f"{_median(found, 'ratio'):.2f}"
+        cells[name,] = two_digits(_median(found, "ratio"))
     return Column(("job",), cells)
 
 
@@ -177,9 +187,7 @@ def layers(by_title: Mapping[str, Sequence[Result]]) -> Column:
     (jobs,) = by_title.values()
     cells: Cells = {}
     for group, own in ratios_of_layers(jobs).items():
-        cells[group, "geometric mean; smallest"] = (
-            f"{statistics.geometric_mean(own.values()):.2f}; {min(own.values()):.2f}"
-        )
+        cells[group, "geometric mean; smallest"] = _mean_and_worst({"ratio": ratio} for ratio in own.values())
         slow = sorted((name for name in own if own[name] < SLOW), key=own.__getitem__)
         cells[group, f"below {SLOW}"] = "; ".join(slow) or "none"
     return Column(("cases", ""), cells)
@@ -200,15 +208,11 @@ def _of_call(call: str, records: Iterable[Record]) -> list[Record]:
 
 def _mean_and_worst(records: Iterable[Record]) -> str:
     ratios = [record["ratio"] for record in records]
-    return f"{statistics.geometric_mean(ratios):.2f}; {min(ratios):.2f}"
+    return f"{two_digits(statistics.geometric_mean(ratios))}; {two_digits(min(ratios))}"
 
 
 def _median(results: Iterable[Result], key: str) -> float:
     return statistics.median(result[key] for result in results)
-
-
-def _milliseconds(results: Iterable[Result], key: str) -> str:
-    return f"{1e3 * _median(results, key):.2f} ms"
 
 
 def _bytes(record: Record) -> str:

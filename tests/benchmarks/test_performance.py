@@ -28,8 +28,20 @@ def test_a_measurement_renews_its_processors_column_and_keeps_all_else():
 
 
 def test_the_titles_of_processors():
-    assert tables.processor_title("Intel(R) Xeon(R) Gold 6148 CPU @ 2.40GHz") == "Intel Xeon Gold 6148 2.40GHz"
-    assert tables.processor_title("AMD EPYC 7763 64-Core Processor") == "AMD EPYC 7763"
+    assert tables.processor_title("Intel(R) Xeon(R) Gold 6148 CPU @ 2.40GHz", "1") == "Intel Xeon Gold 6148 2.40GHz, 1"
+    assert tables.processor_title("AMD EPYC 7763 64-Core Processor", "0.7.0") == "AMD EPYC 7763, 0.7.0"
+
+
+def test_a_new_version_replaces_the_column_of_its_processor():
+    page = tables.renewed(PAGE, "first", "", "EPYC, 0.6.0", COLUMN)
+    page = tables.renewed(page, "first", "", "Xeon, 0.6.0", COLUMN)
+    page = tables.renewed(page, "first", "", "EPYC, 0.7.0", COLUMN._replace(cells={("mlp",): "5"}))
+    assert "| model | EPYC, 0.7.0 | Xeon, 0.6.0 |\n| --- | ---: | ---: |\n| mlp | 5 | 1 |\n| cnn |  | 2 |" in page
+
+
+def test_ratios_have_two_digits():
+    shown = [tables.two_digits(ratio) for ratio in (0.924, 0.997, 1.04, 2.26, 9.97, 15.12)]
+    assert shown == ["0.92", "1.0", "1.0", "2.3", "10", "15"]
 
 
 @pytest.mark.parametrize(
@@ -52,7 +64,7 @@ def test_the_pages_have_a_place_for_every_section():
 
 def test_the_table_of_layers_names_the_slow_cases():
     jobs = [{"tape": {"a": a, "b": 8.0, "c": 0.25}, "float32": {"d": 1.0}} for a in (0.1, 0.5, 9.0)]
-    assert [*tables.layers({1: jobs}).cells.values()] == ["1.00; 0.25", "c; a", "1.00; 1.00", "none"]
+    assert [*tables.layers({1: jobs}).cells.values()] == ["1.0; 0.25", "c; a", "1.0; 1.0", "none"]
 
 
 def record(nbytes, us, library, way="shared direct", **more):
@@ -80,13 +92,13 @@ TWO = [
 
 def test_a_collective():
     cells = tables.collective({2: [{"records": TWO}]}).cells
-    assert cells == {("1,024",): "2.0 us; 0.50", ("65,536",): "1,000.0 us; 8.00"}
+    assert cells == {("1,024",): "0.50", ("65,536",): "8.0"}
 
 
 def test_plain_calls_count_at_every_size_and_plans_from_64_kib():
     jobs = {("reduce", 4): [{"records": TWO}]}
-    assert tables.plain(jobs).cells == {("reduce", "4"): "2.00; 0.50"}
-    assert tables.plans(jobs).cells == {("reduce", "4"): "5.00; 5.00"}
+    assert tables.plain(jobs).cells == {("reduce", "4"): "2.0; 0.50"}
+    assert tables.plans(jobs).cells == {("reduce", "4"): "5.0; 5.0"}
 
 
 def test_a_choice_beside_the_best():
@@ -97,22 +109,21 @@ def test_a_choice_beside_the_best():
         ]}  # fmt: skip
 
     jobs = [job(1.0, 1.5, 1.0), job(1.0, 1.2, 4.0), job(1.0, 1.44, 1.0)]
-    assert list(tables.tuning({2: jobs}).cells.values()) == ["1.129", "1.44", "1 of 3"]
+    assert list(tables.tuning({2: jobs}).cells.values()) == ["1.13", "1.4", "1 of 3"]
 
 
 def test_the_other_tables():
     cells = tables.libraries({"MPICH": [{"records": TWO}]}).cells
-    assert cells == {("adhoc", "MPICH"): "2.00; 0.50", ("plan", "MPICH"): "6.71; 5.00"}
+    assert cells == {("adhoc", "MPICH"): "2.0; 0.50", ("plan", "MPICH"): "6.7; 5.0"}
     jobs = [{"records": [record(8, 1.0, 8.0), record(2048, 4.0, 2.0)]}]
-    assert tables.hosts({"two": jobs}).cells == {("two",): "2.00; 0.50 at 2,048 B"}
+    assert tables.hosts({"two": jobs}).cells == {("two",): "2.0; 0.50 at 2,048 B"}
     assert tables.steps({"mlp": [{"ratio": ratio} for ratio in (1.25, 2.25, 1.5)]}).cells == {("mlp",): "1.50"}
 
 
 def test_beside_pytorch_its_fastest_eager_variant_counts():
     seconds = {"mpitrain": 0.002, "PyTorch": 0.006, "PyTorch, channels last": 0.004, "torch.compile": 0.001}
-    jobs = [{"seconds": seconds, "ratio": 2.0, "flops": 1e8, "peak": 1e11}]
+    jobs = [{"seconds": seconds, "ratio": 2.0}]
     assert tables.versus({"cnn": jobs}).cells == {
-        ("cnn", "our step; of the peak"): "2.00 ms; 50 %",
-        ("cnn", "beside PyTorch"): "**2.00**",
-        ("cnn", "beside torch.compile"): "0.50",
+        ("cnn", "PyTorch"): "2.0",
+        ("cnn", "torch.compile"): "0.50",
     }
