@@ -8,6 +8,10 @@ from typing import Any, ClassVar, NamedTuple
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.process.assignments import CheckedAttributes
+from mpitrain.process.ownership import is_ours
+
+RATES = ("lr", "learning_rate")
+"""The attributes in which the optimisers of other libraries keep their rate."""
 
 
 def check_not_negative(**options: float) -> None:
@@ -75,6 +79,16 @@ class Optimiser(CheckedAttributes):
 
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own
+
+    def _takes_argument(self, name: str) -> bool:
+        return super()._takes_argument(name) or (name in RATES and is_ours(type(self)))
+
+    def _why_in_vain(self, name: str) -> str:
+        if name in RATES:
+            return (
+                "the rate comes with each step; give the trainer a function as `lr`, which may read your own variable"
+            )
+        return super()._why_in_vain(name)
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         """Update the values by one step down `scale` * `gradients`.

@@ -224,3 +224,11 @@ def test_a_copy_of_a_layer_that_works_twice_leaves_the_model_alone():
     model = nn.Sequential(drop, drop)
     copy.copy(drop).p = 0
     assert [one.p for one in model.layers.values()] == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("name", ["lr", "learning_rate"])
+def test_an_optimiser_has_no_rate_to_set_unless_it_is_a_subclass(name):
+    with pytest.warns(UserWarning, match=f"Adam.{name} = ... has no effect: the rate comes with each step; give the"):
+        setattr(optim.Adam(np.zeros(3)), name, 0.1)
+    with warnings.catch_warnings(action="error"):
+        setattr(type("Own", (optim.Adam,), {"__module__": __name__})(np.zeros(3)), name, 0.1)
