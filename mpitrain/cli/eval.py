@@ -18,6 +18,11 @@ from mpitrain.training.store.run_folder import RunFolder
 
 DEFAULTS = FileFlags()
 
+CHANGED_DATA = (
+    "the run's data have changed since it was saved, and are split anew: it may have trained on samples that are now "
+    "held out; give --data only samples that it has not seen"
+)
+
 
 def eval(
     run: Path,
@@ -64,6 +69,7 @@ def eval(
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.pretrained.config import with_model
     from mpitrain.training.store.checkpoint import newest
+    from mpitrain.training.trainer.same_data import data_differ
 
     check_precision(precision, on_host=device == "cpu")
     folder = RunFolder(run)
@@ -105,6 +111,9 @@ def eval(
             config, global_batch=batch, optimiser="sgd", momentum=0.0, microbatches=1 if config.stages > 1 else None
         )
         trainer = build(world, config, samples, own_device, weights, learns)
+        changed = not other_data and data_differ(world, samples, trainer.shown, found.origin.data, trainer.options)
+        if changed and world.rank == 0:
+            print(CHANGED_DATA, file=sys.stderr)
         held_out, score = trainer.evaluate(), trainer.task.score
         details = held_out.details(trainer)
         if world.rank == 0:

@@ -12,6 +12,7 @@ from refusals import refused
 from mpitrain.data import from_xarray, load
 from mpitrain.data.catalogue import reader_of
 from mpitrain.data.readers.simulations.units import units_differ
+from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.filterwarnings(*WARNINGS)
 thorough = pytest.mark.thorough
@@ -463,3 +464,70 @@ def test_a_lazy_dataset_is_read_by_its_chunks_and_huge_ones_by_steps(tmp_path, o
         reads.clear()
         samples.batch(np.arange(3))
         assert {len(one) for one in reads} <= expected and (reads or kept > 1 << 12)
+
+
+def level(value, first=0, name="u", **scalars):
+    """Return 12 steps of a field that is about `value` everywhere."""
+    field = (0.001 * numbered(first).u + value).to_dataset(name=name)
+    return field.assign_coords({key: ((), one, {"standard_name": "realization"}) for key, one in scalars.items()})
+
+
+def values_in(rows):
+    return np.unique(np.asarray(rows[:])[:, 0, 0].round(), axis=0).tolist()
+
+
+@pytest.mark.parametrize("name", ["run{run}/out_{piece}", "run{run}_{piece}"])
+@pytest.mark.parametrize("pieces", [(1, 2, 3), (2,)])
+def test_a_constant_follows_the_number_of_the_simulation_and_not_of_the_piece(tmp_path, name, pieces):
+    for run in (1, 2, 3):
+        save(tmp_path, **{f"bed_{run}": 0 * land() + run})
+        save(tmp_path, **{name.format(run=run, piece=piece): level(run, 12 * piece) for piece in pieces})
+    samples = everything(tmp_path, **LEAD, inputs="u,land")
+    assert values_in(samples.test_inputs) == [[1, 1], [2, 2], [3, 3]]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [[f"{0.25 * at}" for at in range(14)], [f"{2.5e-5 * at:g}" for at in range(14)], [f"1.{at}" for at in range(14)]],
+    ids=["fractions", "exponents", "counters"],
+)
+def test_files_of_one_step_are_in_the_order_of_their_numbers(tmp_path, names):
+    for step, name in enumerate(names):
+        np.savez(tmp_path / f"u_{name}.npz", u=np.full((4, 4), step, np.float32))
+    samples = everything(tmp_path, **LEAD, axes="file=time")
+    assert np.asarray(samples.test_inputs[:])[:, 0, 0, 0].tolist() == list(range(13))
+    assert "comes before" in said(samples)
+
+
+def test_members_that_a_scalar_coordinate_labels_are_neither_joined_nor_mixed(tmp_path):
+    folder = save(tmp_path / "a", r1=level(1, number=1), r2=level(2, 12, number=2))
+    assert everything(folder, **LEAD).test_count == 2 * 11
+    folder = save(tmp_path / "b", old=level(1), new=level(1, 12, number=0))  # as ERA5 from its two services
+    assert everything(folder, **LEAD).test_count == 23
+    folder = save(tmp_path / "c", **{f"u_r{at}": level(at, number=at) for at in (1, 2, 3)})
+    save(folder, **{f"v_r{at}": level(at, name="v", number=at) for at in (1, 3, 4)})
+    with pytest.raises(UsageError, match="v has the member 3 where u has 2"):
+        load(folder, target="u,v", lead=1)
+
+
+def test_starts_of_forecasts_as_the_times_get_a_note(tmp_path):
+    fields = numbered(0, 20).assign_coords(step=((), 24, {"standard_name": "forecast_period", "units": "hours"}))
+    fields.time.attrs["standard_name"] = "forecast_reference_time"
+    assert "also in predictions: add step to them" in said(load(save(tmp_path, a=fields), **LEAD))
+
+
+def test_the_remedy_for_files_without_an_ending_works(tmp_path):
+    for first in (0, 12):
+        numbered(first).to_netcdf(tmp_path / f"wrfout_{first}")
+    with pytest.raises(UsageError, match="give them as a pattern in quotes") as refusal:
+        load(tmp_path, **LEAD)
+    assert everything(str(refusal.value).split("'")[-2], **LEAD).test_count == 23
+
+
+def test_eval_warns_if_the_runs_data_have_grown(here, tmp_path):
+    folder = save(tmp_path / "data", **{f"run{at}": level(at) for at in range(5)})
+    options = "--target u --lead 1 --channels 2 --steps 1 --folder run"
+    assert here("--data", folder, *options.split())[0] == 0
+    assert "changed" not in here("eval", "run")[2]
+    save(folder, run5=level(5))
+    assert "it may have trained on samples that are now held out" in here("eval", "run")[2]

@@ -38,7 +38,7 @@ from mpitrain.messages.sizes import format_size
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
 
-VERSION = 8
+VERSION = 9
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
 
 SMALL = 1 << 22

@@ -214,6 +214,13 @@ def _of_folder(request: Request) -> str:
         request.note("each folder of texts is a class; to train on masked words, put all files into one folder")
         return "text classes"
     if found == "text" and request.options.target:
+        if head_of(path / (data or names)[0]).startswith(
+            tuple(key for key in MAGIC if MAGIC[key] in ("hdf5", "netcdf3"))
+        ):
+            raise UsageError(
+                f"{path}: NetCDF or HDF5 files without such an ending, expected .nc or .h5 in a folder; give them as a "
+                f"pattern in quotes: '{path / '*'}'"
+            )
         raise UsageError(
             f"{path}: a folder of text files, expected tables that end in .csv or .tsv for --target; give one file, "
             f"such as {path / (data or names)[0]}, or --target folder if each folder is a class"

@@ -123,6 +123,8 @@ class File(NamedTuple):
         referred: The names of the arrays that label the variables: coordinates, bounds and projections.
         found_dates: The name of the array with its times, if only its type says that it has them.
         is_converted: Its times were converted from other units.
+        member: The label of its member of an ensemble, if that is a scalar coordinate.
+        period: The name of a scalar lead time that is not 0, if its times are the starts of forecasts.
     """
 
     arrays: dict[str, FileArray]
@@ -136,6 +138,8 @@ class File(NamedTuple):
     referred: Sequence[str] = ()
     found_dates: str = ""
     is_converted: bool = False
+    member: str = ""
+    period: str = ""
 
     def label(self, axis: str) -> Label:
         """Return the label of an axis. Without xarray's, it says only whether the coordinate rises."""

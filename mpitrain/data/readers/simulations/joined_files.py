@@ -290,7 +290,7 @@ class JoinedFiles:
         if name in self._constants:
             main, ensemble = self._timelines[first], len(self._samples[first]) - 1
             return main._replace(
-                places=places_of_constant(self.request, self.opened, own, self._arrays[name], main.places, ensemble)
+                places=places_of_constant(self.request, self.opened, own, self._arrays[name], main, ensemble)
             )
         if name != first and numbers == expected:
             counts = [[_count(array) for array in self._arrays[one].values()] for one in (name, first)]

@@ -107,6 +107,20 @@ def levels_of(dataset: xr.Dataset) -> list[tuple[str, float, str]]:
     return [(key, float(f"{one.values.item():.7g}"), str(one.attrs.get("units", ""))) for key, one in levels]
 
 
+def scalar_member(dataset: xr.Dataset) -> str:
+    """Return `File.member` of the variable whose `dataset_of` this is."""
+    members = (one for one in dataset.coords.values() if not one.dims and _role(one) == "member")
+    return ",".join(f"{_own_label(one, with_entries=True).entries[0]}".removesuffix(".0") for one in members)
+
+
+def scalar_period(dataset: xr.Dataset, time_axis: str | None) -> str:
+    """Return `File.period` of the variable whose `dataset_of` this is."""
+    if time_axis not in dataset.coords or dataset[time_axis].attrs.get("standard_name") != "forecast_reference_time":
+        return ""
+    periods = (key for key, one in dataset.coords.items() if not one.dims and _role(one) == "period" and one.values)
+    return str(next(periods, ""))
+
+
 def joined_labels(tiles: Sequence[tuple[Mapping[str, int], xr.Dataset]]) -> xr.Dataset:
     """Return the labels of a field from those of its tiles, each with its start along each axis that is cut."""
     for axis in tiles[0][0]:

@@ -126,14 +126,24 @@ def _look(
             file = _with_decoded_units(file) if decodes and store.has_named_axes else file
         for name, array in arrays.items() if by_labels else ():
             if array.axes and all(array.axes) and len(set(array.axes)) == len(array.axes):
-                from mpitrain.data.readers.simulations.labels import dataset_of, labels_of, levels_of
-
-                dataset = dataset_of(store, name)
-                labels, region = labels_of(store, name, dataset, file.time_axis)
-                arrays[name] = array._replace(levels=levels_of(dataset))
-                referred = sorted({*file.referred, *map(str, dataset.coords)})
-                file = file._replace(labels={**labels, **file.labels}, region=file.region or region, referred=referred)
+                file = _with_labels(file, store, name)
         return file
+
+
+def _with_labels(file: File, store: Store, name: str) -> File:
+    """Return the file with what the coordinates of the variable `name` say."""
+    from mpitrain.data.readers.simulations.labels import dataset_of, labels_of, levels_of, scalar_member, scalar_period
+
+    dataset = dataset_of(store, name)
+    labels, region = labels_of(store, name, dataset, file.time_axis)
+    return file._replace(
+        arrays=file.arrays | {name: file.arrays[name]._replace(levels=levels_of(dataset))},
+        labels={**labels, **file.labels},
+        region=file.region or region,
+        referred=sorted({*file.referred, *map(str, dataset.coords)}),
+        member=file.member or scalar_member(dataset),
+        period=file.period or scalar_period(dataset, file.time_axis),
+    )
 
 
 def _described(store: Store, name: str) -> FileArray:

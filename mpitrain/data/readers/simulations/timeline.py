@@ -18,7 +18,7 @@ import numpy as np
 
 from mpitrain.data.loading.folders import HELD
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.simulations.axis_roles import known_roles
+from mpitrain.data.readers.simulations.axis_roles import known_roles, names_of_axes
 from mpitrain.data.readers.simulations.calendars import DAY, Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
 from mpitrain.data.readers.simulations.steps import excerpt
@@ -136,6 +136,8 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
             places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
             times.append(np.concatenate([one.times[kept] for one, kept in used]))
             members.append(_label_of_member(files[used[0][0].file], name, member))
+    if not any(members) and len({files[number].member for number in having}) > 1:
+        members = [files[number].member for number in np.concatenate(places)[np.cumsum([0, *map(len, times[:-1])]), 0]]
     if repeated:
         request.note(f"{counted(repeated, 'step')} stored twice, as after a restart: the later one is used")
     clock = Clock("steps") if timeless else files[having[0]].clock
@@ -221,9 +223,13 @@ def _pieces(number: int, file: File, array: FileArray, opened: OpenFiles) -> Ite
     if len(times) == count + 1 and file.time_axis == "":  # see `axis_roles._fitting_axes`
         times = times[:-1]
     if len(times) != count:
+        fitting = (
+            axis for axis, size in zip(names_of_axes(array.axes), array.shape, strict=True) if size == len(times)
+        )
+        remedy = "".join(f", or add --axes {axis}=time" for axis in fitting)
         raise UsageError(
             f"{path}: {counted(len(times), 'time')} for {counted(count, 'step')}, expected one for each; "
-            f"save the file with as many times"
+            f"save the file with as many times{remedy}"
         )
     steps = np.flatnonzero(np.isfinite(times))
     if len(np.unique(times[steps])) == len(steps):
@@ -276,7 +282,12 @@ class _Joiner(NamedTuple):
         shared = int((later.times <= earlier.times[-1] + self.tolerance).sum())
         is_later = later.times[0] > earlier.times[0] + self.tolerance
         is_short = shared <= 1 or 2 * shared < min(len(earlier.times), len(later.times))
-        return is_later and is_short and self._kind(earlier) == self._kind(later)
+        return is_later and is_short and self._are_of_one_kind(earlier, later)
+
+    def _are_of_one_kind(self, one: Piece, other: Piece) -> bool:
+        """Return whether the labels of two pieces allow that they are of one simulation."""
+        members = {self.files[piece.file].member for piece in (one, other)} - {""}
+        return len(members) < 2 and self._kind(one) == self._kind(other)
 
     def _kind(self, piece: Piece) -> tuple[Any, ...]:
         """Return what the pieces of one simulation have in common: their members, and their place on the earth."""
@@ -288,7 +299,7 @@ class _Joiner(NamedTuple):
     def _continues(self, earlier: Piece, later: Piece) -> bool:
         """Return whether a piece goes on where an earlier one ends, or repeats the end of that."""
         ours, theirs = (self.files[piece.file].arrays for piece in (earlier, later))
-        if self._kind(earlier) != self._kind(later):
+        if not self._are_of_one_kind(earlier, later):
             return False
         if later.times[0] > earlier.times[-1] + self.tolerance:
             return True

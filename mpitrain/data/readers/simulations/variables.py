@@ -4,6 +4,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from decimal import Decimal
 from functools import cache, partial
 from os.path import commonpath
 from pathlib import Path
@@ -45,9 +46,11 @@ def surveyed(file_set: FileSet, wanted: Collection[str]) -> list[File]:
     ]
     if dates := listed(dict.fromkeys(file.found_dates for file in files if file.found_dates)):
         request.note(f"the dates in {dates} are taken for the times")
+    if request.reader == "forecast" and (period := next((file.period for file in files if file.period), "")):
+        request.note(f"the times are the starts of the files' forecasts, also in predictions: add {period} to them")
     has_own_times = len({(file.clock, *file.times) for file in files}) > 1 or (request.schema and files[0].times)
     files = (
-        _as_single_steps(paths, files)
+        _as_single_steps(request, paths, files)
         if known.get(FILE) == "time" and not has_own_times
         else common_clock(files, paths)
     )
@@ -64,14 +67,33 @@ def _rises_evenly(file: File) -> bool:
     return bool((apart > 0).all()) and np.allclose(apart, apart[:1], 1e-3, 0)
 
 
-def _as_single_steps(paths: Sequence[Path], files: Sequence[File]) -> list[File]:
+def _in_order_of_names(request: Request, paths: Sequence[Path]) -> list[int]:
+    """Return the numbers of some files in the order of their names, in which numbers count by their values.
+
+    1.9 and 1.10 are two counters each, since no fraction is written with a needless 0. 0.5 and 0.25 are fractions.
+    """
+
+    def ordered(number: str) -> list[int]:
+        words = [re.split(f"({number})", str(path)) for path in paths]
+        keys = [[Decimal(word) if at % 2 else word for at, word in enumerate(own)] for own in words]
+        return sorted(range(len(paths)), key=keys.__getitem__)
+
+    counters, fractions = ordered(r"[0-9]+"), ordered(r"[0-9]+(?:\.[0-9]+)?(?:e[-+][0-9]{2}(?![0-9]))?")
+    if counters == fractions:
+        return counters
+    at = next(at for at, pair in enumerate(zip(counters, fractions, strict=True)) if pair[0] != pair[1])
+    first, later = fractions[at], counters[at]
+    has_counters = any(re.search(r"[0-9]\.[0-9]+0(?![0-9])", path.name) for path in (paths[first], paths[later]))
+    if has_counters:
+        first, later = later, first
+    request.note(f"{paths[first].name} comes before {paths[later].name}; for another order, pad the names with zeros")
+    return counters if has_counters else fractions
+
+
+def _as_single_steps(request: Request, paths: Sequence[Path], files: Sequence[File]) -> list[File]:
     """Return the files as one step each, in the order of their names. Each folder begins anew."""
-
-    def with_numbers(number: int) -> list[Any]:
-        return [int(word) if at % 2 else word for at, word in enumerate(re.split(r"([0-9]+)", str(paths[number])))]
-
     found, counts = list(files), Counter[Any]()
-    for number in sorted(range(len(paths)), key=with_numbers):
+    for number in _in_order_of_names(request, paths):
         kind = paths[number].parent, *sorted(files[number].arrays)
         found[number] = files[number]._replace(time_axis=None, times=[counts[kind]], clock=Clock("steps"), precision=0)
         counts[kind] += 1
@@ -190,7 +212,7 @@ def simulations_in(
     places = {name: timeline.places for name, timeline in timelines.items()}
     ensemble = len(arrays[main][having[main][0]].members)
     for name in constants:
-        places[name] = places_of_constant(request, opened, name, arrays[name], places[main], ensemble)
+        places[name] = places_of_constant(request, opened, name, arrays[name], timelines[main], ensemble)
     variables = {}
     for name in names:
         entries = {axis.name: range(len(axis.entries)) for axis in channels[name]}
@@ -442,15 +464,15 @@ def check_alike(
 
 
 def places_of_constant(
-    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], places: np.ndarray, axes: int
+    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], main: Timeline, axes: int
 ) -> np.ndarray:
-    """Return where each step finds a constant: in its own file, or else in the one whose path is most like its own.
+    """Return where each step of `main` finds a constant: in its own file, or else in that with the most similar path.
 
     The steps' ensemble has so many `axes`.
     """
-    paths, sources = opened.paths, np.arange(len(opened.paths))
+    paths, sources, places = opened.paths, np.arange(len(opened.paths)), main.places
     if lacking := sorted(set(places[:, 0].tolist()) - arrays.keys()):
-        sources[lacking] = request.once(partial(_nearest_files, opened, name, arrays, lacking))
+        sources[lacking] = request.once(partial(_nearest_files, opened, name, arrays, lacking, main))
     found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
     for number, member in np.unique(found[:, :2], axis=0).tolist():
         if arrays[number].members and member >= arrays[number].member_count and len(arrays[number].members) == axes:
@@ -460,10 +482,13 @@ def places_of_constant(
     return found
 
 
-def _nearest_files(opened: OpenFiles, name: str, arrays: dict[int, FileArray], lacking: Sequence[int]) -> list[int]:
+def _nearest_files(
+    opened: OpenFiles, name: str, arrays: dict[int, FileArray], lacking: Sequence[int], main: Timeline
+) -> list[int]:
     """Return for each file that lacks a constant the one to take it from. Raise `UsageError` if that is not clear.
 
-    The nearest folder decides; then the shared words of the paths, such as run3; then their shared numbers.
+    The nearest folder decides; then the shared words of the paths, such as run3; then their shared numbers. Those that
+    mark a file's simulation come first, so that the number of a piece, as in run1/out_2.nc, does not decide.
     """
     paths, root, found = opened.paths, commonpath(opened.paths), []
     texts = [str(path.relative_to(root)) for path in paths]
@@ -472,12 +497,26 @@ def _nearest_files(opened: OpenFiles, name: str, arrays: dict[int, FileArray], l
         for path, text in zip(paths, texts, strict=True)
     ]
 
+    simulations = [np.unique(files).tolist() for files in np.split(main.places[:, 0], main.bounds[1:-1])]
+
+    def common(files: Iterable[int]) -> list[set[Any]]:
+        return [set.intersection(*sets) for sets in zip(*(traits[file][1:] for file in files), strict=True)]
+
+    marks, of_all = {}, common({file for files in simulations for file in files})
+    for files in simulations:
+        marks |= dict.fromkeys(files, tuple(own - usual for own, usual in zip(common(files), of_all, strict=True)))
+
+    def likeness(file: int, other: int) -> list[int]:
+        folders, words, numbers = traits[other]
+        own = traits[file][0], *marks[file], *traits[file][1:]
+        return [len(a & b) for a, b in zip(own, (folders, words, numbers, words, numbers), strict=True)]
+
     @cache
     def checksum(number: int) -> int:
         return zlib.crc32(excerpt(name, opened, number, arrays[number]).tobytes())
 
     for number in lacking:
-        shared = {other: [len(a & b) for a, b in zip(traits[number], traits[other], strict=True)] for other in arrays}
+        shared = {other: likeness(number, other) for other in arrays}
         most = max(shared.values())
         first, *others = (other for other in arrays if shared[other] == most)
         if differing := [other for other in others if checksum(other) != checksum(first)]:
