@@ -30,6 +30,7 @@ from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
 from mpitrain.process.assignments import CheckedAttributes
 from mpitrain.process.capturing import tracked
+from mpitrain.process.ownership import is_ours
 from mpitrain.tape.tape import OPEN
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -307,7 +308,12 @@ class Layer(CheckedAttributes):
     def __repr__(self) -> str:
         return described(self)
 
+    def _takes_argument(self, name: str) -> bool:
+        return super()._takes_argument(name) or (name == "weight" and is_ours(type(self)))
+
     def _why_in_vain(self, name: str) -> str:
+        if name == "weight":
+            return 'write into values["weight"]; to share it with another layer, use `ties`'
         if isinstance(values := vars(self).get("values"), Guarded) and values.is_divided:
             return "the ranks of a mesh have divided this layer; set it before you make the trainer"
         return super()._why_in_vain(name)

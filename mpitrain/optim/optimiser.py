@@ -58,7 +58,13 @@ def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
     kind = making.func if isinstance(making, partial) else making
     if declared := getattr(kind, "__dict__", {}).get("_needs"):
         return declared
-    takes = inspect.signature(making).parameters
+    takes = dict(inspect.signature(making).parameters)
+    passes_on = any(one.kind is one.VAR_KEYWORD for one in takes.values())
+    for base in getattr(kind, "__mro__", ()):  # a constructor with **keywords takes those of the next one
+        if passes_on and inspect.isfunction(constructor := vars(base).get("__init__")):
+            own = inspect.signature(constructor).parameters
+            takes |= own
+            passes_on = any(one.kind is one.VAR_KEYWORD for one in own.values())
     return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
 
 

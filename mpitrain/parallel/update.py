@@ -5,6 +5,7 @@ A rank updates all parameters, or only its own part; then norms are summed over 
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ from mpitrain.engines.cores import check_same_products
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
+from mpitrain.messages.log import logger
 from mpitrain.nn.layout import Slot
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
@@ -26,9 +28,11 @@ from mpitrain.optim.muon import GroupedMuon, Matrix
 from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.copies import Copies
 from mpitrain.parallel.matrix_owners import MatrixOwners
+from mpitrain.parallel.optimiser_checks import CustomSteps, unserved_arguments
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
+from mpitrain.process.ownership import is_ours
 from mpitrain.world import World
 
 
@@ -90,6 +94,12 @@ class Update:
                 for own, some, span in self._segments(settings)
             ]
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
+        if world.rank == group.rank == 0 and (names := unserved_arguments(self.plain, self._needs, decays)):
+            logger.warning(
+                "%s is made without %s, so it computes another update than its built-in class: let your constructor "
+                "or function take these keywords by name, and pass them on",
+                *(type(self.plain).__name__, " and ".join(names)),
+            )
         if self._needs.owned_matrices and (part is not None or self.group is not None):
             self._assign_owners()
         if self._needs.whole_matrices or self._needs.owned_matrices:
@@ -99,6 +109,10 @@ class Update:
             vars(self.plain)["_sum"] = partial(
                 sum_products, world, is_sharded=part is not None, exact=reproducible, peers=self._peers
             )
+        self._custom: CustomSteps | None = None
+        if isinstance(self.plain, Optimiser) and not is_ours(type(self.plain)):
+            parts = [segment.optimiser for segment in segments] if settings else [self.plain]
+            self._custom = CustomSteps(parts, values, is_first=world.rank == group.rank == 0)
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -214,7 +228,8 @@ class Update:
             self.skipped += not finite
         if not finite:
             return False
-        self.optimiser.step(gradients, lr, clipped.scale, self.copy)
+        with nullcontext() if self._custom is None else self._custom.checked(self.copy):
+            self.optimiser.step(gradients, lr, clipped.scale, self.copy)
         if self.average is not None:
             self.average.update()
         return True

@@ -34,6 +34,7 @@ class CheckedAttributes:
     """A base class that warns if a program sets an argument of one of our constructors in vain."""
 
     _fixed_arguments: ClassVar[tuple[str, ...]] = ()  # they are attributes, but others were derived from them
+    _reads_records: ClassVar[bool] = True  # in each pass, such as a layer's `window`: so they may be replaced
 
     def _takes_argument(self, name: str) -> bool:
         """Return whether one of our constructors of this object has an argument of this name."""
@@ -57,7 +58,8 @@ class CheckedAttributes:
             caller, level = sys._getframe(1), 2
             while caller.f_code.co_name == "__setattr__" and caller.f_back is not None:
                 caller, level = caller.f_back, level + 1
-            if is_ours(caller) or (hasattr(value, "_fields") and type(value) is type(getattr(self, name, None))):
+            is_record = hasattr(value, "_fields") and type(value) is type(getattr(self, name, None))
+            if is_ours(caller) or (is_record and self._reads_records):
                 return super().__setattr__(name, value)
             # The methods of a subclass may keep an attribute of that name for themselves.
             if (why := self._why_in_vain(name)) and caller.f_locals.get("self") is not self:

@@ -158,7 +158,10 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
     if run.world.rank == 0:
         state = f"is at step {done}, the run ends at {last}: there is nothing left to do"
         if run.stopped is not None:
-            state = f"was stopped at step {done}: {run.stopped}; to go on, change what stopped it, such as the patience"
+            state = (
+                f"was stopped at step {done}: {run.stopped}; to go on, change what stopped it, such as the patience, "
+                f"or remove that callback"
+            )
         logger.log(logging.WARNING if is_quiet else logging.INFO, "%s %s", run.folder, state)
     return summary or {}
 

@@ -95,6 +95,10 @@ class Monitor(Callback):
             return False
         if best is None:
             return True
+        if not self._sign:
+            raise UsageError(
+                f"{type(self).__name__}.on_start: expected a call of super().on_start(run) in it; add that"
+            )
         if new.value == best.value and new.loss is not None:
             return best.loss is None or best.loss - new.loss > margin
         return self._sign * (new.value - best.value) > margin

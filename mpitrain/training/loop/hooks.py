@@ -148,6 +148,10 @@ class Hooks:
         self.latest = dict(plain.get("logged", {}))
         if (stopped := plain.get("stopped")) and stopped[0] in self.settings:
             self.wish = tuple(stopped)
+        elif stopped and self.world.rank == 0:
+            kind = f"{stopped[0].partition('(')[0]}("
+            for now in [own for own in self.settings if own.startswith(kind)][:1]:
+                logger.info("%s has stopped this run; it goes on, since that is now %s", stopped[0], now)
 
     def _names(self) -> list[str]:
         """Return the name of each callback in a checkpoint: its class, and its number among those of that class."""

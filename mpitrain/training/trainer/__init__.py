@@ -153,7 +153,7 @@ class Trainer(BaseTrainer):
         self.partition.waits()  # forget those of an evaluation
         strategy.asked = asked
         strategy.begin(step)
-        self.replica.resume()
+        self._resume_layers()
         self._main.restore_statistics()
         batches.begin(step)  # a stream may use the network to make its batch
         counted = batches.totals(step, of_replica=strategy.of_own_samples)

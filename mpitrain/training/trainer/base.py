@@ -24,6 +24,7 @@ from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_b
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
+from mpitrain.training.trainer.lost_changes import LOADED_IN_VAIN, FixedArguments, are_other_weights
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
 
@@ -81,7 +82,7 @@ class StepDone(_StepFields):
         return sum(end - start for start, end in self.data_waits)
 
 
-class BaseTrainer(ABC):
+class BaseTrainer(FixedArguments, ABC):
     """A run of some `learners` by name; that of a `Trainer` is called "". A subclass says how they step and evaluate.
 
     `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the `_learners`.
@@ -97,6 +98,8 @@ class BaseTrainer(ABC):
         self.last_loss = math.nan
         self._last_step: StepDone | None = None
         self._gives_weights = False
+        self._gathered_at = -1  # the step after which the program has last asked for the weights
+        self._has_warned_of_weights = False
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
@@ -104,6 +107,15 @@ class BaseTrainer(ABC):
         self._is_left_to_program = self._main._run.caller == "program"  # its code may run between any two steps
         if self._is_left_to_program:
             self._watch_writes()
+
+    def _resume_layers(self) -> None:
+        """Bind the layers to their learners for a step. Warn once if that drops weights that the program has loaded."""
+        for learner in self._learners.values():
+            if (replaced := learner.replica.resume()) and self.world.rank == 0 and not self._has_warned_of_weights:
+                is_exact = learner.strategy.alike and not learner.options.average
+                if are_other_weights(replaced, self._gathered_at == self.done, is_exact):
+                    self._has_warned_of_weights = True
+                    logger.warning("step %d: %s", self.done + 1, LOADED_IN_VAIN)
 
     def _watch_writes(self, meets: bool = True) -> None:
         """Look out for writes into the weights, until the next step or `_end_watch`. Collective if it `meets`."""
@@ -265,6 +277,7 @@ class BaseTrainer(ABC):
 
         Every rank must take all of them, as `dict(trainer.weights())` does.
         """
+        self._gathered_at = self.done
         return join_blocks(self._weight_blocks(), self._shapes)
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:

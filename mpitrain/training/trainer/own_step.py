@@ -171,8 +171,9 @@ class StepTrainer(BaseTrainer):
         self._end_watch()
         step, batches, clock = self.done, self.batches, self.passes.clock
         clock.begin()
-        self._resume()
+        self._resume_layers()
         for learner in self._each:
+            learner.warn_of_new_rate()
             learner.restore_statistics()
         batches.begin(step)
         samples, own = batches.totals(step, of_replica=False).samples, batches.dealt(step, 0).samples

@@ -46,6 +46,7 @@ from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.tape.traced import flattened, mapped
+from mpitrain.training.trainer.lost_changes import Replaced
 from mpitrain.training.trainer.terms import Terms
 
 
@@ -304,14 +305,17 @@ class Replica:
         self.resume()
         self.own(whole, scaling)
 
-    def resume(self) -> None:
-        """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
+    def resume(self) -> Replaced:
+        """Bind the layers to this replica again. Return the values that the program has given them meanwhile."""
+        replaced = []
         for layer, values, gradients, running, path, follows_custom_code in self._bindings:
             is_bound = vars(layer).get("values") is values and layer.gradients is gradients
             if not (is_bound and layer.running is running and layer.path is path):
+                replaced.append((values, vars(layer).get("values", {})))
                 layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
             if follows_custom_code is not None:
                 vars(layer)["_follows_custom_code"] = follows_custom_code
+        return replaced
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""

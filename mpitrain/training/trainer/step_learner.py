@@ -15,6 +15,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import Diverged, UsageError
+from mpitrain.messages.log import logger
 from mpitrain.models.task import Task
 from mpitrain.nn.container import joined
 from mpitrain.nn.first_nan import NanSearch
@@ -36,6 +37,7 @@ from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.initial import Initial, Start, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
+from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.passes import wait_for_passes
 from mpitrain.training.trainer.write_watch import adopt_values
 from mpitrain.world import World
@@ -102,6 +104,8 @@ class StepLearner(BoundLearner):
     ):
         self.name, self.network, self._learns = name, learner.network, learner.optimiser is not None
         self._last_loss = math.nan
+        self._learner: Learner | None = learner
+        self._known_rate = learner.lr
         own = learner.optimisation
         try:  # on the network itself, so that errors have the names that the program knows
             start = start_of(world, self.network, initial, learner.reinitialise, samples, matches=False)
@@ -130,6 +134,13 @@ class StepLearner(BoundLearner):
     @property
     def learns(self) -> bool:
         return self._learns
+
+    def warn_of_new_rate(self) -> None:
+        """Warn once if the program has set the `lr` of the learner since the trainer has read it."""
+        if self._learner is not None and self._learner.lr != self._known_rate:
+            self._learner = None
+            if self.world.rank == 0:
+                logger.warning("%s.lr = ... has no effect on a trainer that exists: %s", self.name, RATE)
 
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         super().take(samples, shown)

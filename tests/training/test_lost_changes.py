@@ -1,0 +1,152 @@
+"""What a program sets or declares takes effect, or the program is told."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+
+import mpitrain
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, optim, virtual
+from mpitrain.callbacks import Callback, KeepBest
+from mpitrain.data import Features
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.models import NUMBERS
+
+POINTS = np.random.default_rng(0).standard_normal((24, 5)).astype(np.float32)
+SAMPLES = Features("points", None, POINTS, POINTS[:, :2], POINTS, POINTS[:, :2])
+DROPPED = "the trainer goes on with its own: to start from those, give it initial="
+WAYS = [{}, {"precision": "bf16"}, {"average": 0.5}, {"strategy": "local(every=3)"}, {"shard": "parameters"}]
+
+
+def build():
+    return nn.Sequential(up=nn.Linear(5, 7), middle=nn.Linear(7, 7), bend=nn.Tanh(), head=nn.Linear(7, 2))
+
+
+def trainer_of(world, optimiser=optim.SGD, **options):
+    return Trainer(world, build(), NUMBERS, SAMPLES, optimiser, lr=0.05, global_batch=12, epochs=2, **options)
+
+
+def weights_after_steps(ranks, optimiser, **options):
+    def program(world):
+        with trainer_of(world, optimiser, **options) as trainer:
+            for _ in range(4):
+                trainer.step()
+            return trainer.values
+
+    return virtual.run(program, ranks).results[0]
+
+
+@pytest.mark.parametrize("options", WAYS, ids=str)
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_older_weights_that_are_loaded_get_a_warning_and_gathered_ones_none(capsys, options, is_rollback):
+    def program(world):
+        with trainer_of(world, **options) as trainer:
+            first = dict(trainer.weights())
+            for _ in range(3):
+                trainer.step()
+                nn.load_weights(trainer.model, first if is_rollback else dict(trainer.weights()))
+
+    virtual.run(program, 2)
+    assert capsys.readouterr().err.count(DROPPED) == is_rollback
+
+
+def test_a_run_that_is_loaded_after_the_trainer_was_made(tmp_path, capsys):
+    fit(trainer_of(SoloWorld()), tmp_path)
+    trainer = trainer_of(SoloWorld())
+    mpitrain.load(tmp_path, trainer.model)
+    trainer.step()
+    assert DROPPED in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("samples", SAMPLES), ("task", NUMBERS), ("epochs", 9), ("global_batch", 4)]
+)
+def test_arguments_of_a_trainer_cannot_be_set(name, value):
+    with pytest.warns(UserWarning, match=f"Trainer.{name} = ... has no effect"):
+        setattr(trainer_of(SoloWorld()), name, value)
+
+
+def test_only_a_function_of_the_step_replaces_the_method_lr():
+    trainer = trainer_of(SoloWorld())
+    for rate in (0.1, lambda step, steps: 0.1):
+        with pytest.raises(UsageError, match="to change the rate, give a function as `lr`"):
+            trainer.lr = rate
+    trainer.lr = lambda step: 0.25
+    assert trainer.step().lr == 0.25
+
+
+def test_the_weight_of_a_layer_is_no_attribute():
+    with pytest.warns(UserWarning, match=r'Linear.weight = ... has no effect: write into values\["weight"\]'):
+        nn.Linear(2, 2).weight = np.ones((2, 2))
+
+
+def test_the_rate_of_a_learner_is_read_once(capsys):
+    learner = Learner(build(), optim.SGD, lr=0.1)
+
+    def step(batch):
+        learner.lr = 0.0
+        return {"mean": learner.learn(lambda x: (learner(x) ** 2).sum(axis=1), batch.inputs)}
+
+    trainer = StepTrainer(SoloWorld(), {"own": learner}, step, SAMPLES, global_batch=8)
+    for _ in range(3):
+        trainer.step()
+    assert capsys.readouterr().err.count("own.lr = ... has no effect") == 1
+
+
+@pytest.mark.parametrize("base", [optim.LAMB, optim.LARS, optim.Muon, optim.AdamW])
+def test_a_subclass_that_passes_its_keywords_on_is_its_base_and_a_function_is_told(capsys, base):
+    class Own(base):
+        def __init__(self, *arguments, **keywords):
+            super().__init__(*arguments, **keywords)
+
+    expected = weights_after_steps(1, partial(base, weight_decay=0.5), decays="weights")
+    found = weights_after_steps(3, partial(Own, weight_decay=0.5), decays="weights", shard="optimiser")
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+    assert capsys.readouterr().err == ""
+    weights_after_steps(2, lambda values, **keywords: base(values, **keywords), decays="weights")
+    assert capsys.readouterr().err.count(f"{base.__name__} is made without weights") == 1
+
+
+class Momentum(optim.Optimiser):
+    def __init__(self, values, replaces=""):
+        self.velocity, self.replaces = np.zeros_like(values), replaces
+        super().__init__(values, velocity=self.velocity)
+
+    def step(self, gradients, lr, scale=1.0, copy=None):
+        if self.replaces:
+            setattr(self, self.replaces, getattr(self, self.replaces).copy())
+        self.velocity[...] = 0.9 * self.velocity + scale * gradients.astype(np.float32)
+        self.values -= np.float32(lr) * self.velocity
+
+
+@pytest.mark.parametrize("shard", ["none", "optimiser"])
+def test_an_optimiser_need_not_write_the_half_copy(shard):
+    expected = weights_after_steps(2, partial(optim.SGD, momentum=0.9), precision="bf16", shard=shard)
+    np.testing.assert_allclose(weights_after_steps(2, Momentum, precision="bf16", shard=shard), expected, atol=2e-3)
+
+
+def test_an_optimiser_must_write_in_place(capsys):
+    with pytest.raises(UsageError, match=r"Momentum\.step has replaced self\.values"):
+        trainer_of(SoloWorld(), partial(Momentum, replaces="values")).step()
+    weights_after_steps(2, partial(Momentum, replaces="velocity"))
+    assert capsys.readouterr().err.count("has replaced self.velocity, so checkpoints keep the old array") == 1
+
+
+def test_a_monitor_that_has_not_started_is_refused(tmp_path):
+    silent = type("Own", (KeepBest,), {"on_start": lambda self, run: None})
+    with pytest.raises(UsageError, match=r"Own.on_start: expected a call of super\(\).on_start\(run\)"):
+        fit(trainer_of(SoloWorld()), tmp_path, callbacks=[silent()])
+
+
+def test_a_stopped_run_says_why_it_goes_on(tmp_path, capsys):
+    class Stop(Callback):
+        def __init__(self, at):
+            self.at = at
+
+        def after_step(self, run, step):
+            if run.step == self.at:
+                run.stop("enough")
+
+    for at in (1, 3):
+        fit(trainer_of(SoloWorld()), tmp_path, callbacks=[Stop(at)])
+    assert "Stop(at=1) has stopped this run; it goes on, since that is now Stop(at=3)" in capsys.readouterr().out
