@@ -609,3 +609,44 @@ def test_replicas_with_their_own_models_share_the_frozen_files():
     on(3, partial(run, folder="run", epochs=1))
     assert_same(on(3, partial(run, folder="run", epochs=2))[0], on(3, partial(run, folder="whole", epochs=2))[0])
     assert bytes_in("run/checkpoints/6/*") < 1e5 and bytes_in("run/frozen/*") < 1.5e6
+
+
+def test_the_line_for_a_scheduler_that_is_added_gives_its_rates(caplog):
+    def start(steps, has_scheduler, line=""):
+        model, seen = nn.Linear(4, 1), []
+        optimiser = torch.optim.AdamW(model.parameters(), 0.5)
+        scheduler = rates.LinearLR(optimiser, 0.25, total_iters=3) if has_scheduler else None
+        state = State("run", model=model, optimiser=optimiser, scheduler=scheduler)
+        exec(line, {"optimiser": optimiser})
+        for step in state.steps(steps):
+            if has_scheduler and not line and step.number == 3:
+                break
+            seen.append(optimiser.param_groups[0]["lr"])
+            optimiser.step()
+            if has_scheduler:
+                scheduler.step()
+        return seen
+
+    start(2, False)
+    start(4, True)
+    line = re.search("after State for one start: (.*)", "\n".join(warnings(caplog)))[1]
+    assert start(4, True, line) + start(7, True) == pytest.approx([0.125, 0.25, 0.375, 0.5, 0.5])
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("convert", [torch.jit.script, lambda model: torch.jit.trace(model, POINTS)])
+def test_torchscript_trains_and_resumes_as_the_plain_module(convert):
+    def build(convert):
+        torch.manual_seed(0)
+        return nn.Sequential(convert(nn.Sequential(nn.Linear(4, 3), nn.Tanh())), nn.Linear(3, 1))
+
+    train(build(convert), epochs=1)
+    torch.testing.assert_close(train(build(convert), epochs=2), train(build(lambda it: it), folder="plain", epochs=2))
+
+
+def test_a_module_may_resize_its_buffers_as_observers_of_quantisation_do():
+    model = nn.Linear(4, 1)
+    model.register_buffer("bounds", torch.zeros(1))
+    for _ in State("run", model=model).steps(2):
+        model.bounds.resize_(100).resize_(1)
+    assert model.bounds.untyped_storage().resizable()

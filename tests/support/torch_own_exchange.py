@@ -30,6 +30,9 @@ elif way == "hsdp":
     fully_shard(model, mesh=init_device_mesh("cpu", (2, size // 2), mesh_dim_names=("replicate", "shard")))
 optimiser = torch.optim.AdamW(model.parameters(), 0.05)
 state = mpitrain.torch.State(folder, save_every=2, model=model, optimiser=optimiser, loader=loader)
+if way == "fsdp":
+    with torch.no_grad():
+        model(points)  # an evaluation leaves the parameters gathered
 batches = None if loader is None else iter(loader)
 for step in state.steps(int(steps)):
     optimiser.zero_grad()

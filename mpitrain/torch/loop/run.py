@@ -178,6 +178,7 @@ class TorchRun:
     def _resume(self) -> None:
         """Load what the program could still have changed between `State` and its loop. Collective."""
         world, saved, switches = self.world, self._saved, self.objects.switches()
+        self.objects.sections(self.objects.modules)  # after an evaluation, FSDP2 shards its parameters again by this
         self._at_start = {path: getattr(*switch) for path, switch in switches.items()}
         self._arithmetic = str(Arithmetic.here(self._options["threads"])) if self._options.get("reproducible") else ""
         if saved is None:

@@ -134,7 +134,8 @@ class RunSettings:
             else:
                 lost.append(path)
         # A scheduler computes these rates. As the program has made them, they are those of its first step.
-        lost = [path for path in lost if path.replace("['lr']", "['initial_lr']") not in self.made.keys() - {path}]
+        scheduled = self.made.keys() & self._loaded.keys()
+        lost = [path for path in lost if path.replace("['lr']", "['initial_lr']") not in scheduled - {path}]
         for optimiser, scheduler in self._objects.schedules().items():
             own = [path for path in lost if path.startswith((f"{optimiser}.", f"{scheduler}."))]
             lost = [path for path in lost if path not in own]
@@ -150,12 +151,16 @@ class RunSettings:
     def _is_constant(self, path: str) -> bool:
         return self._loaded.get(path, ABSENT) == self.first[path]
 
+    def _is_newly_scheduled(self, paths: list[str]) -> bool:
+        """Return whether these settings show a scheduler that the stored run did not have."""
+        return any(path.endswith("['initial_lr']") and path not in self._loaded for path in paths)
+
     def _assignments(self, name: str, paths: list[str]) -> str:
         """Return the lines that give some settings of the object with a `name` their new values."""
         long = [path for path in paths if self.made[path].startswith("<")]
         before = f"write before State: {name}_new = [{', '.join(long)}]\n  and " if long else "write "
         values = {path: f"{name}_new[{long.index(path)}]" if path in long else self.made[path] for path in paths}
-        once = "" if all(map(self._is_constant, paths)) else " for one start"
+        once = "" if all(map(self._is_constant, paths)) and not self._is_newly_scheduled(paths) else " for one start"
         lines = f"{before}after State{once}: " + "; ".join(f"{path} = {value}" for path, value in values.items())
         if name in self._objects.schedulers and not isinstance(self._objects.by_name[name], ReduceLROnPlateau):
             lines += "\n  Then set the rates of the optimiser, too: they are those of the old schedule"
@@ -164,9 +169,12 @@ class RunSettings:
     def _warning(self, paths: list[str], remedy: str) -> str:
         more = f", as have {len(paths) - 1} more settings" if len(paths) > 1 else ""
         now = "" if self._is_constant(paths[0]) else f" by {self._loaded.get(paths[0], ABSENT)}"
+        goes_on = "the run continues as it was"
+        if self._is_newly_scheduled(paths):
+            goes_on = "the new scheduler computes its rates from the stored one"
         return (
             f"{paths[0]} has changed from {self.first[paths[0]]} to {self.made[paths[0]]}{more}, but the stored state "
-            f"replaces that{now}, and the run continues as it was; to apply the change, {remedy}"
+            f"replaces that{now}, and {goes_on}; to apply the change, {remedy}"
         )
 
     def _replay(self, optimiser: str, scheduler: str, lost: list[str]) -> str:

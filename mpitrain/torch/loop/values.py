@@ -66,7 +66,7 @@ def crc_of(array: np.ndarray) -> int:
 def array_of(tensor: torch.Tensor) -> np.ndarray:
     """Return a tensor as a contiguous array on the host: a view if possible. Complex numbers become pairs."""
     tensor = as_real(tensor.detach().cpu())
-    values = flat(tensor)
+    values = torch.from_dlpack(flat(tensor))  # `numpy` would forbid the program to resize its own tensor, for good
     return (values.numpy() if values.dtype == torch.bool else numbers_of(values)).reshape(tensor.shape)
 
 

@@ -3,6 +3,7 @@
 So a run resumes with and without `torch.compile`, activation checkpointing and DistributedDataParallel, at any depth.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -11,11 +12,17 @@ PRIVATE_NAMES = "_orig_mod", "_checkpoint_wrapped_module"
 """What `torch.compile` and `checkpoint_wrapper` call the module inside them."""
 
 
+def _children(one: Any) -> Mapping[str, Any]:
+    """Return the parts of a module by name; none for any other object. Those of TorchScript are in no dict."""
+    children = one._modules if isinstance(one, torch.nn.Module) else {}
+    return children if isinstance(children, dict) else dict(children.items())
+
+
 def _inner_name(one: Any) -> str:
     """Return the name of the module inside a wrapper; "" for any other object."""
     if isinstance(one, torch.nn.parallel.DistributedDataParallel | torch.nn.DataParallel):
         return "module"
-    children = list(one._modules) if isinstance(one, torch.nn.Module) else []
+    children = list(_children(one))
     return children[0] if len(children) == 1 and children[0] in PRIVATE_NAMES else ""
 
 
@@ -35,7 +42,7 @@ def plain_path(module: Any, path: str) -> str:
         if word != inner:
             words.append(word)
             module = unwrapped(module)
-        module = getattr(module, "_modules", {}).get(word)
+        module = _children(module).get(word)
     return ".".join(words)
 
 
