@@ -298,9 +298,11 @@ while True:
 
 
 @pytest.mark.parametrize(
-    ("ending", "own"), [(signal.SIGTERM, "SIGTERM"), (signal.SIGINT, "SIGTERM"), (signal.SIGINT, "SIGINT")]
+    ("ending", "own"),
+    [(signal.SIGTERM, "SIGTERM"), (signal.SIGINT, "SIGTERM"), (signal.SIGINT, "SIGINT"), (signal.SIGUSR1, "SIGTERM")],
 )
 def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, ending, own):
+    """Before a time limit nobody has asked it to end, so that is no success."""
     if not by_open_mpi():
         pytest.skip("other launchers pass signals on")
     (tmp_path / "saves.py").write_text(SAVES)
@@ -308,7 +310,7 @@ def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, endin
     assert wait_until(lambda: len([*tmp_path.glob("ready*")]) == 2)
     process.send_signal(ending)
     out, err = process.communicate(timeout=LIMIT)
-    assert process.returncode == 0, out + err
+    assert process.returncode == 143 * (ending == signal.SIGUSR1) == 143 * ("is no success" in err), out + err
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
 
 

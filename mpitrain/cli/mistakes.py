@@ -23,7 +23,7 @@ HABITS = {
     "--fsdp": "use --shard parameters", "--zero": "use --shard optimiser, gradients or parameters",
     "--gradient-accumulation-steps": "use --microbatches", **dict.fromkeys(("-H", "--hostfile"), "use --hosts a:8,b:8"),
     "--tp": "use --mesh tensor=N", "--pp": "use --mesh pipeline=N",
-    **dict.fromkeys(("--ntasks", "--qos", "--constraint", "--cpus-per-task"), SITE),
+    **dict.fromkeys(("--ntasks", "--qos", "--dependency", "--constraint", "--cpus-per-task"), SITE),
     "--mem": f"{IN_A_JOB} --mem 64G",
     "--gres": "use --gpus-per-node N", "--mpi": "mpitrain run chooses it for srun; --dry-run shows which",
     **dict.fromkeys(("--oversubscribe", "--allow-run-as-root"), "omit it: mpitrain run adds it where it is needed"),

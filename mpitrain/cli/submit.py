@@ -19,7 +19,7 @@ from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_op
 from mpitrain.cli.run import as_command, programs_of, seconds_to_wait, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
-from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
+from mpitrain.launch.job_script import EARLY, WITHOUT_CHECKPOINTS, Folder, Job, Swept, early, swept_by
 from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
 from mpitrain.parts import frameworks, tools
@@ -29,9 +29,6 @@ __all__ = ["submit", "with_delimiter"]
 SITE = Path("~/.config/mpitrain.toml")
 """What a site wants of every job. Its table [submit] may have `setup`, lines of shell; `requeue`, false where jobs may
 not go back into the queue; and any long option of sbatch, such as `account` and `partition`."""
-
-WITHOUT_CHECKPOINTS = ("predict", "eval", "generate", "doctor")
-"""The commands that train nothing to continue from, so that their jobs do not go back into the queue."""
 
 NEVER = "Requested node configuration is not available"
 """What SLURM says of a job that none of its nodes can run."""
@@ -168,11 +165,17 @@ def submit(
         check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
     job = job.surviving(spare_nodes, wait_for_hosts) if survive else job
     programs = programs_of(as_command(arguments)[1], None if training is None else training.runs[0])
-    job = replace(job, known=_known(arguments if training else (), programs))
+    configs = [*map(os.path.expanduser, swept.checked)] if swept and swept.option == "config" else []
+    job = replace(job, known=_known(arguments if training else (), configs, programs))
     text = job.script()
     if dry_run:
         print(text, end="")
         _warn_of_variables(job)
+        if not job.requeue:
+            print(
+                "mpitrain: the next job gets no options that you give sbatch: write them into the script",
+                file=sys.stderr,
+            )
         return 0
     if training is not None:
         check_data(training.runs[0])
@@ -183,9 +186,13 @@ def submit(
     return 0
 
 
-def _known(arguments: Sequence[str], programs: Sequence[str]) -> dict[str, Any]:
-    """Return what the record of a job has from now on: the options of its --config, and the hashes of its programs."""
-    paths = [os.path.abspath(path) for path in option_files(_without(_without(arguments, "--folder"), "--resume"))]
+def _known(arguments: Sequence[str], configs: Sequence[str], programs: Sequence[str]) -> dict[str, Any]:
+    """Return what the record of a job has from now on: the options of its files, and the hashes of its programs.
+
+    `configs` are the values of --config in an array of jobs.
+    """
+    files = option_files(_without(_without(arguments, "--folder"), "--resume"))
+    paths = [*map(os.path.abspath, files), *map(os.path.abspath, configs)]
     hashes = {os.path.abspath(name): hash_of(name) for name in programs}
     known = {"options": {path: options_in(path) for path in paths}, "programs": hashes}
     return {name: value for name, value in known.items() if value}

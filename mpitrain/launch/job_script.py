@@ -15,6 +15,9 @@ from mpitrain.messages.escaping import for_sbatch
 EARLY = 120
 """Seconds before the time limit at which a job saves itself."""
 
+WITHOUT_CHECKPOINTS = ("predict", "eval", "generate", "doctor")
+"""The commands that train nothing to continue from, so that their jobs do not go back into the queue."""
+
 Options = Mapping[str, str | int | bool]
 """Long options of sbatch. True: one without a value; False: it is left out."""
 
@@ -87,13 +90,14 @@ class Job:
         if self.ranks_per_node is not None:
             words = ["--ranks-per-node", str(self.ranks_per_node), *words]
         first, last = ENDINGS[self.folder is not None, self.requeue]
+        told = "" if self.arguments and self.arguments[0] in WITHOUT_CHECKPOINTS else OF_A_PROGRAM
         again = shlex.join(option for option in self.command_line() if not option.startswith("--array="))
         return SCRIPT.format(
             options="\n".join(_directive(name, value) for name, value in self.options.items() if value is not False),
             setup=f"{self.setup}\n\n" if self.setup else "", before="".join(before),
             run=" $run" * (self.folder is not None), first=first.replace("OPTIONS", again),
             python=shlex.quote(sys.executable), words=" ".join([*self.of_run, *words]),
-            told=OF_A_RUN if self.folder else OF_A_PROGRAM, last=last.replace("OPTIONS", again),
+            told=OF_A_RUN if self.folder else told, last=last.replace("OPTIONS", again),
         )  # fmt: skip
 
     def _record(self) -> str:
@@ -199,20 +203,24 @@ ALLOW_REQUEUE = '[ $code != 75 ] || scontrol update JobId="$job" Requeue=1'
 
 NEXT = '${SLURM_ARRAY_TASK_ID:+--array=$SLURM_ARRAY_TASK_ID} "$0" "${run:-}" "$first" $((start + 1))'
 
+EVICTED = "PreemptTime=[0-9]|Reason=(TimeLimit|NodeDown)|JobState=(PREEMPTED|NODE_FAIL|TIMEOUT)"
+"""What SLURM shows of a job that it has ended itself. The state may only be COMPLETING, as after scancel."""
+
 CHAIN = f"""
 # Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
 next=$(sbatch --parsable --dependency="afternotok:$job" --kill-on-invalid-dep=yes \\
     OPTIONS \\
     {NEXT})
 next=${{next%%;*}}
-trap 'scontrol show job "$job" | grep -q JobState=CANCELLED && scancel "$next"' TERM  # by scancel: all end
+is_evicted() {{ scontrol show job "$job" | grep -qE '{EVICTED}'; }}
+trap 'is_evicted || scancel "$next"' TERM  # by scancel: all end
 """
 
 CHAINED = """
-if [ $code != 75 ]; then  # finished, or wrong: not to be continued
-    scancel "$next"
-else
+if [ $code = 75 ] || { [ $code != 0 ] && is_evicted; }; then
     echo "job $next will continue this run"
+else  # finished, or wrong: not to be continued
+    scancel "$next"
 fi"""
 
 SUBMIT_AGAIN = f"""

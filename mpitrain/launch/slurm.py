@@ -73,6 +73,8 @@ def srun(
     has_only_total = "SLURM_GPUS" in environment and "SLURM_GPUS_PER_NODE" not in environment
     if (nodes and not has_only_total) or "SLURM_STEP_ID" in environment:
         options.append("--overlap")  # a step that has failed, or that of `srun --pty`, holds the cores
+    if "SLURM_STEP_ID" in environment and "SLURM_MEM_PER_CPU" in environment:
+        options.append("--mem=0")  # and its memory: so take that of the job, and ask for none besides
     if nodes and environment.get("SLURM_DISTRIBUTION", "").startswith("arbitrary"):  # it wants a name for each task
         options.append("--distribution=block")
     if nodes:

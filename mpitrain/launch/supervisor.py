@@ -47,6 +47,11 @@ LONGEST = 1 << 15
 SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
+CUT_SHORT = (
+    "the program has no handler of SIGUSR1, and was ended through that of SIGTERM or Ctrl-C, so its exit code 0 is no "
+    "success: to come back, save and exit with 75"
+)
+
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -268,6 +273,8 @@ def supervise(
         end_children()
     if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)
+    if verdict.code == 0 and not relay.endings and any("forwarded" in one.said for one in roll.members.values()):
+        return Verdict(128 + signal.SIGTERM, CUT_SHORT)
     return verdict
 
 

@@ -248,6 +248,29 @@ def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained)
     cluster.wait(lambda: not cluster("squeue", "-h"))  # the one after that is gone, too
 
 
+@pytest.mark.parametrize("event", ["preempted", "down"])
+def test_where_jobs_may_not_be_requeued_the_next_one_follows_one_that_slurm_has_ended(cluster, site, submit, event):
+    site("requeue = false")
+    job, run, log = submit("--nodes", "2", "--ranks-per-node", "1", "--no-preflight", *LONG)
+    cluster.wait(lambda: steps(run) > 60, log)
+    try:
+        if event == "down":
+            cluster("scontrol", "update", "nodename=n2", "state=down", "reason=test")
+        else:
+            cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=sleep 2")
+        cluster.wait(lambda: not cluster("squeue", "-h"), log)
+    finally:
+        cluster("scontrol", "update", "nodename=n2", "state=resume", code=None)
+    assert cluster.state(job) != "COMPLETED" and (run / "summary.json").exists(), log.read_text()
+    assert summary(run)["resumed_at"] > 0
+
+
+def test_run_starts_within_a_step_whose_memory_is_per_cpu(cluster, tmp_path):
+    cluster.wait(cluster.idle)
+    cluster("salloc", "-n1", "--mem-per-cpu=900", "srun", *PROGRAM, "run", *SHORT, "--folder", "run", PWD=str(tmp_path))
+    assert summary(tmp_path / "run")["steps"] == 10
+
+
 def test_a_cancelled_job_takes_the_next_one_along(cluster, chained):
     job, run, log = chained
     assert len(cluster("squeue", "-h").splitlines()) == 2
@@ -337,7 +360,7 @@ def test_a_program_comes_back_only_if_it_has_saved(cluster, site, tmp_path, requ
     cluster.wait(lambda: not cluster("squeue", "-h"), tmp_path / log)
     text = "".join(path.read_text() for path in tmp_path.glob("own-*.out"))
     assert text.count(f"continued on 2 ['--time', '{code}']") == 2 * (code == 75), text
-    assert (f"exit code {code} after SIGUSR1" in text) == (code != 75), text
+    assert (f"exit code {code or 143} after SIGUSR1" in text) == (code != 75), text
 
 
 def run_by_srun(cluster, tmp_path, **settings):

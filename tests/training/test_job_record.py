@@ -356,6 +356,22 @@ def test_a_job_of_submit_has_the_options_of_that_moment(tmp_path, site):
     assert "it's `a` $b" in (tmp_path / "run/config.toml").read_text()
 
 
+def test_a_job_of_an_array_of_files_has_their_options_of_that_moment(tmp_path, here):
+    for name, steps in ("a.toml", 11), ("b.toml", 12):
+        (tmp_path / name).write_text(OPTIONS.format(steps))
+    script = here("submit", "--dry-run", "--array", "config=a.toml,b.toml")[1]
+    assert re.findall(r'"steps": (\d+)', script) == ["11", "12"]
+
+
+def test_a_requeued_job_says_if_it_begins_anew_and_passes_its_finished_stages(here, monkeypatch):
+    small = "--hidden", 2, "--global-batch", 2500
+    stages = [(*small, "--folder", "run", "--steps", steps, "--lr", lr) for steps, lr in ((1, 0.1), (3, 0.01))]
+    assert [here(*stage)[0] for stage in (*stages, stages[0])] == [0, 0, 2]
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert [here(*stage)[0] for stage in stages] == [0, 0]
+    assert "the job was requeued, and begins a new run" in here(*small, "--steps", 1)[2]
+
+
 @pytest.mark.jobs
 def test_jobs_that_continue_each_other_have_one_record(tmp_path):
     (tmp_path / "own.py").touch()

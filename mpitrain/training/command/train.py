@@ -25,7 +25,7 @@ from mpitrain.training.description.options import AUTO
 from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.signals import Signals, is_requeued
 from mpitrain.training.loop.start import OpenFolder, open_folder
 from mpitrain.training.loop.summary import ranks_as
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
@@ -73,6 +73,11 @@ def run_training(
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(RunFolder.create, config))
+            if world.rank == 0 and is_requeued():
+                logger.warning(
+                    "the job was requeued, and begins a new run in %s: to continue one, give its script --folder",
+                    folder.files.path,
+                )
         elif saved is None or folder.is_branching:
             from_rank_0(world, folder.files.keep_given_config)
         folder.signals = signals

@@ -29,6 +29,7 @@ import numpy as np
 
 from mpitrain.engines.watch.endings import interrupt, listening, say, say_last
 from mpitrain.launch.environment import environment_rank, write_past_launcher
+from mpitrain.launch.lifeline import tell
 from mpitrain.launch.record import JobRecord
 from mpitrain.world import Work, World
 
@@ -314,6 +315,7 @@ def _end_program(number: int, frame: FrameType | None) -> None:
     for asked in (signal.SIGTERM, signal.SIGINT):
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):
+            tell("forwarded")
             signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
             return
     if not PROCESS.has_trained:

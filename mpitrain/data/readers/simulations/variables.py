@@ -502,7 +502,8 @@ def _nearest_files(
     def common(files: Iterable[int]) -> list[set[Any]]:
         return [set.intersection(*sets) for sets in zip(*(traits[file][1:] for file in files), strict=True)]
 
-    marks, of_all = {}, common({file for files in simulations for file in files})
+    marks: dict[int, tuple[set[Any], ...]] = {}
+    of_all = common({file for files in simulations for file in files})
     for files in simulations:
         marks |= dict.fromkeys(files, tuple(own - usual for own, usual in zip(common(files), of_all, strict=True)))
 
