@@ -5,7 +5,6 @@ A rank updates all parameters, or only its own part; then norms are summed over 
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from functools import partial
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
@@ -110,7 +109,7 @@ class Update:
                 sum_products, world, is_sharded=part is not None, exact=reproducible, peers=self._peers
             )
         self._custom: CustomSteps | None = None
-        if isinstance(self.plain, Optimiser) and not is_ours(type(self.plain)):
+        if isinstance(self.plain, Optimiser) and not is_ours(type(self.plain).step):
             parts = [segment.optimiser for segment in segments] if settings else [self.plain]
             self._custom = CustomSteps(parts, values, is_first=world.rank == group.rank == 0)
         self.average = Average(values, average) if average else None
@@ -228,8 +227,10 @@ class Update:
             self.skipped += not finite
         if not finite:
             return False
-        with nullcontext() if self._custom is None else self._custom.checked(self.copy):
+        if self._custom is None:
             self.optimiser.step(gradients, lr, clipped.scale, self.copy)
+        else:
+            self._custom.step(self.optimiser, gradients, lr, clipped.scale, self.copy)
         if self.average is not None:
             self.average.update()
         return True
@@ -300,6 +301,8 @@ class Update:
     def load_state(self, state: Mapping[str, Array]) -> None:
         self.skipped = int(state["skipped"])
         self.optimiser.load_state(_below("optimiser", state))
+        if self._custom is not None:
+            self._custom.is_resumed = True
         if self.average is not None:
             self.average.load_state(_below("average", state))
         if self.loss_scale is not None:

@@ -1,5 +1,6 @@
 """What a program sets or declares takes effect, or the program is told."""
 
+import re
 from functools import partial
 
 import numpy as np
@@ -44,7 +45,8 @@ def test_older_weights_that_are_loaded_get_a_warning_and_gathered_ones_none(caps
             first = dict(trainer.weights())
             for _ in range(3):
                 trainer.step()
-                nn.load_weights(trainer.model, first if is_rollback else dict(trainer.weights()))
+                present = dict(trainer.weights())
+                nn.load_weights(trainer.model, first if is_rollback else present)
 
     virtual.run(program, 2)
     assert capsys.readouterr().err.count(DROPPED) == is_rollback
@@ -58,9 +60,7 @@ def test_a_run_that_is_loaded_after_the_trainer_was_made(tmp_path, capsys):
     assert DROPPED in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("samples", SAMPLES), ("task", NUMBERS), ("epochs", 9), ("global_batch", 4)]
-)
+@pytest.mark.parametrize(("name", "value"), [("samples", SAMPLES), ("task", NUMBERS), ("epochs", 9), ("clip", 4)])
 def test_arguments_of_a_trainer_cannot_be_set(name, value):
     with pytest.warns(UserWarning, match=f"Trainer.{name} = ... has no effect"):
         setattr(trainer_of(SoloWorld()), name, value)
@@ -125,11 +125,59 @@ def test_an_optimiser_need_not_write_the_half_copy(shard):
     np.testing.assert_allclose(weights_after_steps(2, Momentum, precision="bf16", shard=shard), expected, atol=2e-3)
 
 
-def test_an_optimiser_must_write_in_place(capsys):
+def test_an_optimiser_must_write_in_place():
     with pytest.raises(UsageError, match=r"Momentum\.step has replaced self\.values"):
         trainer_of(SoloWorld(), partial(Momentum, replaces="values")).step()
-    weights_after_steps(2, partial(Momentum, replaces="velocity"))
-    assert capsys.readouterr().err.count("has replaced self.velocity, so checkpoints keep the old array") == 1
+
+
+class Counting(Momentum):
+    count = 0
+
+    def step(self, gradients, lr, scale=1.0, copy=None):
+        self.count += 1
+        super().step(gradients, lr, scale, copy)
+
+
+@pytest.mark.parametrize(
+    ("optimiser", "lost"),
+    [(Momentum, []), (Counting, ["count"]), (partial(Momentum, replaces="velocity"), ["velocity"])],
+)
+def test_a_resume_names_what_an_optimiser_has_not_saved(tmp_path, capsys, optimiser, lost):
+    for epochs in (1, 2):
+        fit(
+            Trainer(SoloWorld(), build(), NUMBERS, SAMPLES, optimiser, lr=0.1, global_batch=12, epochs=epochs), tmp_path
+        )
+    assert re.findall(r"step changes self.(\w+), which no checkpoint has", capsys.readouterr().err) == lost
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+def test_the_layers_get_what_a_subclass_does_after_the_step_of_its_base(precision):
+    class Clamped(optim.Adam):
+        def step(self, gradients, lr, scale=1.0, copy=None):
+            assert gradients.dtype == np.float32  # the squares of float16 would underflow
+            super().step(gradients, lr, scale, copy)
+            np.clip(self.values, -0.125, 0.125, out=self.values)
+
+    trainer = trainer_of(SoloWorld(), Clamped, precision=precision)
+    for _ in range(6):  # fp16 skips the first ones
+        trainer.step()
+    assert abs(trainer.model.layers["up"].values["weight"]).max() == 0.125
+
+
+def test_a_weight_that_is_replaced_by_an_array_gets_a_warning():
+    model = type("Own", (nn.Module,), {"__call__": lambda self, x: x * self.gain})()
+    model.gain = nn.Weight(np.ones(2))
+    nn.init_weights(model)
+    with pytest.warns(UserWarning, match="gain was a Weight, and is now a constant that no run stores"):
+        model.gain = np.zeros(2)
+
+
+def test_weights_that_an_evaluation_drops_get_the_warning_at_the_next_step(capsys):
+    trainer = trainer_of(SoloWorld())
+    nn.init_weights(trainer.model.layers["head"], seed=1)
+    trainer.evaluate()
+    trainer.step()
+    assert DROPPED in capsys.readouterr().err
 
 
 def test_a_monitor_that_has_not_started_is_refused(tmp_path):

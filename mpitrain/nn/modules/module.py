@@ -11,6 +11,7 @@ Only the outermost module of a forward has a tape. The modules and `Sequential`s
 """
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from functools import cache, partial, wraps
@@ -184,10 +185,12 @@ class Module(Inlined):
             cls.__call__ = _entered(cls.__call__)  # type: ignore[method-assign]
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if isinstance(vars(self).get(name), Weight) and not isinstance(value, Layer) and _is_in_a_step():
-            raise refusal(
-                f'{name} is a Weight, and would be replaced by an array: expected a write, {name}.values[""][...] = new'
-            )
+        if isinstance(old := vars(self).get(name), Weight) and not isinstance(value, Layer):
+            write = f'expected a write, {name}.values[""][...] = new'
+            if _is_in_a_step():
+                raise refusal(f"{name} is a Weight, and would be replaced by an array: {write}")
+            if vars(old).get("values"):
+                warnings.warn(f"{name} was a Weight, and is now a constant that no run stores: {write}", stacklevel=2)
         has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
         is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))
         if has_layers or is_no_method or (name in ARRAYS and not isinstance(value, Mapping)):

@@ -24,7 +24,7 @@ from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_b
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
-from mpitrain.training.trainer.lost_changes import LOADED_IN_VAIN, FixedArguments, are_other_weights
+from mpitrain.training.trainer.lost_changes import LOADED_IN_VAIN, FixedArguments, are_other_weights, checksum_of
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
 
@@ -98,7 +98,7 @@ class BaseTrainer(FixedArguments, ABC):
         self.last_loss = math.nan
         self._last_step: StepDone | None = None
         self._gives_weights = False
-        self._gathered_at = -1  # the step after which the program has last asked for the weights
+        self._gathered = -1, set[int]()  # the step after which `weights` was last called, and their checksums
         self._has_warned_of_weights = False
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
@@ -111,9 +111,11 @@ class BaseTrainer(FixedArguments, ABC):
     def _resume_layers(self) -> None:
         """Bind the layers to their learners for a step. Warn once if that drops weights that the program has loaded."""
         for learner in self._learners.values():
-            if (replaced := learner.replica.resume()) and self.world.rank == 0 and not self._has_warned_of_weights:
-                is_exact = learner.strategy.alike and not learner.options.average
-                if are_other_weights(replaced, self._gathered_at == self.done, is_exact):
+            learner.replica.resume()
+            replaced, learner.replica.replaced = learner.replica.replaced, ()
+            if replaced and self.world.rank == 0 and not self._has_warned_of_weights:
+                step, checksums = self._gathered
+                if are_other_weights(replaced, checksums if step == self.done else ()):
                     self._has_warned_of_weights = True
                     logger.warning("step %d: %s", self.done + 1, LOADED_IN_VAIN)
 
@@ -277,8 +279,12 @@ class BaseTrainer(FixedArguments, ABC):
 
         Every rank must take all of them, as `dict(trainer.weights())` does.
         """
-        self._gathered_at = self.done
-        return join_blocks(self._weight_blocks(), self._shapes)
+        checksums: set[int] = set()
+        self._gathered = self.done, checksums
+        for name, array in join_blocks(self._weight_blocks(), self._shapes):
+            if self.world.rank == 0:
+                checksums.add(checksum_of(array))
+            yield name, array
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the `weights` as `BoundLearner.weight_blocks` does. A subclass may have its own `consensus`."""

@@ -4,7 +4,7 @@ In PyTorch, all of these take effect. Here the trainer has its own vector of wei
 """
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,13 @@ import numpy as np
 from mpitrain.array import Array, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Guarded
+from mpitrain.ops.changes import checksum
 from mpitrain.process.assignments import CheckedAttributes
+from mpitrain.training.trainer.keywords import KEYWORDS
+from mpitrain.training.trainer.replica import Replaced
+
+ARGUMENTS = {"model", "task", "samples", "optimiser", "strategy", "lr", "global_batch", "epochs", "steps", *KEYWORDS}
+ARGUMENTS -= {"slowdown", "seed", "weights"}  # which steps read, and a method
 
 RATE = "to change the rate, give a function as `lr` that reads a variable of yours"
 
@@ -21,28 +27,28 @@ LOADED_IN_VAIN = (
     'from those, give it initial=; to change them in a run, write into them, as in values["weight"][...] = new'
 )
 
-Replaced = Sequence[tuple[Mapping[str, Array], Mapping[str, Array]]]
-"""For some layers: the `values` of the trainer, and those that the layer had instead."""
+
+def checksum_of(weight: Array) -> int:
+    """Return a checksum of a weight, by which it is known again after `load_weights`."""
+    return checksum([np.ascontiguousarray(to_host(weight), np.float32)])
 
 
-def are_other_weights(replaced: Replaced, may_be_gathered: bool, gathers_exactly: bool) -> bool:
-    """Return whether the program has given a trainer's model weights that differ from the trainer's.
+def are_other_weights(replaced: Replaced, gathered: Collection[int]) -> bool:
+    """Return whether the program has given a trainer's model weights that are not the trainer's.
 
     Args:
         replaced: The layers whose values it has replaced.
-        may_be_gathered: It has asked for `trainer.weights()` since the last step, as one does to predict with them.
-        gathers_exactly: Those are the numbers that the layers train with: no moving average, nor a mean of replicas.
+        gathered: The checksums of what `trainer.weights()` has given since the last step, as one loads it to predict.
+            That may be a moving average, or the mean of replicas.
     """
-    if not gathers_exactly or any(isinstance(own, Guarded) for own, _ in replaced):
-        is_loaded = any(getattr(getattr(other, "notes", None), "loaded", False) for _, other in replaced)
-        return is_loaded and not may_be_gathered
-    return any(
-        not np.array_equal(to_host(other[name]).astype(array.dtype), to_host(array), equal_nan=True)
-        for own, other in replaced
-        if not isinstance(other, Guarded)
-        for name, array in own.items()
-        if name in other and other[name] is not array
-    )
+    for own, other in replaced:
+        for name, array in other.items() if isinstance(other, dict) else ():
+            trained = None if isinstance(own, Guarded) else own.get(name)
+            if trained is array or checksum_of(array) in gathered:
+                continue
+            if trained is None or not np.array_equal(to_host(array).astype(trained.dtype), to_host(trained), True):
+                return True
+    return False
 
 
 class FixedArguments(CheckedAttributes):
@@ -51,11 +57,11 @@ class FixedArguments(CheckedAttributes):
     _reads_records = False
 
     def _takes_argument(self, name: str) -> bool:
-        return name in ("model", "task", "samples", "lr", "global_batch", "epochs", "steps")
+        return name in ARGUMENTS
 
     def _why_in_vain(self, name: str) -> str:
         if name == "samples":
-            return "the trainer has made its batches from the old ones; call trainer.use(samples)"
+            return "the trainer has made its batches from the old ones; call trainer.use(samples), also after a resume"
         return (
             ""
             if name == "lr"

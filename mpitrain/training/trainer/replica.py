@@ -46,8 +46,10 @@ from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.tape.traced import flattened, mapped
-from mpitrain.training.trainer.lost_changes import Replaced
 from mpitrain.training.trainer.terms import Terms
+
+Replaced = Sequence[tuple[Mapping[str, Array], Mapping[str, Array]]]
+"""For some layers: the `values` of the trainer, and those that the layer had instead."""
 
 
 class LayerBinding(NamedTuple):
@@ -171,6 +173,7 @@ class Replica:
 
     counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
     _is_trained = False
+    replaced: Replaced = ()
     skips_unused = False  # see `skip_unused`
     slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
@@ -305,8 +308,8 @@ class Replica:
         self.resume()
         self.own(whole, scaling)
 
-    def resume(self) -> Replaced:
-        """Bind the layers to this replica again. Return the values that the program has given them meanwhile."""
+    def resume(self) -> None:
+        """Bind the layers to this replica again. Note in `replaced` if the program has bound them to others."""
         replaced = []
         for layer, values, gradients, running, path, follows_custom_code in self._bindings:
             is_bound = vars(layer).get("values") is values and layer.gradients is gradients
@@ -315,7 +318,7 @@ class Replica:
                 layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
             if follows_custom_code is not None:
                 vars(layer)["_follows_custom_code"] = follows_custom_code
-        return replaced
+        self.replaced = replaced or self.replaced
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
