@@ -476,7 +476,7 @@ def values_in(rows):
     return np.unique(np.asarray(rows[:])[:, 0, 0].round(), axis=0).tolist()
 
 
-@pytest.mark.parametrize("name", ["run{run}/out_{piece}", "run{run}_{piece}"])
+@pytest.mark.parametrize("name", ["run{run}/out_{piece}", "run{run}_{piece}", "run{run:02}/out_{piece}"])
 @pytest.mark.parametrize("pieces", [(1, 2, 3), (2,)])
 def test_a_constant_follows_the_number_of_the_simulation_and_not_of_the_piece(tmp_path, name, pieces):
     for run in (1, 2, 3):
@@ -488,8 +488,13 @@ def test_a_constant_follows_the_number_of_the_simulation_and_not_of_the_piece(tm
 
 @pytest.mark.parametrize(
     "names",
-    [[f"{0.25 * at}" for at in range(14)], [f"{2.5e-5 * at:g}" for at in range(14)], [f"1.{at}" for at in range(14)]],
-    ids=["fractions", "exponents", "counters"],
+    [
+        [f"{0.25 * at}" for at in range(14)],
+        [f"{2.5e-5 * at:g}" for at in range(14)],
+        [f"1.{at}" for at in range(14)],
+        [f"{1e-3 * at:.3e}" for at in range(14)],
+    ],
+    ids=["fractions", "exponents", "counters", "padded exponents"],
 )
 def test_files_of_one_step_are_in_the_order_of_their_numbers(tmp_path, names):
     for step, name in enumerate(names):
@@ -531,3 +536,31 @@ def test_eval_warns_if_the_runs_data_have_grown(here, tmp_path):
     assert "changed" not in here("eval", "run")[2]
     save(folder, run5=level(5))
     assert "it may have trained on samples that are now held out" in here("eval", "run")[2]
+
+
+@pytest.mark.parametrize("options", [{"target": "u,v", "lead": 1}, {**LEAD, "inputs": "u,v"}, MAPS], ids=str)
+@pytest.mark.parametrize(
+    "names", [("run{at}", "run{at}_v"), ("u_{at}", "v_{at:02}"), ("u/{at}/u_{side}", "v_{side}_{at}")], ids=str
+)
+def test_variables_in_files_of_their_own_are_paired_by_their_numbers(tmp_path, names, options):
+    for at in (1, 2, 10, 11):
+        for variable, name in zip("uv", names, strict=True):
+            save(tmp_path, **{name.format(at=at, side="ba"[at % 2]): level(at, name=variable)})
+    samples = everything(tmp_path, **options)
+    inputs = np.asarray(samples.test_inputs[:]).round()
+    other = inputs[..., 1:] if "lead" in options else np.asarray(samples.test_targets[:]).round()
+    assert np.array_equal(inputs[..., :1], other) and "paired" not in said(samples)
+
+
+def test_simulations_of_other_numbers_are_paired_with_a_note(tmp_path):
+    save(tmp_path, **{f"u_r{at}i1": level(at) for at in (1, 2, 3)})
+    save(tmp_path, **{f"v_r{at}i1": level(at, name="v") for at in (1, 3, 4)})
+    assert "v_r3i1.nc is paired with u_r2i1.nc" in said(load(tmp_path, target="u,v", lead=1))
+
+
+@both_ways
+def test_a_constant_may_have_a_time_without_dates_and_a_projection_may_be_free_text(tmp_path, options):
+    fields = waves(20)
+    fields.u.attrs["grid_mapping"] = "Lambert Conformal"
+    save(tmp_path, fields=fields, coast=land().expand_dims(time=[0.0]))
+    assert load(tmp_path, **options | {"inputs": "u,land"}).shape[-1] == 2

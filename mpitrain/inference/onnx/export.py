@@ -101,6 +101,8 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     Raises:
         UsageError: The model has a step that ONNX lacks, or branches on its data; or the check fails.
     """
+    if not isinstance(model, Layer):
+        raise UsageError(f"export_onnx: found a {type(model).__name__}, expected a model; call load without world=")
     runtime, scaling = library("onnxruntime", "ONNX"), notes_on(model).scaling or Scaling()
     check_outputs({"path": Path(path)}, mapped_files(flattened(inputs)[0]))
     examples, model = _examples(model, inputs, scaling), unrolled(model, scaling.forecast)

@@ -348,9 +348,9 @@ class Recording:
 
     def add_loss(self, module: Layer, name: str, term: Any) -> None:
         """Do the work of `Module.add_loss`. The terms of a network beside this one belong to another loss."""
-        term = resolved(as_operand(term))
         if self.outline is None or (id(module) not in self.outline.members and self._beside(module) is not None):
             return
+        term = resolved(as_operand(term))
         if self.call.positions is not None:
             raise refusal(
                 f"sequence: add_loss({name!r}) of {named(self.member(module).layer)} sees only a part of each sample, "

@@ -291,3 +291,16 @@ def test_a_warning_says_where_the_file_drops_the_float64_of_predict(last, place,
     model = nn.Sequential(OwnBackward(lambda x: x.astype(float) if place else x), *last)
     mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx")
     assert caplog.text.count(f"rounds float64 to float32 {place or ''}") == (model.predict(ROWS).dtype == np.float64)
+
+
+def test_a_term_of_the_loss_is_left_out(tmp_path):
+    class Penalised(nn.Module):
+        def __call__(self, x):
+            self.add_loss("size", (x**2).mean(axis=1))
+            return 2 * x
+
+    model, samples = Penalised(), np.ones((3, 2), np.float32)
+    nn.init_weights(model)
+    mpitrain.export_onnx(model, samples, tmp_path / "it.onnx")
+    (found,) = onnxruntime.InferenceSession(tmp_path / "it.onnx").run(None, {"input": samples})
+    assert np.array_equal(found, 2 * samples)

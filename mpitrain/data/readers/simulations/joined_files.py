@@ -39,6 +39,7 @@ from mpitrain.data.readers.simulations.file_sets import (
     reads_labels,
 )
 from mpitrain.data.readers.simulations.output_labels import Labelling, output_array, with_arrays
+from mpitrain.data.readers.simulations.pairing import paired
 from mpitrain.data.readers.simulations.steps import Steps, copied
 from mpitrain.data.readers.simulations.survey import survey
 from mpitrain.data.readers.simulations.timeline import Timeline, check_times, joined, note_shared_dates, steps_at
@@ -310,8 +311,11 @@ class JoinedFiles:
         if other in self.file_set.split and own not in self.file_set.split:
             return self._at_times(name, timeline, first)
         if numbers != expected:
-            check_times(self.request, own, timeline, other, self._timelines[first])
-            for number, partner in zip(numbers, expected, strict=False) if not files[numbers[0]].times else ():
+            main = self._timelines[first]
+            timeline = paired(self.paths, timeline, main, self.request.note)
+            check_times(self.request, own, timeline, other, main)
+            pairs = zip(*(one.places[one.bounds[:-1], 0].tolist() for one in (timeline, main)), strict=True)
+            for number, partner in pairs if not files[numbers[0]].times else ():
                 axis = self._samples[name][0]
                 labels = [(one.label(axis).entries, one.grid.get(axis)) for one in (files[number], files[partner])]
                 if all(map(any, labels)) and labels[0] != labels[1]:
@@ -320,7 +324,7 @@ class JoinedFiles:
                         f"same samples in the same order; select them so, as xarray's sel does"
                     )
             if not files[numbers[0]].times and len(numbers) > 1:
-                self.request.note(f"the files of {own} and of {other} have no times, and are paired by their order")
+                self.request.note(f"the files of {own} and of {other} have no times, and are paired by their names")
         return timeline
 
     def _at_times(self, name: str, own: Timeline, first: str) -> Timeline:

@@ -8,6 +8,7 @@ import re
 import warnings
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -78,10 +79,11 @@ def dataset_of(store: Store, name: str) -> xr.Dataset:
             attributes = public_attributes(getattr(store.raw(known[short])[0], "attrs", {}))
             variables[short] = xr.Variable(axes, indexing.LazilyIndexedArray(array), attributes)
             waiting += axes + [word for key in REFERRING for word in re.split(r"[\s:]+", str(attributes.get(key, "")))]
+    decode = partial(xr.decode_cf, mask_and_scale=False, decode_times=False, decode_timedelta=False)
     with warnings.catch_warnings(action="ignore"):  # of attributes that name what is not there
-        return xr.decode_cf(
-            xr.Dataset(variables), mask_and_scale=False, decode_times=False, decode_timedelta=False, decode_coords="all"
-        )
+        with suppress(ValueError):  # for a grid_mapping in free text
+            return decode(xr.Dataset(variables), decode_coords="all")
+        return decode(xr.Dataset(variables), decode_coords=True)
 
 
 def decoded_zero(attributes: Mapping[str, Any]) -> Any:

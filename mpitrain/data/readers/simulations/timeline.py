@@ -9,7 +9,7 @@ But files that follow each other, and differ only where they touch, are cut just
 """
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import compress, pairwise
 from typing import Any, NamedTuple
@@ -86,6 +86,7 @@ class Stride(NamedTuple):
 
 def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
     """Return the files with their times in the units of the first. Raise `UsageError` if that cannot be done."""
+    files = _without_foreign_times(files)
     first = next((number for number, file in enumerate(files) if len(file.times) and file.arrays), 0)
     clock, found = files[first].clock, []
     for path, file in zip(paths, files, strict=True):
@@ -104,6 +105,18 @@ def common_clock(files: Sequence[File], paths: Sequence[object]) -> list[File]:
             file = file._replace(clock=clock, is_converted=file.clock != clock and bool(file.times))
         found.append(file)
     return found
+
+
+def _without_foreign_times(files: Sequence[File]) -> Sequence[File]:
+    """Return the files without the single time of a constant, such as a mask's, if the others' clock cannot read it."""
+    counts = Counter(name for file in files for name in file.arrays)
+    are_single = [len(file.times) == 1 and all(counts[name] == 1 for name in file.arrays) for file in files]
+    others = (file for file, is_single in zip(files, are_single, strict=True) if not is_single)
+    clock = next((file.clock for file in others if len(file.times) and file.arrays), None)
+    return [
+        file._replace(times=[]) if is_single and clock and clock.converted(np.zeros(1), file.clock) is None else file
+        for file, is_single in zip(files, are_single, strict=True)
+    ]
 
 
 def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: str, having: Sequence[int]) -> Timeline:

@@ -18,6 +18,7 @@ from mpitrain.data.readers.simulations import axis_roles
 from mpitrain.data.readers.simulations.axis_roles import FILE, MEMBER_NAMES, described_axis, plain_role
 from mpitrain.data.readers.simulations.calendars import Clock
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
+from mpitrain.data.readers.simulations.pairing import paired
 from mpitrain.data.readers.simulations.steps import Steps, excerpt
 from mpitrain.data.readers.simulations.survey import reads_types, survey
 from mpitrain.data.readers.simulations.tiles import joined_tiles
@@ -83,7 +84,7 @@ def _in_order_of_names(request: Request, paths: Sequence[Path]) -> list[int]:
         return counters
     at = next(at for at, pair in enumerate(zip(counters, fractions, strict=True)) if pair[0] != pair[1])
     first, later = fractions[at], counters[at]
-    has_counters = any(re.search(r"[0-9]\.[0-9]+0(?![0-9])", path.name) for path in (paths[first], paths[later]))
+    has_counters = any(re.search(r"[0-9]\.[0-9]+0(?![0-9]|e[-+])", path.name) for path in (paths[first], paths[later]))
     if has_counters:
         first, later = later, first
     request.note(f"{paths[first].name} comes before {paths[later].name}; for another order, pad the names with zeros")
@@ -198,6 +199,7 @@ def simulations_in(
         timelines[name] = same or joined(file_set, files, opened, name, having[name])
     main = next((name for name in varying if name not in forcings), varying[0])
     for name in varying:
+        timelines[name] = paired(paths, timelines[name], timelines[main], request.note)
         if name not in forcings:
             check_times(request, name, timelines[name], main, timelines[main])
         elif len(timelines[name].bounds) == len(timelines[main].bounds):
@@ -493,7 +495,7 @@ def _nearest_files(
     paths, root, found = opened.paths, commonpath(opened.paths), []
     texts = [str(path.relative_to(root)) for path in paths]
     traits: list[tuple[set[Any], ...]] = [
-        (set(path.parents), set(re.split(r"[/_.-]", text)), set(re.findall(r"\d+", text)))
+        (set(path.parents), set(re.split(r"[/_.-]", text)), set(map(int, re.findall(r"\d+", text))))
         for path, text in zip(paths, texts, strict=True)
     ]
 
