@@ -137,7 +137,7 @@ def test_a_rank_alone_may_not_pretend_to_be_the_world(mpitrain, tmp_path):
 
 def test_commands_without_mpi_speak_once_under_a_launcher(mpitrain):
     code, out, _ = mpitrain("--version", ranks=3)
-    assert (code, out.split()) == (0, ["0.6.0"])
+    assert (code, out.split()) == (0, ["0.7.0"])
 
 
 def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):

@@ -299,7 +299,7 @@ def test_a_term_of_the_loss_is_left_out(tmp_path):
             self.add_loss("size", (x**2).mean(axis=1))
             return 2 * x
 
-    model, samples = Penalised(), np.ones((3, 2), np.float32)
+    model, samples = Penalised(), np.arange(6, dtype=np.float32).reshape(3, 2)
     nn.init_weights(model)
     mpitrain.export_onnx(model, samples, tmp_path / "it.onnx")
     (found,) = onnxruntime.InferenceSession(tmp_path / "it.onnx").run(None, {"input": samples})
