@@ -50,6 +50,9 @@ while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a si
 job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
 [ -z "${SLURM_ARRAY_TASK_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}
 
+# In the grace time of a preemption the ranks get SIGTERM, and SLURM requeues no job that ends by then.
+[ $code != 143 ] || ! scontrol show job "$job" | tr -d "\n" | grep -q "JobState=RUNNING.*PreemptTime=[0-9]" || code=75
+
 if [ $code != 69 ]; then
     rm -f "$run.lost"
 elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then

@@ -175,7 +175,11 @@ while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a si
 exit $code
 """
 
-OF_A_RUN = """\
+IN_GRACE = 'scontrol show job "$job" | tr -d "\\n" | grep -q "JobState=RUNNING.*PreemptTime=[0-9]"'
+"""True in the grace time of a preemption. The ranks have got SIGTERM; SLURM requeues no job that ends by then."""
+
+OF_A_RUN = f"""\
+[ $code != 143 ] || ! {IN_GRACE} || code=75  # preempted
 if [ $code != 69 ]; then
     rm -f "$run.lost"
 elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
@@ -183,7 +187,8 @@ elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NOD
 fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
 
-OF_A_PROGRAM = """\
+OF_A_PROGRAM = f"""\
+[ $code != 0 ] || ! {IN_GRACE} || code=143  # preempted
 [ $warned = no ] || [ $code = 75 ] || [ $code = 138 ] ||
     echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
 """.strip()
@@ -208,9 +213,12 @@ EVICTED = "PreemptTime=[0-9]|Reason=(TimeLimit|NodeDown)|JobState=(PREEMPTED|NOD
 
 CHAIN = f"""
 # Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
+idle=0  # the jobs in a row that have saved nothing; $4 is when the last one began
+[ -z "${{4:-}}" ] || [ -n "$(find "$run" -name manifest.json -newermt "@$4" 2>/dev/null)" ] || idle=$(($5 + 1))
+[ $idle -lt 3 ] || {{ echo "three jobs in a row have saved nothing, so no more follow"; exit 138; }}
 next=$(sbatch --parsable --dependency="afternotok:$job" --kill-on-invalid-dep=yes \\
     OPTIONS \\
-    {NEXT})
+    {NEXT} "$(date +%s)" $idle)
 next=${{next%%;*}}
 is_evicted() {{ scontrol show job "$job" | grep -qE '{EVICTED}'; }}
 trap 'is_evicted || scancel "$next"' TERM  # by scancel: all end

@@ -8,7 +8,7 @@ handshake (handshake.py) come lines:
     rank      hello RANK HOST DAEMON         DAEMON: the number of the process that started it for the launcher
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
-              forwarded                      SIGUSR1 has gone on to the program's handler of SIGTERM or Ctrl-C
+              forwarded                      SIGUSR1 has reached the program as SIGTERM or Ctrl-C
               finalized                      all ranks have come to the end of MPI
               failed                         the program has an error, and is about to end the job
               exit CODE                      the program has ended

@@ -48,8 +48,8 @@ SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
 CUT_SHORT = (
-    "the program has no handler of SIGUSR1, and was ended through that of SIGTERM or Ctrl-C, so its exit code 0 is no "
-    "success: to come back, save and exit with 75"
+    "the program has no handler of SIGUSR1, and has got it as SIGTERM or Ctrl-C: it may have been cut short, so its "
+    "exit code 0 is no success; to come back, save and exit with 75"
 )
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

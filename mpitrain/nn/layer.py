@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
-from mpitrain.array import Array
+from mpitrain.array import Array, namespace
 from mpitrain.compat.arguments import old_keywords
 from mpitrain.errors import UsageError
 from mpitrain.nn.key_value_cache import KeyValueCache
@@ -267,6 +267,16 @@ class Guarded(Mapping[str, Array]):
         return len(self._values)
 
 
+class BufferViews(dict[str, Array]):
+    """A layer's buffers, which are views of the vector that a run stores. So an assignment writes into them."""
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if (own := self.get(name)) is None:
+            super().__setitem__(name, value)
+        elif value is not own:
+            own[...] = namespace(own).asarray(value)
+
+
 def described(thing: object) -> str:
     """Its class and those of its settings that are plain values: `ReLU(in_place=True)`."""
     settings = {name: value for name, value in vars(thing).items() if name[:1] != "_" and name != "path"}
@@ -431,7 +441,8 @@ class Layer(CheckedAttributes):
             for name, shape in wanted:
                 if arrays[name].shape != shape:
                     raise ValueError(f"the {role} of {name} must have shape {shape}, found {arrays[name].shape}")
-        self.values, self.gradients, self.running = values, gradients, running
+        self.values, self.gradients = values, gradients
+        self.running = BufferViews(running) if kept and type(running) is dict else running
 
     def _take_shapes(self, shapes: Mapping[str, tuple[int, ...]], complete: bool) -> bool:
         """Change what the layer leaves open, such as the size of a table, to suit stored weights of these `shapes`.

@@ -55,7 +55,8 @@ class CustomSteps:
         if is_checked and (lost := sorted({name for (_, name), _ in before.items() ^ self._unsaved().items()})):
             logger.warning(
                 "%s.step changes %s, which no checkpoint has, so that has begun anew: expected arrays that are given "
-                "to super().__init__, also for a counter, and changed in place",
+                "to super().__init__, also for a counter, and changed in place; if it is no state, let its name "
+                "begin with _",
                 *(type(self._parts[0][0]).__name__, ", ".join(f"self.{name}" for name in lost)),
             )
 

@@ -3,6 +3,7 @@
 A rank updates all parameters, or only its own part; then norms are summed over the ranks.
 """
 
+import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -153,7 +154,7 @@ class Update:
         if needs.whole_matrices or needs.owned_matrices:
             options |= self._matrices(self._hidden(weights), span.start)
         whole = span == slice(0, len(self._values))
-        made = optimiser(self._values if whole else self._values[span], **options)
+        made, options = _made(optimiser, self._values if whole else self._values[span], options)
         if self._reproducible and "reduce" in options:
             if not getattr(made, "_needs", needs).exact_norms:
                 raise UsageError(
@@ -307,6 +308,22 @@ class Update:
             self.average.load_state(_below("average", state))
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.from_state(_below("loss_scale", state))
+
+
+def _made(making: Callable[..., Optimiser], values: Array, options: dict[str, Any]) -> tuple[Optimiser, dict[str, Any]]:
+    """Return an optimiser, and the `options` that it has got.
+
+    A subclass with **keywords may give its base `weights` itself. Then it gets only the options that it names.
+    """
+    try:
+        return making(values, **options), options
+    except TypeError:
+        parameters = inspect.signature(making).parameters
+        named = {*parameters, "weight_decay"}
+        if options.keys() <= named or not any(one.kind is one.VAR_KEYWORD for one in parameters.values()):
+            raise
+    options = {name: one for name, one in options.items() if name in named}
+    return making(values, **options), options
 
 
 def _below(part: str, state: Mapping[str, Array]) -> dict[str, Array]:

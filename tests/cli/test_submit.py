@@ -40,6 +40,8 @@ warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 [ $code != 138 ] || echo "the job has made no progress before its time limit: expected a longer --time"
+[ $code != 143 ] || ! scontrol show job "$job" | tr -d "\\n" | grep -q "JobState=RUNNING.*PreemptTime=[0-9]" \
+|| code=75  # preempted
 if [ $code != 69 ]; then
     rm -f "$run.lost"
 elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
@@ -210,6 +212,27 @@ def test_a_run_that_has_lost_a_host_comes_back_but_not_for_ever(told, tmp_path, 
     job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     assert [subprocess.run(["bash"], input=text, env=os.environ | job, text=True).returncode for _ in codes] == codes
     assert (tmp_path / "asked").read_text().count("requeue") == codes.count(75)
+
+
+def test_a_chain_of_jobs_that_save_nothing_ends(told, tmp_path):
+    for name, text in {"python": "exit 75", "sbatch": 'echo "$@" > asked', "scontrol": ""}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    text = told("--folder", "it", site="[submit]\nrequeue = false\n").replace(sys.executable, str(tmp_path / "python"))
+    job = os.environ | {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+
+    def next_job(*arguments):
+        code = subprocess.run(["bash", "-s", *arguments], input=text, env=job, text=True).returncode
+        return code, (tmp_path / "asked").read_text().split()[-5:]
+
+    codes, arguments = [], []
+    for _ in range(4):
+        code, arguments = next_job(*arguments)
+        codes.append(code)
+    assert codes == [75, 75, 75, 138]
+    (tmp_path / "it").mkdir()
+    (tmp_path / "it/manifest.json").touch()
+    assert next_job(*arguments)[0] == 75
 
 
 def test_where_jobs_may_not_be_requeued(told):

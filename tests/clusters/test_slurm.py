@@ -239,6 +239,16 @@ def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit
     assert (summary(run)["steps"], steps(run)) == (1000, 1000)
 
 
+def test_a_job_that_is_preempted_with_a_grace_time_comes_back(cluster, submit):
+    cluster("scontrol", "create", "PartitionName=grace", "Nodes=ALL", "GraceTime=120", "PreemptMode=REQUEUE")
+    job, run, log = submit("-p", "grace", "--no-preflight", *LONG)
+    cluster.wait(lambda: steps(run) > 20, log)
+    cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
+    cluster.wait(lambda: not cluster("squeue", "-h"), log)
+    cluster("scontrol", "delete", "PartitionName=grace")
+    assert cluster.state(job) == "COMPLETED" and summary(run)["resumed_at"] > 0, log.read_text()
+
+
 def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained):
     job, run, log = chained
     cluster("scancel", "--batch", "--signal=USR1", job)  # as before the limit

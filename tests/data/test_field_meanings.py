@@ -476,7 +476,9 @@ def values_in(rows):
     return np.unique(np.asarray(rows[:])[:, 0, 0].round(), axis=0).tolist()
 
 
-@pytest.mark.parametrize("name", ["run{run}/out_{piece}", "run{run}_{piece}", "run{run:02}/out_{piece}"])
+@pytest.mark.parametrize(
+    "name", ["run{run}/out_{piece}", "run{run}_{piece}", "run{run:02}/out_{piece}", "2020-01-0{run}/run{run}_{piece}"]
+)
 @pytest.mark.parametrize("pieces", [(1, 2, 3), (2,)])
 def test_a_constant_follows_the_number_of_the_simulation_and_not_of_the_piece(tmp_path, name, pieces):
     for run in (1, 2, 3):
@@ -555,7 +557,7 @@ def test_variables_in_files_of_their_own_are_paired_by_their_numbers(tmp_path, n
 def test_simulations_of_other_numbers_are_paired_with_a_note(tmp_path):
     save(tmp_path, **{f"u_r{at}i1": level(at) for at in (1, 2, 3)})
     save(tmp_path, **{f"v_r{at}i1": level(at, name="v") for at in (1, 3, 4)})
-    assert "v_r3i1.nc is paired with u_r2i1.nc" in said(load(tmp_path, target="u,v", lead=1))
+    assert "v_r1i1.nc with u_r1i1.nc, v_r3i1.nc with u_r2i1.nc" in said(load(tmp_path, target="u,v", lead=1))
 
 
 @both_ways
@@ -564,3 +566,24 @@ def test_a_constant_may_have_a_time_without_dates_and_a_projection_may_be_free_t
     fields.u.attrs["grid_mapping"] = "Lambert Conformal"
     save(tmp_path, fields=fields, coast=land().expand_dims(time=[0.0]))
     assert load(tmp_path, **options | {"inputs": "u,land"}).shape[-1] == 2
+
+
+def test_files_keep_their_order_if_only_some_have_the_numbers_of_jobs(tmp_path):
+    for at, folder in enumerate(("ctrl", "ctrl_warm", "ctrl_wet")):
+        save(tmp_path / folder, **{f"out_{4711 + at}": level(at), "forcing": level(at, name="v")})
+    samples = everything(tmp_path, **LEAD, inputs="u,v")
+    assert values_in(samples.test_inputs) == [[0, 0], [1, 1], [2, 2]] and "paired" not in said(samples)
+
+
+def test_the_members_of_one_file_are_paired_with_numbered_files_and_a_constants_are_refused(tmp_path):
+    runs = [1, 2, 10]
+    save(tmp_path, **{f"run{at}": level(at) for at in runs})
+    stacked = (level(0, name="v").expand_dims(run=runs) + 0).pipe(lambda it: it + it.run)
+    save(tmp_path, forcing=stacked, bed=stacked.isel(time=0, drop=True).rename(v="bed"))
+    assert values_in(everything(tmp_path, **LEAD, inputs="u,v").test_inputs) == [[at, at] for at in runs]
+    save(tmp_path, unlabelled=stacked.drop_vars("run").rename(v="w"))
+    unlabelled = everything(tmp_path, **LEAD, inputs="u,w")
+    assert values_in(unlabelled.test_inputs) == [[at, at] for at in runs]
+    assert "member 2 with run10.nc" in said(unlabelled)
+    with pytest.raises(UsageError, match="bed has other members than the files that lack it"):
+        load(tmp_path, **LEAD, inputs="u,bed")

@@ -101,6 +101,12 @@ CHANNELS = {"axes": "level=channel"}
 WITH_LAND = LEAD | {"inputs": "u,land"}
 CASES = [
     # The roles of axes.
+    Case(
+        "has other members than the files that lack it",
+        lambda: {"a": along(waves(), "member", [1, 2, 3]), "b": along(mask(), "member", [2, 3, 1], 0).cumsum("member")},
+        LEAD | {"inputs": "u,land"},
+        lambda a, b: {"b": b.sel(member=[1, 2, 3])},
+    ),
     Case("expected one of the axes of", one(levels), LEAD | {"axes": "lev=channel"}, then={"axes": None}),
     Case("along expver", one(versions), fix=lambda a: {"a": a.isel(expver=0).combine_first(a.isel(expver=1))}),
     Case(

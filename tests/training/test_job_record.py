@@ -364,11 +364,13 @@ def test_a_job_of_an_array_of_files_has_their_options_of_that_moment(tmp_path, h
 
 
 def test_a_requeued_job_says_if_it_begins_anew_and_passes_its_finished_stages(here, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
     small = "--hidden", 2, "--global-batch", 2500
     stages = [(*small, "--folder", "run", "--steps", steps, "--lr", lr) for steps, lr in ((1, 0.1), (3, 0.01))]
     assert [here(*stage)[0] for stage in (*stages, stages[0])] == [0, 0, 2]
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert [here(*stage)[0] for stage in stages] == [0, 0]
+    assert here(*small, "--folder", "run", "--steps", 2, "--lr", 0.5)[0] == 2  # which this job has never trained
     assert "the job was requeued, and begins a new run" in here(*small, "--steps", 1)[2]
 
 

@@ -11,7 +11,7 @@ from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, optim, 
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.data import Features
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.models import NUMBERS
+from mpitrain.models import NUMBERS, Metric
 
 POINTS = np.random.default_rng(0).standard_normal((24, 5)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS, POINTS[:, :2], POINTS, POINTS[:, :2])
@@ -198,3 +198,46 @@ def test_a_stopped_run_says_why_it_goes_on(tmp_path, capsys):
     for at in (1, 3):
         fit(trainer_of(SoloWorld()), tmp_path, callbacks=[Stop(at)])
     assert "Stop(at=1) has stopped this run; it goes on, since that is now Stop(at=3)" in capsys.readouterr().out
+
+
+def test_a_subclass_may_give_its_base_the_weights_itself():
+    class Own(optim.LAMB):
+        def __init__(self, values, **keywords):
+            super().__init__(values, weights=[slice(0, 14)], **keywords)
+
+    expected = weights_after_steps(1, lambda values: optim.LAMB(values, weights=[slice(0, 14)]))
+    assert np.array_equal(weights_after_steps(1, Own), expected)
+
+
+@pytest.mark.parametrize("options", [{}, {"graphs": True}, {"reproducible": True}], ids=str)
+def test_a_buffer_that_is_assigned_is_stored(options):
+    class Counter(nn.Layer):
+        def buffers(self):
+            return (nn.Buffer("count", (1,), 0.0),)
+
+        def forward(self, x, call):
+            if call.training:
+                self.running["count"] = self.running["count"] + 1
+            return x, None
+
+        def backward_input(self, context, dy):
+            return dy
+
+    model = nn.Sequential(head=nn.Linear(5, 2), counter=Counter())
+    trainer = Trainer(SoloWorld(), model, NUMBERS, SAMPLES, lr=0.1, global_batch=8, **options)
+    for _ in range(3):
+        trainer.step()
+    assert dict(trainer.weights())["counter.count"] == 3
+
+
+def test_a_metric_cannot_change_the_data_and_an_error_that_counts_as_a_gain_gets_a_warning(tmp_path, capsys):
+    def sums(outputs, targets):
+        outputs *= 10
+        targets *= 10
+        return [((outputs - targets) ** 2).sum(), len(outputs)]
+
+    task = NUMBERS.with_metrics(Metric("error", sums, lambda total: total[0] / total[1]))
+    trainer = Trainer(SoloWorld(), build(), task, SAMPLES, lr=0.02, global_batch=24, epochs=4)
+    fit(trainer, tmp_path, callbacks=[KeepBest("error")])
+    assert capsys.readouterr().err.count("error counts as better if it is higher, but has fallen with the loss") == 1
+    assert trainer.evaluate().loss == trainer.evaluate().loss

@@ -189,7 +189,7 @@ class Module(Inlined):
             write = f'expected a write, {name}.values[""][...] = new'
             if _is_in_a_step():
                 raise refusal(f"{name} is a Weight, and would be replaced by an array: {write}")
-            if vars(old).get("values"):
+            if value is not None and vars(old).get("values"):
                 warnings.warn(f"{name} was a Weight, and is now a constant that no run stores: {write}", stacklevel=2)
         has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
         is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))

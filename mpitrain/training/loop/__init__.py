@@ -20,7 +20,7 @@ from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Interrupted as Interrupted
-from mpitrain.training.loop.signals import Signals, begin_training, is_requeued, listening_to
+from mpitrain.training.loop.signals import Signals, begin_training, listening_to
 from mpitrain.training.loop.start import UNNAMED_NETWORK, OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
 from mpitrain.training.loop.unnamed import UnnamedRun
@@ -146,7 +146,7 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
             f"an earlier checkpoint",
             agreed=True,
         )
-    if changes and not (done > last and is_requeued()):  # else a later stage of this job has made the changes
+    if changes and not folder.has_ended_in_job(run.world, last):  # else a later stage has made the changes
         raise UsageError(
             f"{run.folder} has ended at step {done}, and {' and '.join(changes)}: expected the same run; choose "
             f"another folder, or train for longer",

@@ -8,6 +8,8 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+import numpy as np
+
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
@@ -59,8 +61,14 @@ class Standing(NamedTuple):
     loss: float | None
 
 
+TREND = 3
+"""So many evaluations show that a result falls with the loss."""
+
+
 class Monitor(Callback):
     """A callback that watches one of the results, and knows its best value so far. The loss breaks ties."""
+
+    _first: list[tuple[float, float]] | None = None  # result and loss of the first evaluations, while they are noted
 
     def __init__(self, metric: str = "loss", *, mode: Literal["min", "max"] | None = None):
         if mode not in (None, "min", "max"):
@@ -79,6 +87,8 @@ class Monitor(Callback):
                 agreed=True,
             )
         self._sign = 1 if higher else -1
+        is_default = higher and self.mode is None and run.trainer.description.caller == "program"
+        self._first = [] if is_default and run.world.rank == 0 and not run.step else None
 
     def _standing(self, results: Mapping[str, float]) -> Standing:
         if self.metric not in results:
@@ -88,7 +98,18 @@ class Monitor(Callback):
                 f"must come earlier in the list",
                 agreed=True,
             )
-        return Standing(results[self.metric], results.get("loss"))
+        standing = Standing(results[self.metric], results.get("loss"))
+        if self._first is not None and standing.loss is not None:
+            self._first.append((standing.value, standing.loss))
+            if len(self._first) == TREND:
+                if (np.diff(self._first, axis=0) < 0).all():
+                    logger.warning(
+                        "%s: %s counts as better if it is higher, but has fallen with the loss in each evaluation; if "
+                        "it is an error, give its Metric or Task higher_is_better=False",
+                        *(type(self).__name__, self.metric),
+                    )
+                self._first = None
+        return standing
 
     def _is_better(self, new: Standing, best: Standing | None, margin: float = 0.0) -> bool:
         if not math.isfinite(new.value):

@@ -312,10 +312,10 @@ def _ignore_warning() -> None:
 
 def _end_program(number: int, frame: FrameType | None) -> None:
     PROCESS.unanswered = number if PROCESS.has_trained else 0
+    tell("forwarded")
     for asked in (signal.SIGTERM, signal.SIGINT):
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):
-            tell("forwarded")
             signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
             return
     if not PROCESS.has_trained:

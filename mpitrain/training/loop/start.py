@@ -98,6 +98,15 @@ class OpenFolder:
         result = "" if summary is None else summary.get("parameters_sha256") or path
         return signals.note(world, "left", path, step, result)
 
+    def has_ended_in_job(self, world: World, step: int) -> bool:
+        """Return whether an earlier start of this job has ended a training here, at this `step`. Collective."""
+
+        def look() -> bool:
+            record, own = JobRecord.current(), [os.path.abspath(self.files.path), step]
+            return any(one[0] < record.start and one[2:4] == own and one[4] for one in record.entries("left"))
+
+        return from_rank_0(world, look)
+
     def note_given_up(self, world: World, step: int, loss: object) -> None:
         """Tell it that the program has left the run at a `step` with this `loss`: by an error, or by a `break`."""
         PROCESS.is_stuck = False  # until the ranks have met again

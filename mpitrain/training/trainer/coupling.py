@@ -207,6 +207,7 @@ class CouplingProbe(Pieces):
             f"depend on ranks and microbatches; expected a loss of each sample alone, or task.with_whole_batch()"
         )
         if self._loss.is_taped:
+            text += "; but first check its shapes: outputs (n, 1) minus targets (n,) are broadcast to (n, n)"
             raise UsageError(text, agreed=everyone.size == job.size)
         if job.rank == 0:  # it may gather the samples itself, or be meant so
             logger.warning("%s; the training goes on", text)

@@ -29,7 +29,8 @@ from mpitrain.ops.product_precision import Products, enough_samples
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.tape.traced import flattened
+from mpitrain.process.ownership import is_ours
+from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
 from mpitrain.training.trainer.details import Details, details_of, with_forecast
@@ -392,6 +393,10 @@ class MetricSums:
 
         for metric in self.metrics:
             given = (output, batch) if metric._reads_batch else taken(metric.whole)
+            if not metric._reads_batch and not is_ours(
+                metric.sums
+            ):  # it may write into its arguments, which may be the held-out data themselves
+                given = mapped(lambda one: one.copy() if isinstance(one, np.ndarray) else one, given)
             sums = np.array(metric.sums(*given), np.float64)
             self.shapes.add((metric.name, sums.shape))
             if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:

@@ -326,8 +326,8 @@ class Replica:
             return
         for bound in self._learning:
             for name, own in () if isinstance(bound.values, Guarded) else bound.values.items():
-                loaded = to_host(bound.layer.values[name]).astype(own.dtype)
-                if not np.array_equal(loaded, to_host(own), equal_nan=True):
+                loaded = to_host(bound.layer.values[name]).astype(own.dtype).astype(np.float32)
+                if not np.array_equal(loaded, to_host(own).astype(np.float32), equal_nan=True):
                     raise UsageError(
                         "evaluate() uses the trainer's weights, but load_weights has given the model others: to "
                         "evaluate those, make a Trainer with initial=weights"

@@ -29,6 +29,7 @@ from mpitrain.data.readers.simulations.axis_roles import (
     step_axes,
 )
 from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.constants import places_of_constant
 from mpitrain.data.readers.simulations.file_sets import (
     TIME,
     File,
@@ -46,7 +47,6 @@ from mpitrain.data.readers.simulations.timeline import Timeline, check_times, jo
 from mpitrain.data.readers.simulations.variables import (
     check_alike,
     like_reference,
-    places_of_constant,
     surveyed,
     with_members,
 )
@@ -291,7 +291,7 @@ class JoinedFiles:
         if name in self._constants:
             main, ensemble = self._timelines[first], len(self._samples[first]) - 1
             return main._replace(
-                places=places_of_constant(self.request, self.opened, own, self._arrays[name], main, ensemble)
+                places=places_of_constant(self.request, self.opened, files, own, self._arrays[name], main, ensemble)
             )
         if name != first and numbers == expected:
             counts = [[_count(array) for array in self._arrays[one].values()] for one in (name, first)]

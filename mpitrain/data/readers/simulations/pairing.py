@@ -5,9 +5,9 @@ run10.nc   run10_forcing.nc     So simulations are paired by their marks: the wo
 """
 
 import re
-from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import takewhile
+from os.path import commonpath, relpath
 from pathlib import Path
 
 import numpy as np
@@ -21,42 +21,64 @@ Marks = tuple[tuple[int, str], ...]
 def paired(paths: Sequence[Path], own: Timeline, main: Timeline, note: Callable[[str], None]) -> Timeline:
     """Return the `own` timeline of a variable, with its simulations in the order of those of `main`.
 
-    Simulations whose marks differ are paired in the order of these, with a `note` unless times or members confirm it.
+    If their marks do not match, they are paired in the order of their counters, or else as text. That gets a `note`,
+    unless folders, times or members confirm it.
     """
-    files, expected = (one.places[one.bounds[:-1], 0].tolist() for one in (own, main))
-    if len(files) != len(expected) or files == expected or len(set(files)) < 2:
+    files, expected = _first_files(own), _first_files(main)
+    if len(files) != len(expected) or files == expected or len({*files}) == len({*expected}) == 1:
         return own
-    ours, theirs = (_marks([paths[file] for file in some]) for some in (files, expected))
-    by_sets = [[tuple(sorted(set(marks))) for marks in some] for some in (ours, theirs)]
-    if sorted(by_sets[0]) == sorted(by_sets[1]) and len(set(by_sets[0])) == len(set(ours)):
-        ours, theirs = by_sets
-    order = np.empty(len(files), int)
-    order[sorted(range(len(files)), key=theirs.__getitem__)] = sorted(range(len(files)), key=ours.__getitem__)
-    found, labels = _reordered(own, order), _labels(main)
-    if _labels(own) == labels != _labels(found):
+    names = [_names(paths, timeline) for timeline in (own, main)]
+    ours, theirs = map(_marks, names)
+    folders, labels = [paths[file].parent for file in files], _labels(main)
+    if folders == [paths[file].parent for file in expected] and len(set(folders)) == len(folders):
         return own
-    counts = Counter(labels)
-    for place, at in enumerate(order):
-        if set(ours[at]) != set(theirs[place]) and counts[labels[place]] > 1:
-            note(
-                f"{paths[files[at]].name} is paired with {paths[expected[place]].name}, by the order of their names; "
-                f"if that is wrong, give the files of a simulation the same number"
-            )
-            break
-    return found
+    marks_match = sorted(ours) == sorted(theirs)
+    if marks_match or all(map(_are_counters, names, (ours, theirs))):
+        order = np.empty(len(files), int)
+        order[sorted(range(len(files)), key=theirs.__getitem__)] = sorted(range(len(files)), key=ours.__getitem__)
+        found = _reordered(own, order)
+        own = own if _labels(own) == labels != _labels(found) else found
+    if not marks_match and not (_labels(own) == labels and len(set(labels)) == len(labels)):
+        pairs = [f"{one} with {other}" for one, other in zip(_names(paths, own), names[1], strict=True)]
+        note(
+            f"the names do not say which simulations belong together, so they are paired in their order: "
+            f"{', '.join(pairs[:3])}{' ...' * (len(pairs) > 3)}; if that is wrong, give them the same numbers"
+        )
+    return own
 
 
-def _marks(paths: Sequence[Path]) -> list[Marks]:
-    """Return for each path the words and numbers that tell it from the others."""
+def _first_files(timeline: Timeline) -> list[int]:
+    return list(timeline.places[timeline.bounds[:-1], 0].tolist())
+
+
+def _names(paths: Sequence[Path], timeline: Timeline) -> list[str]:
+    """Return a name for each simulation: that of its first file; if one file has all, that of its member."""
+    root, files = commonpath(paths), _first_files(timeline)
+    if len(set(files)) > 1:
+        return [relpath(paths[file], root) for file in files]
+    places = timeline.places[timeline.bounds[:-1], 1]
+    return [f"member {label or place}" for label, place in zip(timeline.members, places, strict=True)]
+
+
+def _are_counters(names: Sequence[str], marks: Sequence[Marks]) -> bool:
+    """Return whether some names differ in one whole number each, and in nothing else."""
+    are_numbers = all(len(own) == 1 and not own[0][1] for own in marks) and len(set(marks)) == len(marks)
+    return are_numbers and not any(re.search(r"\d\.\d", name) for name in names)
+
+
+def _marks(names: Sequence[str]) -> list[Marks]:
+    """Return for each path or member the words and numbers that tell it from the others."""
     words = [
-        [(int(word), "") if word.isdecimal() else (-1, word) for word in re.findall(r"\d+|[^\W\d_]+", str(path))]
-        for path in paths
+        [(int(word), "") if word.isdecimal() else (-1, word) for word in re.findall(r"\d+|[^\W\d_]+", name)]
+        for name in names
     ]
     for _ in range(2):  # from the front, and then from the back
         shared = len([*takewhile(lambda column: len(set(column)) == 1, zip(*words, strict=False))])
         words = [own[shared:][::-1] for own in words]
     usual = {word for word in set.intersection(*map(set, words)) if word[1]}
-    return [tuple(word for word in own if word not in usual) for own in words]
+    in_order = [tuple(word for word in own if word not in usual) for own in words]
+    as_sets = [tuple(sorted(set(own))) for own in in_order]
+    return as_sets if len(set(as_sets)) == len(set(in_order)) else in_order  # 1_2 is not 2_1
 
 
 def _labels(timeline: Timeline) -> list[tuple[float, int, str]]:

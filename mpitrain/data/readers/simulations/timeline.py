@@ -148,7 +148,7 @@ def joined(file_set: FileSet, files: Sequence[File], opened: OpenFiles, name: st
             is_held.append(held)
             places += [np.stack(np.broadcast_arrays(one.file, member, one.steps[kept]), axis=1) for one, kept in used]
             times.append(np.concatenate([one.times[kept] for one, kept in used]))
-            members.append(_label_of_member(files[used[0][0].file], name, member))
+            members.append(label_of_member(files[used[0][0].file], arrays[used[0][0].file], member))
     if not any(members) and len({files[number].member for number in having}) > 1:
         members = [files[number].member for number in np.concatenate(places)[np.cumsum([0, *map(len, times[:-1])]), 0]]
     if repeated:
@@ -180,8 +180,8 @@ def _held_in(file_set: FileSet, used: Sequence[tuple[Piece, np.ndarray]], tolera
     return found
 
 
-def _label_of_member(file: File, name: str, member: int) -> str:
-    array = file.arrays[name]
+def label_of_member(file: File, array: FileArray, member: int) -> str:
+    """Return the labels of a member of an array of a file, as text; "" if it has none."""
     along = ((file.label(axis).entries, member // apart % array.sizes[axis]) for axis, apart in array.members.items())
     return ",".join(f"{entries[at]}".removesuffix(".0") for entries, at in along if entries)
 

@@ -1,12 +1,10 @@
 """The variables of simulations in a set of files, on one grid, with all their steps as rows."""
 
 import re
-import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
-from functools import cache, partial
-from os.path import commonpath
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,6 +15,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles
 from mpitrain.data.readers.simulations.axis_roles import FILE, MEMBER_NAMES, described_axis, plain_role
 from mpitrain.data.readers.simulations.calendars import Clock
+from mpitrain.data.readers.simulations.constants import places_of_constant
 from mpitrain.data.readers.simulations.file_sets import TIME, File, FileArray, FileSet, OpenFiles
 from mpitrain.data.readers.simulations.pairing import paired
 from mpitrain.data.readers.simulations.steps import Steps, excerpt
@@ -214,7 +213,7 @@ def simulations_in(
     places = {name: timeline.places for name, timeline in timelines.items()}
     ensemble = len(arrays[main][having[main][0]].members)
     for name in constants:
-        places[name] = places_of_constant(request, opened, name, arrays[name], timelines[main], ensemble)
+        places[name] = places_of_constant(request, opened, files, name, arrays[name], timelines[main], ensemble)
     variables = {}
     for name in names:
         entries = {axis.name: range(len(axis.entries)) for axis in channels[name]}
@@ -463,69 +462,3 @@ def check_alike(
                     f"{ends[0]:g} over {ends[2]:g} to {ends[3]:g} as in {paths[first]}; bring it to that grid, "
                     f"as xarray's reindex_like does"
                 )
-
-
-def places_of_constant(
-    request: Request, opened: OpenFiles, name: str, arrays: dict[int, FileArray], main: Timeline, axes: int
-) -> np.ndarray:
-    """Return where each step of `main` finds a constant: in its own file, or else in that with the most similar path.
-
-    The steps' ensemble has so many `axes`.
-    """
-    paths, sources, places = opened.paths, np.arange(len(opened.paths)), main.places
-    if lacking := sorted(set(places[:, 0].tolist()) - arrays.keys()):
-        sources[lacking] = request.once(partial(_nearest_files, opened, name, arrays, lacking, main))
-    found = np.stack([sources[places[:, 0]], places[:, 1], np.zeros_like(places[:, 2])], axis=1)
-    for number, member in np.unique(found[:, :2], axis=0).tolist():
-        if arrays[number].members and member >= arrays[number].member_count and len(arrays[number].members) == axes:
-            raise UsageError(
-                f"{paths[number]}: {name} has {member} members, expected as many as the other variables; add the others"
-            )
-    return found
-
-
-def _nearest_files(
-    opened: OpenFiles, name: str, arrays: dict[int, FileArray], lacking: Sequence[int], main: Timeline
-) -> list[int]:
-    """Return for each file that lacks a constant the one to take it from. Raise `UsageError` if that is not clear.
-
-    The nearest folder decides; then the shared words of the paths, such as run3; then their shared numbers. Those that
-    mark a file's simulation come first, so that the number of a piece, as in run1/out_2.nc, does not decide.
-    """
-    paths, root, found = opened.paths, commonpath(opened.paths), []
-    texts = [str(path.relative_to(root)) for path in paths]
-    traits: list[tuple[set[Any], ...]] = [
-        (set(path.parents), set(re.split(r"[/_.-]", text)), set(map(int, re.findall(r"\d+", text))))
-        for path, text in zip(paths, texts, strict=True)
-    ]
-
-    simulations = [np.unique(files).tolist() for files in np.split(main.places[:, 0], main.bounds[1:-1])]
-
-    def common(files: Iterable[int]) -> list[set[Any]]:
-        return [set.intersection(*sets) for sets in zip(*(traits[file][1:] for file in files), strict=True)]
-
-    marks: dict[int, tuple[set[Any], ...]] = {}
-    of_all = common({file for files in simulations for file in files})
-    for files in simulations:
-        marks |= dict.fromkeys(files, tuple(own - usual for own, usual in zip(common(files), of_all, strict=True)))
-
-    def likeness(file: int, other: int) -> list[int]:
-        folders, words, numbers = traits[other]
-        own = traits[file][0], *marks[file], *traits[file][1:]
-        return [len(a & b) for a, b in zip(own, (folders, words, numbers, words, numbers), strict=True)]
-
-    @cache
-    def checksum(number: int) -> int:
-        return zlib.crc32(excerpt(name, opened, number, arrays[number]).tobytes())
-
-    for number in lacking:
-        shared = {other: likeness(number, other) for other in arrays}
-        most = max(shared.values())
-        first, *others = (other for other in arrays if shared[other] == most)
-        if differing := [other for other in others if checksum(other) != checksum(first)]:
-            raise UsageError(
-                f"{paths[number]}: no {name}, and {texts[first]} and {texts[differing[0]]} have different ones: "
-                f"expected one for each simulation; put the files of each simulation into a folder of their own"
-            )
-        found.append(first)
-    return found
