@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import signal
 import sys
+from collections.abc import Callable
 from functools import cache
 from typing import Any, NoReturn
 
@@ -18,6 +19,9 @@ from mpitrain.launch.environment import environment_rank
 
 OWN_RANKS = signal.SIGRTMIN + 1
 """Tells a rank that its child has tried to become a rank itself."""
+
+BEFORE_MEETING: list[Callable[[], None]] = []
+"""Called before a `State` meets the other ranks, which may still wait for a spawn."""
 
 
 def starter() -> str | None:

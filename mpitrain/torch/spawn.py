@@ -3,9 +3,9 @@
     rank 0    is the parent: it runs the script, and in each spawn it is child 0, too
     rank r    waits for rank 0's spawns; for each it imports the script anew, and calls function(r, *arguments)
 
-So the parent's code runs once. If rank 0 makes a group itself, or ends without a spawn, all ranks run the script after
-all. So they do if its text shows no spawn: one inside a library then turns the other ranks into children. On one node
-the arguments travel as they would to child processes: queues and tensors stay shared.
+So the parent's code runs once. If rank 0 makes a group or a `State`, or ends without a spawn, all ranks run the script
+after all. So they do if its text shows no spawn: one inside a library then turns the other ranks into children. On one
+node the arguments travel as they would to child processes: queues and tensors stay shared.
 """
 
 import io
@@ -116,15 +116,19 @@ class Spawner:
         self._holding = self._spawned = False
 
     def hold_others(self) -> None:
-        """Note on rank 0 that the others have not begun the script; they do so before it makes a group itself."""
-        self._holding, init = True, dist.init_process_group
+        """Note on rank 0 that the others have not begun the script; they do so before it needs them itself."""
+        self._holding = True
+        outside.BEFORE_MEETING.append(self.release_others)
+        for module in (dist, import_module("torch.distributed.device_mesh")):
+            vars(module)["init_process_group"] = self._releasing(module.init_process_group)
 
+    def _releasing(self, init: Callable[..., None]) -> Callable[..., None]:
         @wraps(init)
         def init_process_group(*arguments: Any, **keywords: Any) -> None:
             self.release_others()
             init(*arguments, **keywords)
 
-        dist.init_process_group = init_process_group
+        return init_process_group
 
     def release_others(self) -> None:
         if self._holding and multiprocessing.parent_process() is None:

@@ -341,3 +341,30 @@ def test_the_guides_loop_for_ddp_goes_through_epochs_and_resumes():
 def test_the_loop_of_the_guide_outlives_a_rank():
     alone, killed = hashes_of_the_guide("loop.py")
     assert alone == killed and Path("runs/once").exists()
+
+
+HIDDEN_WRAPPER = """
+import copy, numpy, torch, mpitrain.torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.functional import cross_entropy
+
+numpy.random.default_rng(0).spawn(2)  # which looks as if the script started ranks
+if {has_group}:
+    init_device_mesh("cpu", (2,))
+torch.manual_seed(0)
+x, y = torch.randn(8, 4).double(), torch.tensor([0, 1, 2, -100, -100, -100, 1, 1])
+plain = torch.nn.Linear(4, 3).double()
+cross_entropy((expected := copy.deepcopy(plain))(x), y).backward()
+model = torch.nn.parallel.DistributedDataParallel(plain) if {has_group} else plain
+for step in mpitrain.torch.State("run", model=plain).steps(torch.utils.data.TensorDataset(x, y), global_batch=8):
+    for inputs, labels in step:
+        step.backward(cross_entropy(model(inputs), labels), count=(labels != -100).sum())
+    torch.testing.assert_close(plain.weight.grad, expected.weight.grad)
+"""
+
+
+@pytest.mark.parametrize("has_group", [False, True])
+def test_a_wrapper_that_state_does_not_get_leaves_the_sum_to_it_and_no_rank_waits_for_a_spawn(has_group):
+    Path("hidden.py").write_text(HIDDEN_WRAPPER.format(has_group=has_group))
+    run(2, "exec", "--torch", "hidden.py")
+    assert json.loads(Path("run/summary.json").read_text())["ranks"] == 2

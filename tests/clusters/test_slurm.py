@@ -35,6 +35,9 @@ SHORT = ("--hidden", "8", "--global-batch", "500", "--epochs", "1", "--progress"
 LONG = ("--hidden", "8", "--global-batch", "5", "--progress", "plain", "--save-every", "50", "--epochs", "1")
 """A thousand steps, of 10 to 40 ms each on as many ranks as here."""
 
+SLOWED = ("--slow", "0:25", *LONG)
+"""The same for two ranks, whose steps may else take less than a millisecond."""
+
 
 def on_any_library(*cases):
     """Return the cases so that the first runs on the other MPI libraries, too; with FULL=1 all do."""
@@ -69,7 +72,7 @@ def chained(cluster, submit):
     settings = cluster.folder / ".config" / "mpitrain.toml"
     settings.parent.mkdir(exist_ok=True)
     settings.write_text('[submit]\nrequeue = false\nexport = "NONE"\n')
-    job, run, log = submit("--nodes", "1", "--no-preflight", *LONG)
+    job, run, log = submit("--nodes", "1", "--no-preflight", *SLOWED)
     settings.unlink()
     cluster.wait(lambda: steps(run) > 20, log)
     return job, run, log
@@ -241,7 +244,7 @@ def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit
 
 def test_a_job_that_is_preempted_with_a_grace_time_comes_back(cluster, submit):
     cluster("scontrol", "create", "PartitionName=grace", "Nodes=ALL", "GraceTime=120", "PreemptMode=REQUEUE")
-    job, run, log = submit("-p", "grace", "--no-preflight", *LONG)
+    job, run, log = submit("-p", "grace", "--no-preflight", *SLOWED)
     cluster.wait(lambda: steps(run) > 20, log)
     cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
     cluster.wait(lambda: not cluster("squeue", "-h"), log)
@@ -261,7 +264,7 @@ def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained)
 @pytest.mark.parametrize("event", ["preempted", "down"])
 def test_where_jobs_may_not_be_requeued_the_next_one_follows_one_that_slurm_has_ended(cluster, site, submit, event):
     site("requeue = false")
-    job, run, log = submit("--nodes", "2", "--ranks-per-node", "1", "--no-preflight", *LONG)
+    job, run, log = submit("--nodes", "2", "--ranks-per-node", "1", "--no-preflight", *SLOWED)
     cluster.wait(lambda: steps(run) > 60, log)
     try:
         if event == "down":
@@ -313,7 +316,7 @@ def test_adpsgd_across_nodes(cluster, submit):
 @pytest.mark.parametrize("requeue", ["true", "false"])
 def test_the_last_task_of_an_array_comes_back_alone(cluster, submit, site, tmp_path, requeue):
     site(f"requeue = {requeue}")
-    job, run, _ = submit("--nodes", "1", "--array", "global-batch=2500,5", "--no-preflight", *LONG)
+    job, run, _ = submit("--nodes", "1", "--array", "global-batch=2500,5", "--no-preflight", *SLOWED)
     first, last = (run.with_name(f"mlp-{job}-{task}") for task in range(2))
     cluster.wait(lambda: (first / "summary.json").exists() and steps(last) > 20)
     cluster("scancel", "--batch", "--signal=USR1", f"{job}_1")
@@ -326,7 +329,7 @@ def test_the_last_task_of_an_array_comes_back_alone(cluster, submit, site, tmp_p
 def test_what_is_typed_beats_variables_also_in_the_next_job(cluster, submit, site):
     site("requeue = false\ncontiguous = true")
     variables = {"SBATCH_PARTITION": "urgent", "SBATCH_TIMELIMIT": "7", "SBATCH_OUTPUT": "no", "SBATCH_EXCLUSIVE": ""}
-    job, run, log = submit("-p", "all", "-t", "9", "--no-exclusive", "--no-preflight", *LONG, **variables)
+    job, run, log = submit("-p", "all", "-t", "9", "--no-exclusive", "--no-preflight", *SLOWED, **variables)
     cluster.wait(lambda: steps(run) > 0)
     found = cluster("squeue", "-h", "-o", "%P %l %C %O").splitlines()
     cluster("scancel", job)

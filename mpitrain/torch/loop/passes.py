@@ -11,7 +11,7 @@ multiplied by a power of two, which changes no bit in other types.
 import math
 import time
 from collections.abc import Callable, Collection, Generator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
@@ -37,6 +37,7 @@ from mpitrain.torch.loop.overlap import OverlappedExchange
 from mpitrain.torch.loop.sections import SavedSections
 from mpitrain.torch.loop.tree import GradientTree
 from mpitrain.torch.loop.values import Section, as_real
+from mpitrain.torch.loop.wrappers import hidden_wrappers
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
@@ -88,6 +89,7 @@ class TorchPasses:
         self._objects = objects
         self._options = options
         self._parameters = objects.parameters()
+        self._wrappers = hidden_wrappers(self._parameters.values())
         self._scalers = [one for one in objects.by_name.values() if isinstance(one, torch.amp.GradScaler)]
         self._scalers = [one for one in self._scalers if one.is_enabled()]
         is_wide = any(as_real(one).dtype == torch.float64 for one in self._parameters.values())
@@ -182,7 +184,9 @@ class TorchPasses:
         self._open = own = OpenPass(0.0 if tree is None else self._samples, self._drop_used_gradients())
         moves = USES + len(self._parameters)
         is_virtual = self._world.engine == "virtual"
-        with randomness.put_back(device) if is_virtual else randomness.set_aside(device):
+        with randomness.put_back(device) if is_virtual else randomness.set_aside(device), ExitStack() as unsynchronised:
+            for wrapper in self._wrappers:  # its mean over the ranks would come before the weighing by the counts
+                unsynchronised.enter_context(wrapper.no_sync())
             before_wait()
             rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
             began = time.perf_counter()
@@ -213,6 +217,11 @@ class TorchPasses:
 
     def backward(self, loss: torch.Tensor, count: Any) -> None:
         """Add the gradient of the present microbatch; see `Step.backward`."""
+        if self._open is not None and any(wrapper.require_backward_grad_sync for wrapper in self._wrappers):
+            raise UsageError(
+                "step.backward: DistributedDataParallel would sum these gradients, too: expected the plain model in "
+                "the forward; remove the wrapper"
+            )
         if (own := self._open) is None or (row := own.row) is None:
             raise UsageError(
                 "step.backward: expected one call for each `batch` of `for batch in step`; add up the losses"

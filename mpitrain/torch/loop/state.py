@@ -24,6 +24,7 @@ from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
 from mpitrain.torch.loop.workers import shield_workers
+from mpitrain.torch.outside import BEFORE_MEETING
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -280,6 +281,8 @@ def _world_of_job() -> World:
     if _STARTER is None:
         from mpitrain.torch.engine import WORLD
 
+        for prepare in BEFORE_MEETING:
+            prepare()
         world = WORLD if WORLD.size == 1 else WORLD.split(0, WORLD.rank)
     report_errors_briefly()
     if world is None or size > world.size:

@@ -3,10 +3,12 @@
 So a run resumes with and without `torch.compile`, activation checkpointing and DistributedDataParallel, at any depth.
 """
 
-from collections.abc import Mapping
+import gc
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 PRIVATE_NAMES = "_orig_mod", "_checkpoint_wrapped_module"
 """What `torch.compile` and `checkpoint_wrapper` call the module inside them."""
@@ -20,7 +22,7 @@ def _children(one: Any) -> Mapping[str, Any]:
 
 def _inner_name(one: Any) -> str:
     """Return the name of the module inside a wrapper; "" for any other object."""
-    if isinstance(one, torch.nn.parallel.DistributedDataParallel | torch.nn.DataParallel):
+    if isinstance(one, DistributedDataParallel | torch.nn.DataParallel):
         return "module"
     children = list(_children(one))
     return children[0] if len(children) == 1 and children[0] in PRIVATE_NAMES else ""
@@ -54,3 +56,15 @@ def layers_of(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
 def plain_state(module: torch.nn.Module) -> dict[str, Any]:
     """Return a module's `state_dict` with plain paths as its keys."""
     return {plain_path(module, key): value for key, value in module.state_dict().items()}
+
+
+def hidden_wrappers(parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:
+    """Return the objects of DistributedDataParallel around some parameters, of which `State` got only the `.module`.
+
+    A module does not know its wrapper, so this looks at all of Python's objects.
+    """
+    if not torch.distributed.is_initialized() or torch.distributed.get_world_size() == 1:
+        return []
+    known = set(map(id, parameters))
+    wrappers = (one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel))
+    return [one for one in wrappers if not known.isdisjoint(map(id, one.parameters()))]
