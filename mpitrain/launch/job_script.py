@@ -214,7 +214,9 @@ EVICTED = "PreemptTime=[0-9]|Reason=(TimeLimit|NodeDown)|JobState=(PREEMPTED|NOD
 CHAIN = f"""
 # Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
 idle=0  # the jobs in a row that have saved nothing; $4 is when the last one began
-[ -z "${{4:-}}" ] || [ -n "$(find "$run" -name manifest.json -newermt "@$4" 2>/dev/null)" ] || idle=$(($5 + 1))
+if [ -n "${{4:-}}" ] && [ -d "$run" ] && [ -z "$(find -L "$run" -name manifest.json -newermt "@$4")" ]; then
+    idle=$(($5 + 1))
+fi
 [ $idle -lt 3 ] || {{ echo "three jobs in a row have saved nothing, so no more follow"; exit 138; }}
 next=$(sbatch --parsable --dependency="afternotok:$job" --kill-on-invalid-dep=yes \\
     OPTIONS \\

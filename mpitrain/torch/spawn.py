@@ -303,7 +303,7 @@ def pickled(function: Callable[..., Any], arguments: Sequence[Any]) -> bytes:
             child: Any = SimpleNamespace(duplicate_for_child=int, DupFd=resource_sharer.DupFd)
             context.set_spawning_popen(child)
         (reduction.ForkingPickler if one_node else _BetweenNodes)(file).dump((function, tuple(arguments)))
-    except (pickle.PicklingError, AttributeError, RuntimeError, TypeError) as error:
+    except (pickle.PicklingError, AttributeError, RuntimeError, TypeError, ValueError) as error:
         shared = "" if one_node else ", and on several nodes no queues, locks or shared tensors"
         raise UsageError(f"mp.spawn: {error}: expected a function and arguments that pickle takes{shared}") from error
     finally:

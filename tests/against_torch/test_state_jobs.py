@@ -355,7 +355,7 @@ torch.manual_seed(0)
 x, y = torch.randn(8, 4).double(), torch.tensor([0, 1, 2, -100, -100, -100, 1, 1])
 plain = torch.nn.Linear(4, 3).double()
 cross_entropy((expected := copy.deepcopy(plain))(x), y).backward()
-model = torch.nn.parallel.DistributedDataParallel(plain) if {has_group} else plain
+model = torch.nn.parallel.DistributedDataParallel(plain, static_graph={is_static}) if {has_group} else plain
 for step in mpitrain.torch.State("run", model=plain).steps(torch.utils.data.TensorDataset(x, y), global_batch=8):
     for inputs, labels in step:
         step.backward(cross_entropy(model(inputs), labels), count=(labels != -100).sum())
@@ -365,6 +365,14 @@ for step in mpitrain.torch.State("run", model=plain).steps(torch.utils.data.Tens
 
 @pytest.mark.parametrize("has_group", [False, True])
 def test_a_wrapper_that_state_does_not_get_leaves_the_sum_to_it_and_no_rank_waits_for_a_spawn(has_group):
-    Path("hidden.py").write_text(HIDDEN_WRAPPER.format(has_group=has_group))
+    Path("hidden.py").write_text(HIDDEN_WRAPPER.format(has_group=has_group, is_static=False))
     run(2, "exec", "--torch", "hidden.py")
     assert json.loads(Path("run/summary.json").read_text())["ranks"] == 2
+
+
+def test_a_wrapper_that_must_sum_is_refused_only_for_uneven_counts():
+    text = HIDDEN_WRAPPER.format(has_group=True, is_static=True)
+    Path("uneven.py").write_text(text)
+    assert "whose counts differ" in run(2, "exec", "--torch", "uneven.py", codes=(2,)).stderr
+    Path("even.py").write_text(text.replace("-100, -100, -100", "0, 0, 0").replace('"run"', '"even"'))
+    run(2, "exec", "--torch", "even.py")

@@ -225,12 +225,13 @@ def test_a_chain_of_jobs_that_save_nothing_ends(told, tmp_path):
         code = subprocess.run(["bash", "-s", *arguments], input=text, env=job, text=True).returncode
         return code, (tmp_path / "asked").read_text().split()[-5:]
 
+    (tmp_path / "scratch").mkdir()
+    (tmp_path / "it").symlink_to("scratch")
     codes, arguments = [], []
     for _ in range(4):
         code, arguments = next_job(*arguments)
         codes.append(code)
     assert codes == [75, 75, 75, 138]
-    (tmp_path / "it").mkdir()
     (tmp_path / "it/manifest.json").touch()
     assert next_job(*arguments)[0] == 75
 

@@ -37,7 +37,7 @@ from mpitrain.torch.loop.overlap import OverlappedExchange
 from mpitrain.torch.loop.sections import SavedSections
 from mpitrain.torch.loop.tree import GradientTree
 from mpitrain.torch.loop.values import Section, as_real
-from mpitrain.torch.loop.wrappers import hidden_wrappers
+from mpitrain.torch.loop.wrappers import hidden_wrappers, sums_gradients
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
@@ -90,6 +90,7 @@ class TorchPasses:
         self._options = options
         self._parameters = objects.parameters()
         self._wrappers = hidden_wrappers(self._parameters.values())
+        self._has_wrapper_summed = False  # in the present pass
         self._scalers = [one for one in objects.by_name.values() if isinstance(one, torch.amp.GradScaler)]
         self._scalers = [one for one in self._scalers if one.is_enabled()]
         is_wide = any(as_real(one).dtype == torch.float64 for one in self._parameters.values())
@@ -186,7 +187,9 @@ class TorchPasses:
         is_virtual = self._world.engine == "virtual"
         with randomness.put_back(device) if is_virtual else randomness.set_aside(device), ExitStack() as unsynchronised:
             for wrapper in self._wrappers:  # its mean over the ranks would come before the weighing by the counts
-                unsynchronised.enter_context(wrapper.no_sync())
+                if not wrapper.static_graph:  # whose first backward must send
+                    unsynchronised.enter_context(wrapper.no_sync())
+            self._has_wrapper_summed = False
             before_wait()
             rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
             began = time.perf_counter()
@@ -210,18 +213,27 @@ class TorchPasses:
             if is_virtual:
                 self._world.compute(time.perf_counter() - began)
             before_wait()
+            if self._wrappers:
+                self._check_counts([row[COUNT] for row in rows.values()])
             with np.errstate(over="ignore", invalid="ignore"):  # as in PyTorch; a `GradScaler` expects both
                 self._end_pass(own, rows, width)
         self._open = None
         self.done += 1
 
+    def _check_counts(self, counts: list[float]) -> None:
+        """Raise `UsageError` if a wrapper has averaged gradients whose counts differ. Collective."""
+        own = np.array([self._has_wrapper_summed, max(counts, default=0.0), -min(counts, default=0.0)])
+        has_summed, most, minus_least = self._world.allreduce(own, "max")
+        if has_summed and most + minus_least > 0:
+            raise UsageError(
+                "step.backward: DistributedDataParallel has averaged gradients whose counts differ: expected the plain "
+                "model in the forward; remove the wrapper",
+                agreed=True,
+            )
+
     def backward(self, loss: torch.Tensor, count: Any) -> None:
         """Add the gradient of the present microbatch; see `Step.backward`."""
-        if self._open is not None and any(wrapper.require_backward_grad_sync for wrapper in self._wrappers):
-            raise UsageError(
-                "step.backward: DistributedDataParallel would sum these gradients, too: expected the plain model in "
-                "the forward; remove the wrapper"
-            )
+        self._has_wrapper_summed |= any(map(sums_gradients, self._wrappers))
         if (own := self._open) is None or (row := own.row) is None:
             raise UsageError(
                 "step.backward: expected one call for each `batch` of `for batch in step`; add up the losses"

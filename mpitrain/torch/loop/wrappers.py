@@ -68,3 +68,8 @@ def hidden_wrappers(parameters: Iterable[torch.Tensor]) -> list[DistributedDataP
     known = set(map(id, parameters))
     wrappers = (one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel))
     return [one for one in wrappers if not known.isdisjoint(map(id, one.parameters()))]
+
+
+def sums_gradients(wrapper: DistributedDataParallel) -> bool:
+    """Return whether a wrapper that the program calls would average the gradients of the next backward."""
+    return bool(wrapper.require_backward_grad_sync and getattr(wrapper, "_lazy_init_ran", True))
