@@ -120,7 +120,9 @@ def check(path, framework=None):
 
 def shown_code():
     """Return the code that the README, the docs, the notebooks and the examples show, as one text."""
-    texts = [path.read_text() for folder in ("docs", "examples") for path in sorted((ROOT / folder).rglob("*.py"))]
+    texts = [
+        path.read_text() for folder in ("docs/course", "examples") for path in sorted((ROOT / folder).rglob("*.py"))
+    ]
     pages = [path.read_text() for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))]
     for notebook in sorted((ROOT / "docs").rglob("*.ipynb")):
         for cell in json.loads(notebook.read_text())["cells"]:

@@ -147,7 +147,7 @@ def test_the_examples_of_3887757_run(launch, example, printed):
 
 @pytest.mark.torch
 def test_the_pytorch_loop_of_db81d23_learns(launch, tmp_path):
-    """Its other examples are those of 3887757, but for one declaration in own_strategy.py."""
+    """Its other examples are those of 3887757, but for one declaration in own_strategy.py. 0.7.0 has the same code."""
     job = launch(2, HERE / "db81d23/examples/pytorch_loop.py")
     _, err = job.communicate(timeout=LIMIT)
     assert job.returncode == 0, err

@@ -38,7 +38,7 @@ WITH_NOTES = {entry["made_by"] for run, entry in RUNS.items() if "-programs/" in
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published")}
 QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fit_summary")}
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
-QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",)}
+QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",), "43d6af1": ("table",)}
 QUICK |= {"b27cdc7-gaps": (), "ba89107": ()}  # test_old_padding.py has these
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
@@ -57,6 +57,7 @@ ONE_OF_EACH_FORMAT = [
     "format12/runs/mesh_sharded",
     "db81d23/runs/hybrid",
     "format14/runs/fit_marks",
+    "43d6af1/runs/table",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
@@ -250,6 +251,7 @@ def test_the_calibration_prices_as_it_did(here):
         ("931fe60", "recursive_multiplying", "(0.9 us)"),
         ("3887757", "recursive_doubling", "(0.5 us)"),
         ("db81d23", "multiport_swing", "(2.2 us)"),
+        ("43d6af1", "recursive_multiplying", "(1.3 us)"),
     ],
 )
 def test_a_later_tuning_table_decides_as_it_did(release, algorithm, time):
@@ -264,6 +266,7 @@ def test_a_later_tuning_table_decides_as_it_did(release, algorithm, time):
         ("931fe60", {"shared": 2.8708302e-05, "mpi": 8.4204697e-05}, (4.549e-05, 3.323e-10, 0)),
         ("3887757", {"shared": 1.5209675e-06, "mpi": 1.3266141e-05}, (1.487e-06, 2.05e-10, 2.629e-11)),
         ("db81d23", {"shared": 3.3307616e-06, "mpi": 1.8696365e-05}, (2.619e-06, 7.33e-10, 0)),
+        ("43d6af1", {"shared": 2.6804276e-06, "mpi": 1.6360257e-05}, (1.373e-06, 7.226e-10, 1.383e-10)),
     ],
 )
 def test_later_calibrations_predict_as_they_did(release, seconds, costs):
