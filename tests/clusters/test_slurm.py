@@ -36,7 +36,7 @@ LONG = ("--hidden", "8", "--global-batch", "5", "--progress", "plain", "--save-e
 """A thousand steps, of 10 to 40 ms each on as many ranks as here."""
 
 SLOWED = ("--slow", "0:25", *LONG)
-"""The same for two ranks, whose steps may else take less than a millisecond."""
+"""The same for a test that must act in the midst of them: a fast machine would end them within seconds."""
 
 
 def on_any_library(*cases):
@@ -175,7 +175,7 @@ def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submi
 
 
 def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, submit):
-    job, run, log = submit("--nodes", "2-3", "--time", "9", "--no-preflight", *LONG)
+    job, run, log = submit("--nodes", "2-3", "--time", "9", "--no-preflight", *SLOWED)
     cluster.wait(lambda: steps(run) > 100, log)
     cluster("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     cluster.wait(lambda: "continues at step" in log.read_text(), log)
@@ -187,7 +187,7 @@ def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, s
 
 
 def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_failure(cluster, submit):
-    job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
+    job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *SLOWED)
     cluster.wait(lambda: steps(run) > 100, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
     send(processes_with(marks), signal.SIGKILL)
@@ -233,7 +233,7 @@ def test_a_job_that_survives_is_requeued_if_its_first_node_is_lost(cluster, subm
 
 
 def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit):
-    job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
+    job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *SLOWED)
     cluster.wait(lambda: steps(run) > 100, log)
     cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=sleep 2")
     cluster.wait(lambda: "continues at step" in log.read_text(), log)
@@ -422,7 +422,7 @@ def test_in_an_interactive_shell_of_two_tasks(cluster, tmp_path, kind):
 def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
     """SIGALRM brings the time limit forward. SIGTERM would make srun kill its ranks."""
     cluster.wait(cluster.idle)
-    training = shlex.join(["timeout", str(LIMIT), *PROGRAM, "run", "--folder", "run", *LONG, "--save-every", "9999"])
+    training = shlex.join(["timeout", str(LIMIT), *PROGRAM, "run", "--folder", "run", *SLOWED, "--save-every", "9999"])
     script = f"{training} & until [ -s run/metrics.jsonl ] || ! kill -0 $!; do sleep 0.1; done; kill -ALRM $!; wait $!"
     told = cluster("salloc", "-N2", "-n2", "bash", "-c", script, code=124, PWD=str(tmp_path))
     assert "mpitrain: saved at step" in told and any(tmp_path.glob("run/checkpoints/*/manifest.json")), told
