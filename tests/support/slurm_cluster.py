@@ -4,9 +4,11 @@ Needs root, and Debian's slurm-wlm, munge and libpmix-dev. Nothing outside its f
 """
 
 import os
+import signal
 import socket
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from deadlines import LIMIT, wait_until
@@ -119,6 +121,13 @@ class Cluster:
         time.sleep(0.5)
         for file in self.folder.glob("*.pid"):
             subprocess.run(["kill", file.read_text().strip()])
+        time.sleep(0.5)
+        mark = f"SLURM_CONF={self.environment['SLURM_CONF']}".encode()
+        for process in Path("/proc").glob("[0-9]*"):  # a node's daemons wait for ever for steps that were frozen
+            with suppress(OSError):
+                is_daemon = (process / "comm").read_text().strip() in ("slurmd", "slurmstepd")
+                if is_daemon and mark in (process / "environ").read_bytes().split(b"\0"):
+                    os.kill(int(process.name), signal.SIGKILL)
 
 
 MUNGE = {
