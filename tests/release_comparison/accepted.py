@@ -19,6 +19,12 @@ ALL_OF_SHAPE = f"({SAMPLES}|{TRAINING}|{COMMAND}|parameters|names of .*|shape of
 OTHER_WIDTH = "stored: exit code before shape of loaded predictions"
 """A program whose model has the old number of channels is refused. The stored run of the command is still compared."""
 
+TRAINED_ON_TESTS = Accepted(
+    "layout-time-(named|third)-.*",
+    f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions)",
+    "A file era_test.nc beside era_train.nc, and a folder beside train/ and test/, were trained on.",
+)
+
 ACCEPTED = {
     ((0, 5, 0), (0, 6, 0)): (
         Accepted(
@@ -62,17 +68,14 @@ ACCEPTED = {
             "A break: the gain of the built-in U-Net was learnt, and now follows from the usual change.",
         ),
     ),
+    ((0, 5, 0), (0, 7, 0)): (TRAINED_ON_TESTS,),
     ((0, 6, 0), (0, 7, 0)): (
         Accepted(
             "masks-lstm_on_reversed_left_padding",
             f"fresh: {TRAINING}",
             "An LSTM with a reversed input skipped real positions, since its mask was not reversed.",
         ),
-        Accepted(
-            "layout-time-(named|third)-.*",
-            f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions)",
-            "A file era_test.nc beside era_train.nc, and a folder beside train/ and test/, were trained on.",
-        ),
+        TRAINED_ON_TESTS,
     ),
 }
 """By the old release, and by the first release that differs from it."""
