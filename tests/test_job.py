@@ -314,6 +314,32 @@ def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, endin
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
 
 
+GOES_ON = """
+import os, signal, sys, time
+from mpi4py import MPI
+
+if sys.argv[1] == "handler":
+    signal.signal(signal.SIGTERM, lambda number, frame: print("noted"))
+try:
+    os.kill(os.getpid(), signal.SIGUSR1)  # as before a time limit
+    time.sleep(0.2)
+    print("finished")
+except KeyboardInterrupt:
+    print("left early")
+"""
+
+
+@pytest.mark.parametrize(
+    ("how", "code", "printed", "line"),
+    [("handler", 0, "finished", "check that its work is finished"), ("except", 143, "left early", "cut it short")],
+)
+def test_a_warned_program_fails_only_if_its_work_was_broken_off(launch, tmp_path, how, code, printed, line):
+    (tmp_path / "goes_on.py").write_text(GOES_ON)
+    process = launch(0, "-m", "mpitrain", "run", "-n", "2", "goes_on.py", how)
+    out, err = process.communicate(timeout=LIMIT)
+    assert (process.returncode, out.count(printed), err.count(line)) == (code, 2, 1), out + err
+
+
 ASYNCIO = """
 import asyncio, os, signal
 

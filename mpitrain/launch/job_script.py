@@ -90,14 +90,14 @@ class Job:
         if self.ranks_per_node is not None:
             words = ["--ranks-per-node", str(self.ranks_per_node), *words]
         first, last = ENDINGS[self.folder is not None, self.requeue]
-        told = "" if self.arguments and self.arguments[0] in WITHOUT_CHECKPOINTS else OF_A_PROGRAM
+        of_program = "" if self.arguments and self.arguments[0] in WITHOUT_CHECKPOINTS else OF_A_PROGRAM
         again = shlex.join(option for option in self.command_line() if not option.startswith("--array="))
         return SCRIPT.format(
             options="\n".join(_directive(name, value) for name, value in self.options.items() if value is not False),
             setup=f"{self.setup}\n\n" if self.setup else "", before="".join(before),
             run=" $run" * (self.folder is not None), first=first.replace("OPTIONS", again),
             python=shlex.quote(sys.executable), words=" ".join([*self.of_run, *words]),
-            told=OF_A_RUN if self.folder else told, last=last.replace("OPTIONS", again),
+            outcome=OF_A_RUN if self.folder else of_program, last=last.replace("OPTIONS", again),
         )  # fmt: skip
 
     def _record(self) -> str:
@@ -170,7 +170,7 @@ warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 [ $code != 138 ] || echo "the job has made no progress before its time limit: expected a longer --time"
-{told}
+{outcome}
 {last}
 exit $code
 """
@@ -188,7 +188,8 @@ fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
 
 OF_A_PROGRAM = f"""\
-[ $code != 0 ] || ! {IN_GRACE} || code=143  # preempted
+[ $code != 0 ] || ! {IN_GRACE} ||
+    echo "the job was preempted: despite its exit code 0, check that its work is finished"
 [ $warned = no ] || [ $code = 75 ] || [ $code = 138 ] ||
     echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
 """.strip()

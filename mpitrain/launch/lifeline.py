@@ -9,6 +9,7 @@ handshake (handshake.py) come lines:
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
               forwarded                      SIGUSR1 has reached the program as SIGTERM or Ctrl-C
+              handled                        its handler of that has returned, so it may yet finish its work
               finalized                      all ranks have come to the end of MPI
               failed                         the program has an error, and is about to end the job
               exit CODE                      the program has ended

@@ -47,9 +47,9 @@ LONGEST = 1 << 15
 SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
-CUT_SHORT = (
-    "the program has no handler of SIGUSR1, and has got it as SIGTERM or Ctrl-C: it may have been cut short, so its "
-    "exit code 0 is no success; to come back, save and exit with 75"
+FORWARDED = (
+    "the program has no handler of SIGUSR1, and has got it as SIGTERM or Ctrl-C{outcome}; to come back, save and exit "
+    "with 75"
 )
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -273,9 +273,22 @@ def supervise(
         end_children()
     if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)
-    if verdict.code == 0 and not relay.endings and any("forwarded" in one.said for one in roll.members.values()):
-        return Verdict(128 + signal.SIGTERM, CUT_SHORT)
+    if verdict.code == 0 and not relay.endings:
+        return _verdict_after_warning(roll) or verdict
     return verdict
+
+
+def _verdict_after_warning(roll: Roll) -> Verdict | None:
+    """Judge the exit code 0 of a program that has got SIGUSR1 as another signal. Return None if it has not.
+
+    If that has broken off its work, the work is not finished. If its handler has returned, only the program knows.
+    """
+    warned = [member for member in roll.members.values() if "forwarded" in member.said]
+    if not warned:
+        return None
+    if all("handled" in member.said for member in warned):
+        return Verdict(0, FORWARDED.format(outcome=": despite its exit code 0, check that its work is finished"))
+    return Verdict(128 + signal.SIGTERM, FORWARDED.format(outcome=", which cut it short: exit code 0 is no success"))
 
 
 def _prepare_launcher(prctl: Callable[[int, int], int], file_limits: tuple[int, int]) -> None:

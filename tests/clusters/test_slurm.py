@@ -252,6 +252,32 @@ def test_a_job_that_is_preempted_with_a_grace_time_comes_back(cluster, submit):
     assert cluster.state(job) == "COMPLETED" and summary(run)["resumed_at"] > 0, log.read_text()
 
 
+FINISHES_IN_GRACE = """
+import signal, time
+
+heard = []
+signal.signal(signal.SIGTERM, lambda number, frame: heard.append(number))
+print("at work", flush=True)
+while not heard:
+    time.sleep(0.1)
+"""
+
+
+def test_a_program_that_ends_well_in_a_grace_time_keeps_its_code_and_gets_a_warning(cluster, site, tmp_path):
+    site("requeue = true")
+    (tmp_path / "own.py").write_text(FINISHES_IN_GRACE)
+    cluster("scontrol", "create", "PartitionName=brief", "Nodes=ALL", "GraceTime=120", "PreemptMode=REQUEUE")
+    told = cluster(*PROGRAM, "submit", "-p", "brief", "--ranks-per-node", "1", "own.py", PWD=str(tmp_path))
+    job, log = re.fullmatch(r"job (\d+): its output is (.*)\n", told).groups()
+    cluster.wait(lambda: (tmp_path / log).exists() and "at work" in (tmp_path / log).read_text())
+    cluster("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
+    cluster.wait(lambda: not cluster("squeue", "-h"), tmp_path / log)
+    cluster("scontrol", "delete", "PartitionName=brief")
+    text = (tmp_path / log).read_text()
+    assert "the job was preempted: despite its exit code 0" in text, text
+    assert "ExitCode=0:0" in cluster("scontrol", "show", "job", job)
+
+
 def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained):
     job, run, log = chained
     cluster("scancel", "--batch", "--signal=USR1", job)  # as before the limit

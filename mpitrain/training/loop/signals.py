@@ -317,6 +317,7 @@ def _end_program(number: int, frame: FrameType | None) -> None:
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):
             signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
+            tell("handled")
             return
     if not PROCESS.has_trained:
         return interrupt(number, frame)
