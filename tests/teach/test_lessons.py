@@ -208,9 +208,11 @@ def test_a_function_that_never_ends_costs_its_own_points_only(tmp_path):
 
 @pytest.mark.parametrize("clock", ["process_time", "monotonic"])
 def test_each_function_has_its_own_limit_and_waiting_takes_no_cpu_time(tmp_path, clock):
-    idle, seconds = {"process_time": ("pass", 4), "monotonic": ("time.sleep(0.1)", 1.5)}[clock]
-    delay = f"import time\nend = time.{clock}() + 2.5\nwhile time.{clock}() < end: {idle}\n"  # before each function
-    assert all(text.startswith("right") for text in marked(tmp_path, delay + solution(3), seconds=seconds))
+    """Three delays together exceed the limit. One is far below it: under load, ticks overcount CPU time."""
+    idle, each, seconds = {"process_time": ("pass", 1.5, 4), "monotonic": ("time.sleep(0.1)", 2.5, 1.5)}[clock]
+    delay = f"import time\nend = time.{clock}() + {each}\nwhile time.{clock}() < end: {idle}\n"  # before each function
+    texts = marked(tmp_path, delay + solution(3), seconds=seconds)
+    assert [text[:5] for text in texts] == ["right"] * 3, texts
 
 
 def test_a_wait_and_a_loop_in_c_are_stopped(tmp_path):
