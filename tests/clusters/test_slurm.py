@@ -496,9 +496,12 @@ def test_a_heterogeneous_job_is_refused_with_a_command_that_uses_it_whole(cluste
     cluster.wait(cluster.idle)
     job = ("salloc", "-N1", "-n2", ":", "-N1", "-n1")
     told = cluster(*job, *PROGRAM, "run", *SHORT, code=2, PWD=str(tmp_path))
-    remedy = re.search(r"is heterogeneous.* start all with (srun .*) python -m mpitrain\n", told)[1].split()
-    cluster(*job, *remedy, *PROGRAM, "--folder", "run", *SHORT, PWD=str(tmp_path))
-    assert summary(tmp_path / "run")["ranks"] == 3
+    remedy = re.search(r"is heterogeneous.* start all with (srun .*) python -m mpitrain\n", told)[1]
+    training = f"{remedy} {shlex.join([*PROGRAM, '--folder', 'run', *SHORT])}"
+    # After the last rank, the srun of SLURM 22.05 may wait for ever in pmixp_abort_agent_stop.
+    script = f"{training} & until [ -s run/summary.json ] || ! kill -0 $!; do sleep 0.1; done; sleep 3; kill -KILL $!"
+    told = cluster(*job, "bash", "-c", script, code=None, PWD=str(tmp_path))
+    assert (tmp_path / "run/summary.json").exists() and summary(tmp_path / "run")["ranks"] == 3, told
 
 
 def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
