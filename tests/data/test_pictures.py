@@ -128,20 +128,20 @@ def copies(folder, ending, content):
     return folder
 
 
+TIFF_NUMBERS = (RGB, 1), (GREY, 1), (GREY.astype("i2"), 1), (-GREY.astype("i4"), 1), (GREY.astype("f4"), 257)
 WHOLE = {
     "grey.png": (png_bytes(GREY), GREY),
     "rgb.png": (png_bytes(RGB), RGB),
     "rgba.png": (png_bytes(DEEP), ON_WHITE[..., :3]),
     "grey and alpha.png": (png_bytes(DEEP[..., [0, 3]]), ON_WHITE[..., [0, 0, 0]]),
     "10 bits.ppm": (b"P6 6 8 1023\n" + (RGB >> 6).astype(">u2").tobytes(), (RGB >> 6) * (65535 / 1023)),
-    "planes.tif": (tiff_bytes(RGB, planes=True), RGB),
     "unsigned.tif": (tiff_bytes(GREY.astype("u4") << 16), GREY * 65536.0),
     "signed bytes.tif": (tiff_bytes(GREY.astype("i1")), GREY.astype("i1") * 257.0),
 } | {
-    f"{numbers.dtype} {order} {packed}.tif": (tiff_bytes(numbers, order, packed), numbers * times)
-    for numbers, times in ((RGB, 1), (GREY.astype("i2"), 1), (-GREY.astype("i4"), 1), (GREY.astype("f4"), 257))
+    f"{numbers.dtype} {numbers.shape[2]} {order} {layout}.tif": (tiff_bytes(numbers, order, *flags), numbers * times)
+    for numbers, times in TIFF_NUMBERS
     for order in "<>"
-    for packed in (False, True)
+    for layout, flags in (("plain", ()), ("packed", (True,)), ("in planes", (False, True)))
 }
 
 

@@ -64,13 +64,23 @@ def numbers_of(image: Any, open_again: Callable[[], AbstractContextManager[Any]]
     if image.format != "TIFF":
         return _decoded(image)[..., np.newaxis], 255 if image.mode == "F" else 65535
     bits, signed = _bits(image), image.tag_v2.get(NUMBERS, (1,))[0] == 2
-    packed, mode = image.tile[0][0] == "libtiff", _raw_mode(image.tile[0])
-    numbers = _decoded(image, [NATIVE[mode]] if packed and mode in NATIVE else None)[..., np.newaxis]
+    numbers = _decoded(image, _grey_modes(image, bits, signed))[..., np.newaxis]
     if image.mode == "F":
         return numbers, 255
     if bits in (8, 32):  # Pillow has bytes only without a sign, and 32 bits only with one
         numbers = numbers.view(f"{'i' if signed else 'u'}{bits // 8}")
     return numbers, (1 << min(bits, 16)) - 1
+
+
+def _grey_modes(image: Any, bits: int, is_signed: bool) -> list[str] | None:
+    """Return the raw mode for each tile of a grey TIFF; None if Pillow's own are right."""
+    mode = _raw_mode(image.tile[0])
+    if image.tile[0][0] == "libtiff":
+        return [NATIVE[mode]] if mode in NATIVE else None
+    if mode not in DEEP:  # of a file in planes, Pillow before 13.1 keeps only the mode's first letter
+        return None
+    order, kind = "B" * (image.tag_v2.prefix == b"MM"), "F" if mode == "F" else "S" * is_signed
+    return [f"{mode};{bits}{order}{kind}"] * len(image.tile)
 
 
 def _decoded(image: Any, raw_modes: list[str] | None = None) -> np.ndarray:
@@ -101,7 +111,8 @@ def _byte_modes(image: Any) -> list[str]:
     modes = [_raw_mode(tile) for tile in image.tile]
     if image.format == "TIFF" and image.tag_v2.get(PLANES) == 2:  # of packed planes, libtiff unpacks the bytes itself
         order = "L" if image.tag_v2.prefix == b"II" else "B"
-        return [f"{mode};16{order}" for mode in modes] if set(modes) <= set("RGBA") else []
+        bands = [mode.partition(";")[0] for mode in modes]  # from 13.1 on, Pillow adds the bits itself
+        return [f"{band};16{order}" for band in bands] if set(bands) <= set("RGBA") else []
     return ["RGBA"] if modes == ["LA;16B"] else [] if modes[0].startswith("RGBa") else modes
 
 
