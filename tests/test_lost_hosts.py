@@ -45,7 +45,7 @@ from mpi4py import MPI
 world, how = MPI.COMM_WORLD, sys.argv[1]
 rank = world.rank
 Path(f"on{rank}").write_text(socket.gethostname())
-if how in ("late", "_exit", "exec"):
+if how in ("late", "_exit", "_exit early", "exec"):
     MPI.Finalize()
 Path(f"new{rank}").write_text(str(os.getpid()))
 Path(f"new{rank}").rename(f"rank{rank}")
@@ -54,7 +54,10 @@ while how == "talk":
     time.sleep(0.1)
 if how == "sleep" or (how == "late" and rank == 1):
     time.sleep(3600)
-if how == "_exit":
+if how == "_exit early" and rank == 1:
+    time.sleep(1)
+    Path("saved").touch()
+if how.startswith("_exit"):
     os._exit(0)
 if how == "exec":
     os.execvp("sleep", ["sleep", "0.1"])
@@ -202,9 +205,20 @@ def test_a_rank_that_is_killed_is_no_lost_host(start, victim):
     ],
 )
 def test_the_exit_code_of_a_program_is_that_of_the_job(start, how, code):
-    if how == "exec" and survey(os.environ).launcher.family != "openmpi":
-        pytest.skip("MPICH's own mpiexec kills a job whose rank becomes another program")
+    launcher = survey(os.environ).launcher
+    if launcher.family != "openmpi" and (how == "exec" or (how == "_exit" and not launcher.is_intel)):
+        pytest.skip("MPICH's own mpiexec kills a job whose rank skips its exit handlers")
     assert start(THREE, "program.py", how).outcome() == (code, [])
+
+
+@pytest.mark.any_library
+def test_no_rank_is_killed_in_silence_after_another_has_skipped_its_exit_handlers(start, tmp_path):
+    """MPICH's launcher kills it, and returns 0 or the signal's number, by chance."""
+    code, lines = start("127.0.0.2:2", "program.py", "_exit early").outcome()
+    if (tmp_path / "saved").exists():
+        assert (code, lines) == (0, [])
+    else:
+        assert code or "MPICH's launcher kills the others" in "".join(lines)
 
 
 @pytest.mark.parametrize("how", ["end", "sleep"])

@@ -76,7 +76,10 @@ class Machine:
 @dataclass(frozen=True)
 class Launch:
     """A command, the variables it needs beyond those already set, the reason for the choice, and the family of its
-    launcher, which may be "srun". It starts so many `ranks`, and so many `per_node` unless the launcher decides."""
+    launcher, which may be "srun". It starts so many `ranks`, and so many `per_node` unless the launcher decides.
+
+    One that `needs_exit_handlers` kills all ranks if one ends without running those of C, and may still return 0.
+    """
 
     command: tuple[str, ...]
     environment: Mapping[str, str]
@@ -84,6 +87,7 @@ class Launch:
     family: str = ""
     ranks: int = 0
     per_node: int | None = None
+    needs_exit_handlers: bool = False
 
     def __str__(self) -> str:
         """One line to paste into a shell."""
@@ -123,7 +127,9 @@ def plan(
     command = (*slurm.without_task(environment), *launch.command, *program)
     if nodes and "SLURM_GPUS" in environment and "SLURM_GPUS_PER_NODE" in environment:
         command = ("env", "-u", "SLURM_GPUS", *command)  # with both, SLURM may reject nodes that have enough GPUs
-    return replace(launch, command=command, environment=unset, ranks=ranks, per_node=per_node)
+    launch = replace(launch, command=command, environment=unset, ranks=ranks, per_node=per_node)
+    is_mpich = launch.family == "mpich" and machine.launcher is not None and not machine.launcher.is_intel
+    return replace(launch, needs_exit_handlers=is_mpich)
 
 
 def _counted(

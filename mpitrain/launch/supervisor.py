@@ -47,6 +47,11 @@ LONGEST = 1 << 15
 SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
+NO_EXIT_CODE = (
+    "a rank has ended without an exit code, as by os._exit, upon which MPICH's launcher kills the others: despite its "
+    "exit code 0, check that the work is finished; end with sys.exit"
+)
+
 FORWARDED = (
     "the program has no handler of SIGUSR1, and has got it as SIGTERM or Ctrl-C{outcome}; to come back, save and exit "
     "with 75"
@@ -274,6 +279,8 @@ def supervise(
     if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)
     if verdict.code == 0 and not relay.endings:
+        if launch.needs_exit_handlers and launch.ranks > 1 and any(one.code is None for one in roll.members.values()):
+            verdict = Verdict(0, NO_EXIT_CODE)
         return _verdict_after_warning(roll) or verdict
     return verdict
 
