@@ -63,6 +63,8 @@ wakeups = 0
 while not select.select([0], [], [], 0)[0]:
     board.listen()
     wakeups += 1
+while board.selector.select(0):  # the last hello, which was sent before that line
+    board.listener.serve(0)
 for rank in roll.members:
     for line in ("exit 0", "ended"):
         roll.hear(rank, line)
