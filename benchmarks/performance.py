@@ -23,6 +23,7 @@ import performance_tables as tables
 from mpitrain import __version__
 from mpitrain.launch.launcher import plan, survey
 from mpitrain.measure.alternating import cpu_model
+from mpitrain.native import kernel_path
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parent / "docs/explanation/performance.md"
@@ -185,7 +186,7 @@ def draw_layers(ratios: Mapping[str, Mapping[str, float]], processor: str) -> No
     axes.minorticks_off()
     axes.set_yticks(range(len(ratios)), [f"{group} ({len(own)})" for group, own in ratios.items()])
     axes.invert_yaxis()
-    axes.set_xlabel(f"PyTorch's time over ours, on one core ({processor}). Right of the line, ours is faster")
+    axes.set_xlabel(f"PyTorch's time over ours; right of the line, ours is faster. One core of {processor}")
     axes.spines[["top", "right"]].set_visible(False)
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "layers"}):
         figure.savefig(HERE.parent / "docs/pictures/layer_speed.svg", metadata={"Date": None, "Creator": None})
@@ -209,7 +210,7 @@ def main(
     chosen = {name: section for name, section in known.items() if not only or name in only}
     results = measure(list(dict.fromkeys(c for section in chosen.values() for c in section.commands.values())), jobs)
     page = PAGE.read_text()
-    processor = tables.processor_title(cpu_model(), __version__)
+    processor = tables.processor_title(cpu_model(), kernel_path().name, __version__)
     for name, (shown, commands, table) in chosen.items():
         column = table({title: results[command] for title, command in commands.items()})
         page = tables.renewed(page, name, shown, processor, column)

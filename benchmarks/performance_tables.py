@@ -26,10 +26,13 @@ class Column(NamedTuple):
     cells: Cells
 
 
-def processor_title(cpu: str, version: str) -> str:
-    """Return the title of a column: the processor's name by Linux, without filler words, and mpitrain's `version`."""
+def processor_title(cpu: str, kernels: str, version: str) -> str:
+    """Return the title of a column: the processor's name without filler words, the path of `kernels`, and `version`.
+
+    Virtual machines give processors of different generations one name, such as "AMD EPYC".
+    """
     name = " ".join(re.sub(r"\((R|TM)\)|\bCPU\b|\bProcessor\b|\d+-Core|[@|,]", " ", cpu).split())
-    return f"{name}, {version}"
+    return f"{name} ({kernels}), {version}"
 
 
 def two_digits(ratio: float) -> str:

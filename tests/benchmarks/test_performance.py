@@ -28,8 +28,16 @@ def test_a_measurement_renews_its_processors_column_and_keeps_all_else():
 
 
 def test_the_titles_of_processors():
-    assert tables.processor_title("Intel(R) Xeon(R) Gold 6148 CPU @ 2.40GHz", "1") == "Intel Xeon Gold 6148 2.40GHz, 1"
-    assert tables.processor_title("AMD EPYC 7763 64-Core Processor", "0.7.0") == "AMD EPYC 7763, 0.7.0"
+    xeon = tables.processor_title("Intel(R) Xeon(R) Gold 6148 CPU @ 2.40GHz", "avx512", "1")
+    assert xeon == "Intel Xeon Gold 6148 2.40GHz (avx512), 1"
+    assert tables.processor_title("AMD EPYC 7763 64-Core Processor", "avx2", "0.7.0") == "AMD EPYC 7763 (avx2), 0.7.0"
+
+
+def test_processors_of_one_name_with_other_kernels_keep_their_columns():
+    page = tables.renewed(PAGE, "first", "", tables.processor_title("EPYC", "avx2", "1"), COLUMN)
+    newer = COLUMN._replace(cells={("mlp",): "5"})
+    page = tables.renewed(page, "first", "", tables.processor_title("EPYC", "avx512", "1"), newer)
+    assert "| model | EPYC (avx2), 1 | EPYC (avx512), 1 |\n| --- | ---: | ---: |\n| mlp | 1 | 5 |" in page
 
 
 def test_a_new_version_replaces_the_column_of_its_processor():
