@@ -4,6 +4,7 @@ Rank 0 prints the class of the process group, the number of ranks and the weight
 """
 
 import json
+import os
 import sys
 
 import torch
@@ -23,7 +24,7 @@ def loss_of(network, inputs, labels):
 def report():
     if dist.get_rank() == 0:
         found = type(dist.group.WORLD).__module__, dist.get_world_size(), NETWORK.weight.flatten().tolist()
-        print(f"\n{json.dumps(found)}")
+        print(f"\n{json.dumps(found)}", flush=True)
 
 
 def trainer():
@@ -88,3 +89,5 @@ def lightning_by_name():
 
 
 globals()[sys.argv[1]]()
+if type(dist.group.WORLD).__module__.startswith("torch."):
+    os._exit(0)  # gloo's threads may abort a Python that shuts down: PyTorch's issue 190489
