@@ -987,10 +987,6 @@ class World:
         """
         self._has_no("close")
 
-    def survivors(self, error: Exception) -> "World | None":
-        """Return None, whatever the `error`. No world outlives a rank: `mpitrain run --survive` starts all again."""
-        return None
-
     def abort(self, code: int = 1) -> NoReturn:
         """End the whole job now, on all ranks, with the exit code `code`."""
         raise SystemExit(code)

@@ -69,7 +69,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) ->
     like, outputs = some_parameter(model), []
     batch = batch or samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs), namespace(like) is np)
     products = Products(notes_on(model).precision)
-    scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
+    scaling = notes_on(model).scaling
     if mask is not None:
         mark_after_custom_code(model)
     if isinstance(inputs, Graph):

@@ -86,13 +86,8 @@ class OnVolumes(Windowed):
         self.padding, self.dilation = triple("padding", padding, 0), triple("dilation", dilation, 1)
         first, *modes = padding_modes(padding_mode, self.padding)
         self.window = Window.of(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:], modes)
-        self._padding_mode = (first, *modes)
-
-    @cached_property
-    def _deep(self) -> Window:
-        """The window along the depth. A pickle of 0.4.0 has neither that, nor a mode of padding."""
         sizes = (self.kernel[0], 1), (self.stride[0], 1), (self.padding[0], 0), (self.dilation[0], 1)
-        return Window.of(*sizes, vars(self).get("_padding_mode", ("zeros",))[0])
+        self._deep = Window.of(*sizes, first)  # the window along the depth
 
     @property
     def _volume_window(self) -> VolumeWindow:
