@@ -21,8 +21,8 @@ from mpitrain.messages.escaping import one_line
 from mpitrain.messages.log import logger
 from mpitrain.messages.sizes import format_size
 from mpitrain.models import Pretrained, save_pretrained
+from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.old_adapters import share_adapters
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import RUN_FORMAT, describe_metadata, metadata_of

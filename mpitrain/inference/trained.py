@@ -22,8 +22,8 @@ from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
+from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.old_padding import take_marks, with_marks
 from mpitrain.nn.predict import check_precision
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.config import Config
@@ -47,6 +47,7 @@ from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.upgrade.run_texts import is_network_of
 from mpitrain.training.upgrade.tables import resize
+from mpitrain.training.upgrade.weights import with_marks
 from mpitrain.world import World
 
 HOST = find("cpu")

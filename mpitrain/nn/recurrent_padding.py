@@ -14,8 +14,8 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer, named
+from mpitrain.nn.marks import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.notes import is_built_in
-from mpitrain.nn.old_padding import READS_PADDING, UNKNOWN_RULE
 from mpitrain.nn.positions import DEVICE_PADDINGS
 
 MASK_IS_STATED = ContextVar("mask_is_stated", default=False)

@@ -16,8 +16,7 @@ from mpitrain import UsageError, nn, virtual
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, pretrained, save_pretrained
-from mpitrain.nn.layers.lora import Adapter
-from mpitrain.nn.old_adapters import share_adapters
+from mpitrain.nn.layers.lora import Adapter, share_adapters
 from mpitrain.optim import SGD
 from mpitrain.parallel import ShardedOptimiser
 from mpitrain.testing import check_gradients

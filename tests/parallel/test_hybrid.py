@@ -226,10 +226,21 @@ def test_stacked_vectors_resume_on_the_same_division_and_are_named_on_another(tm
     assert caplog.text.count("has none that fits: optimiser.past") == 1
 
 
+@pytest.mark.parametrize("name", ["every", "outer_lr"])
+def test_a_setting_that_the_outer_strategy_would_not_see_is_refused(name):
+    def assign(trainer):
+        with pytest.raises(AttributeError, match=f"has no effect on a mesh with shard; set strategy.outer.{name}"):
+            setattr(trainer.strategy, name, 2)
+        return getattr(trainer.strategy.outer, name)
+
+    assert after_steps(1, 2, strategy="diloco(every=3)", steps=1, result=assign) != 2
+
+
 @pytest.mark.thorough
 def test_a_program_reaches_its_strategy_and_may_fail_within_a_consensus():
     def go_on(trainer):
-        trainer.strategy.every, trainer.strategy.outer_lr = 2, trainer.strategy.outer_lr / 2
+        strategy = getattr(trainer.strategy, "outer", trainer.strategy)
+        strategy.every, strategy.outer_lr = 2, strategy.outer_lr / 2
         with suppress(KeyError), trainer.consensus():
             raise KeyError
         return [trainer.step().loss for _ in range(4)]

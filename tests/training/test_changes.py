@@ -20,7 +20,7 @@ from mpitrain.training.description.changes import changes, network_changes, stor
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description
-from mpitrain.training.store.migrations import migrate
+from mpitrain.training.upgrade.migrations import migrate
 
 POINTS = np.random.default_rng(0).uniform(-1, 1, (40, 2)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 0).astype(np.int64)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpitrain.data.editions.chats import OldChats
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
@@ -27,7 +28,6 @@ from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample
 from mpitrain.data.text.corpus import identity_of, join_scratch
-from mpitrain.data.text.old_chats import OldChats
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, split
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.data.editions import rules_of
+from mpitrain.data.editions.chats import OldChats
 from mpitrain.data.loading.request import Options, Request
 from mpitrain.data.parsing.text_files import head_of, is_text, lines_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import EXAMPLE, ChatColumns, chat_of, shown
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, plain_prompt, turn
-from mpitrain.data.text.old_chats import OldChats
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, Tokenizer, definition_of, tokenizer_of
 from mpitrain.data.wording import find_name

@@ -13,7 +13,7 @@ own, or none. Those are stored side by side, too, so that one product serves all
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -146,3 +146,21 @@ def layers_and_parts(model: Layer) -> Iterator[tuple[str, Any, Any]]:
         yield path, leaf, leaf
         if isinstance(parts := getattr(leaf, "parts", None), dict):
             yield from ((joined(path, str(name)), leaf, part) for name, part in parts.items())
+
+
+def share_adapters(model: Layer, weights: Mapping[str, Any]) -> bool:
+    """Let projections share their A where the `weights` of a stored run do. Return True if the model has changed."""
+    found = list(shared_adapters(model, weights))
+    for _, leaf, adapter in found:
+        leaf.adapter = Adapter(adapter.rank, adapter.scale)
+    return bool(found)
+
+
+def shared_adapters(model: Layer, weights: Mapping[str, Any]) -> Iterator[tuple[str, Any, Adapter]]:
+    """Yield the name of each A that the `weights` have once for all projections, its leaf, and today's adapter."""
+    for path, leaf, layer in layers_and_parts(model):
+        adapter, name = getattr(layer, "adapter", None), joined(path, A)
+        if not isinstance(adapter, Adapter) or adapter.scale != USUAL_SCALE or name not in weights:
+            continue
+        if 1 < len(adapter.adapted) == len(adapter.shares) and weights[name].shape[1:] == (adapter.rank,):
+            yield name, leaf, adapter

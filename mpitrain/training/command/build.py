@@ -18,7 +18,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
 from mpitrain.models.forecast import rollout_of
-from mpitrain.nn.old_adapters import share_adapters
+from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parts import planning, pretrained
 from mpitrain.training.command.config import Config

@@ -14,7 +14,6 @@ from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
 from mpitrain.messages.log import logger
-from mpitrain.training import upgrade
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer.base import StepDone
@@ -130,7 +129,9 @@ class Monitor(Callback):
             return None
         if saved.get("loss") is not None:
             return Standing(value, saved["loss"])
-        return Standing(*upgrade.best_without_loss(run.trainer, run.files.metrics, self.metric, saved, value))
+        from mpitrain.training.upgrade.best import best_without_loss
+
+        return Standing(*best_without_loss(run.trainer, run.files.metrics, self.metric, saved, value))
 
 
 class EarlyStopping(Monitor):

@@ -26,12 +26,11 @@ from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
 from mpitrain.messages.log import logger
 from mpitrain.parts import survive
-from mpitrain.training import upgrade
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import PROCESS, Signals
-from mpitrain.training.store.checkpoint import Checkpoint, newest, newest_in, run_notes
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest, newest_in, run_notes
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
@@ -234,7 +233,9 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         agreed(world, lambda: folder.allowed(changes(stored, trainer.description)))
     notes = notes_of(world, saved)
     if trainer.options.reproducible and "seeded" not in notes:
-        saved = upgrade.without_random_checksum(trainer, saved)
+        from mpitrain.training.upgrade.runs import without_random_checksum
+
+        saved = without_random_checksum(trainer, saved)
     found = _changes(trainer, saved, notes)
     changed = agreed(world, lambda: folder.allowed(found))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
@@ -251,7 +252,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
 
     def load() -> list[str]:
         try:
-            return load_saved(trainer, saved.state, saved.origin.old_padding)
+            return load_saved(trainer, saved.state, Weights(saved).marks)
         except UsageError as error:
             raise UsageError(f"{saved.path}: {error}") from None
 
@@ -272,15 +273,17 @@ def notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
 def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
     """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
     run, stored, world = trainer.description, saved.origin.description, trainer.world
+    from mpitrain.training.upgrade.runs import rolls_out_otherwise, upgrade
+
     other_data = run.caller == "program" and (
         data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
-        or (run.task.rollout > 1 and upgrade.rolls_out_otherwise(trainer, saved))
+        or (run.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
     )
     if not other_data and notes.get("whole_fields") is False and "text" not in stored:
         found = list(changes(stored, run))
         if first_rank(world, not all(change.allowed for change in found)) is None:
             return found
-    return upgrade.upgrade(trainer, saved, notes, other_data)
+    return upgrade(trainer, saved, notes, other_data)
 
 
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:

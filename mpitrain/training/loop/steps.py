@@ -46,7 +46,6 @@ from mpitrain.training.store.checkpoint import (
     read,
     write_weights,
 )
-from mpitrain.training.store.migrations import migrate_epoch
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.diagnosis import Diagnosis
@@ -54,6 +53,7 @@ from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.same_data import fingerprint
 from mpitrain.training.trainer.state import OLDER, constant_names, constant_state, state_of
 from mpitrain.training.trainer.terms import sums_by_name
+from mpitrain.training.upgrade.migrations import migrate_epoch
 from mpitrain.world import World
 
 LONG_EVALUATION = 1.0

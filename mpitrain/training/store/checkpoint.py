@@ -42,7 +42,7 @@ from mpitrain.files import FAULTS, parsing
 from mpitrain.files.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.messages.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
-from mpitrain.nn.old_padding import MARK, implied_marks, is_mark
+from mpitrain.nn.marks import MARK, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
@@ -50,7 +50,6 @@ from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.formats import FORMAT, Manifest, refuse_newer
-from mpitrain.training.store.migrations import FORMAT1_FOLDER, from_format1, migrate
 from mpitrain.training.store.rank_files import EXPECTED, RankFiles, file_name
 from mpitrain.training.store.run_folder import (
     BEST,
@@ -64,6 +63,8 @@ from mpitrain.training.store.run_folder import (
     write_whole,
 )
 from mpitrain.training.store.saved_state import EACH, Index, SavedState, kind_of, required
+from mpitrain.training.upgrade.migrations import FORMAT1_FOLDER, from_format1, migrate
+from mpitrain.training.upgrade.weights import implied_marks
 from mpitrain.world import World
 
 Result = TypeVar("Result")
@@ -103,7 +104,7 @@ class Origin(NamedTuple):
     data: str = ""  # a checksum of some samples
     schema: str = ""  # the checksum of schema.json; none if there is no such file
     instruction_set: str = ""  # on which a reproducible run has computed
-    old_padding: str = ""  # of a format without marks: the rule of its recurrent layers; see nn/old_padding.py
+    old_padding: str = ""  # of a format without marks: the rule of its recurrent layers; see nn/marks.py
 
     @property
     def global_batch(self) -> int | None:
@@ -711,7 +712,7 @@ class Weights(Mapping[str, np.ndarray]):
 
     @property
     def marks(self) -> dict[str, np.ndarray]:
-        """The marks of recurrent layers that an earlier release has trained; see nn/old_padding.py."""
+        """The marks of recurrent layers that an earlier release has trained; see nn/marks.py."""
         return {name: MARK for name in self._buffers if is_mark(name)} | self._implied
 
     def stand_ins(self) -> dict[str, Any]:

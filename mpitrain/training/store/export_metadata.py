@@ -52,11 +52,6 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
         yield f"too long for the metadata: {', '.join(lacking)}; take them from schema.json in the run's checkpoint"
 
 
-def is_older_than_marks(path: Path) -> bool:
-    """Return whether an export is of a release that did not store the rules of recurrent layers (nn/old_padding.py)."""
-    return RUN_FORMAT not in map_safetensors(path).about
-
-
 def exported_schema(path: Path) -> Schema | None:
     """Return the schema in the metadata of a file of weights; None if it has none. Raise `UsageError` if damaged."""
     expected = "expected those that `mpitrain checkpoint export` writes"

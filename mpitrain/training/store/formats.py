@@ -23,7 +23,7 @@ The entry "run" of a state may have the sketches of a custom forward, the shapes
 were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass
 over what they do not know.
 
-migrations.py turns each into the next, and tests/released/ has stored samples of each.
+upgrade/migrations.py turns each into the next, and tests/released/ has stored samples of each.
 """
 
 from pathlib import Path

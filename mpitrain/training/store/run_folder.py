@@ -57,7 +57,7 @@ from mpitrain.training.store.folder_lock import (
 )
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
-from mpitrain.training.store.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
+from mpitrain.training.upgrade.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.files import read_json
-from mpitrain.training.store.migrations import migrate_summary
+from mpitrain.training.upgrade.migrations import migrate_summary
 
 ADDED = "mpitrain.callbacks"
 

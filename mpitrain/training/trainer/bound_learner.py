@@ -16,7 +16,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
-from mpitrain.nn.old_padding import marks_of
+from mpitrain.nn.marks import marks_of
 from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES

@@ -15,17 +15,17 @@ from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes
+from mpitrain.nn.marks import marks_of, take_marks
 from mpitrain.nn.notes import notes_on
-from mpitrain.nn.old_adapters import with_own_adapters
-from mpitrain.nn.old_padding import UNKNOWN_RULE, implied_marks, marks_of, take_marks, with_marks
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
 from mpitrain.parts import pretrained
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
-from mpitrain.training.store.export_metadata import exported_schema, is_older_than_marks
+from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.matching import Matching, scaled_as
+from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
 from mpitrain.world import World
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
@@ -149,8 +149,8 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
         checkpoint = newest_in(path.parent)
         weights = with_marks(weights, Weights(checkpoint).marks)
         schema = schema_of_run(checkpoint, checkpoint.origin.samples)
-    elif schema is not None and is_older_than_marks(path):
-        weights = with_marks(weights, implied_marks(weights, UNKNOWN_RULE))
+    elif schema is not None:
+        weights = with_marks_of_export(weights, path)
     return weights, schema
 
 

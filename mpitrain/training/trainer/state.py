@@ -8,7 +8,7 @@ optimiser.past/... with shard ...  several vectors in one array of custom code, 
 frozen/fc1.weight                  a parameter that does not learn
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
-statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/old_padding.py)
+statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
 epoch, run, callbacks/...          what `TrainingLoop` adds
 
 What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
@@ -30,7 +30,7 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
-from mpitrain.nn.old_padding import copy_marks, implied_marks, marks_of, take_marks
+from mpitrain.nn.marks import copy_marks, marks_of, take_marks
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
@@ -239,20 +239,19 @@ def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
 
 
 def load_saved(
-    trainer: BaseTrainer, saved: SavedState, old_padding: str = "", with_constants: bool = True
+    trainer: BaseTrainer, saved: SavedState, marks: Iterable[str] = (), with_constants: bool = True
 ) -> list[str]:
     """Let the trainer continue from a state of any mesh and strategy. Collective.
 
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
     and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
-    `old_padding` is that of the state's `Origin`.
+    `marks` are the names of those that its checkpoint has: see `Weights.marks`.
     """
     numbers, left = saved.broadcast(trainer.world, OF_THE_RUN), set[str]()
     for name in OF_THE_RUN:
         if numbers.get(name, np.empty(0)).shape != ():
             raise UsageError(f"the saved state has no {name}; {OLDER}", agreed=True)
-    weights = {key.partition("/")[2] for key in saved.keys}
-    weights.update(implied_marks(weights, old_padding))
+    weights = {key.partition("/")[2] for key in saved.keys}.union(marks)
     for name, one in trainer._learners.items():
         own = _of_learner(name, saved) if name else saved
         left.update(_load_network(one, own, numbers["done"].item(), with_constants))

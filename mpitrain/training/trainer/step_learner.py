@@ -21,8 +21,8 @@ from mpitrain.nn.container import joined
 from mpitrain.nn.first_nan import NanSearch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.marks import copy_marks
 from mpitrain.nn.modules.module import Module
-from mpitrain.nn.old_padding import copy_marks
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy

@@ -1,19 +1,9 @@
-"""Adapts a trainer or a model to a stored run that began otherwise. A run that fits as it is never loads this."""
+"""What stored runs of earlier releases need. They are converted here, so that other code knows only today's form.
 
-from typing import TYPE_CHECKING
+    migrations.py    manifests, summaries and format 1, when a run is opened
+    weights.py       adapters and the rules of padding, when weights are read
+    runs.py          a program's trainer, which was built before `fit` saw its run; with run_texts.py and tables.py
+    best.py          the best evaluation of callbacks
 
-from mpitrain.process.lazy_names import offer_lazily
-
-if TYPE_CHECKING:
-    from mpitrain.training.upgrade.best import best_without_loss as best_without_loss
-    from mpitrain.training.upgrade.runs import rolls_out_otherwise as rolls_out_otherwise
-    from mpitrain.training.upgrade.runs import upgrade as upgrade
-    from mpitrain.training.upgrade.runs import without_random_checksum as without_random_checksum
-
-offer_lazily(
-    __name__,
-    {
-        "training.upgrade.best": "best_without_loss",
-        "training.upgrade.runs": "rolls_out_otherwise upgrade without_random_checksum",
-    },
-)
+Only the old rules for reading data are elsewhere, in data/editions/: `data.load` takes them without any run.
+"""

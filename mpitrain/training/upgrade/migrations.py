@@ -1,4 +1,4 @@
-"""The migrations from each format of a run's folder to the next; formats.py lists the formats.
+"""The migrations from each format of a run's folder to the next; store/formats.py lists the formats.
 
 They work in memory: to open a run never changes its files.
 """
@@ -18,7 +18,7 @@ from mpitrain.data import NAMES, Form, load
 from mpitrain.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.old_padding import READS_PADDING, UNREVERSED_MASK
+from mpitrain.nn.marks import READS_PADDING, UNREVERSED_MASK
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 from mpitrain.training.store.damage import MISSING, Damaged, checking
 from mpitrain.training.store.formats import FORMAT, Manifest

@@ -1,4 +1,4 @@
-"""What programs of 0.4.0 rely on beside names: when their code is called, what is printed, and what stays theirs."""
+"""What programs rely on: when their code is called, what is printed, and what stays theirs."""
 
 import json
 from contextlib import contextmanager
@@ -213,3 +213,21 @@ def test_a_metric_with_its_own_constructor_can_be_replaced():
     renamed = TopK(3)._replace(name="best3")
     assert (type(renamed), renamed.k, renamed.whole, *renamed) == (TopK, 3, True, "best3", np.add, np.sum, True)
     assert not renamed._replace(whole=False).whole and renamed.whole
+
+
+def test_samples_are_normalised_by_the_statistics_of_others():
+    rows = np.random.default_rng(0).normal(3, 2, (12, 2)).astype(np.float32)
+    old, new = (mpitrain.data.Features("rows", None, k * rows, rows, k * rows, rows) for k in (1, 5))
+    inputs, _ = new.normalised_by(old.statistics).test_batch(slice(None))
+    np.testing.assert_allclose(inputs, (5 * rows - rows.mean(axis=0)) / rows.std(axis=0), rtol=1e-5, atol=1e-5)
+
+
+def test_a_trainers_slowdown_may_be_read_and_changed_between_steps():
+    def program(world):
+        with trainer(world, slowdown=2) as training:
+            given, first = training.slowdown, training.step()
+            training.slowdown = 6
+            second = training.step()
+            return given, training.slowdown, (second.ended - second.begun) / (first.ended - first.begun)
+
+    assert virtual.run(program, 1).results == [(2, 6, pytest.approx(3, rel=0.2))]  # on the modelled clock

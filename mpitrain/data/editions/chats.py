@@ -1,4 +1,4 @@
-"""Chats as release 0.3.0 turned them into tokens. Only its stored runs use this: see `data/editions.py`."""
+"""Chats as release 0.3.0 turned them into tokens. Only its stored runs use this."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any

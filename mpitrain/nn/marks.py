@@ -1,4 +1,4 @@
-"""How recurrent layers of earlier releases treated padding. A stored model keeps the rule by which it was trained.
+"""Marks among the weights, by which a stored model keeps the rule for padding that it was trained with.
 
     reads_padding      up to 0.5.0: the state passes through all padding
     unreversed_mask    0.6.0: a reversed input gets the batch's mask as it is
@@ -8,7 +8,7 @@ The rule travels with the weights, as an array of one zero such as `lstm.reads_p
 checkpoints, exports and `trainer.weights()`. Layers that follow today's rule have none.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import numpy as np
@@ -27,12 +27,6 @@ STATE_WEIGHT = "state_weight"
 def is_mark(name: str) -> bool:
     """Return whether a name among those of some weights is that of a mark."""
     return name.rpartition(".")[2] in RULES
-
-
-def implied_marks(parameters: Collection[str], rule: str) -> dict[str, np.ndarray]:
-    """Return the marks for weights that were stored without any, and trained by a `rule`; none if that is empty."""
-    names = (name.rpartition(".") for name in parameters)
-    return {joined(path, rule): MARK for path, _, name in names if rule and name == STATE_WEIGHT}
 
 
 def marks_of(model: Layer) -> dict[str, np.ndarray]:
@@ -57,11 +51,6 @@ def copy_marks(source: Layer, target: Layer) -> None:
     rules = {path: layer._old_rule for path, layer in _recurrent_layers(source)}
     for path, layer in _recurrent_layers(target):
         layer._old_rule = rules.get(path, layer._old_rule)
-
-
-def with_marks(weights: Mapping[str, Any], marks: Mapping[str, np.ndarray]) -> Mapping[str, Any]:
-    """Add `marks` to the `weights` of a file that was written before there were marks."""
-    return {**weights, **marks} if marks else weights
 
 
 def _recurrent_layers(model: Layer) -> Iterator[tuple[str, Any]]:
