@@ -133,7 +133,8 @@ MPI_TESTS = tests/mpi
 AS_RANK := --with-mpi $(addprefix -p no:,cacheprovider hypothesispytest xdist)
 
 # The jobs in which the MPI library or its launcher matters: how they start, hang and end.
-LIBRARY_JOBS := $(patsubst %,tests/test_%.py,endings environments job launch_environment lost_hosts stall survive switchboard watch)
+LIBRARY_JOBS := $(patsubst %,tests/launch/test_%.py,environments job launch_environment lost_hosts switchboard)
+LIBRARY_JOBS += $(patsubst %,tests/engines/watch/test_%.py,endings stall watch) tests/launch/survive/test_survive.py
 LIBRARY_JOBS += tests/cli/test_doctor.py tests/engines/test_code_broadcast.py tests/programs/test_run.py tests/training/test_signals.py
 test-library: PROGRAM = orterun
 test-library: DEBIAN = $(if $(filter system,$(MPI)),openmpi-bin)

@@ -40,7 +40,7 @@ KERNELS = Extension(
 
 
 class BuildKernels(build_ext):
-    """Compiles the sources side by side. pip hides a failure, so its reason is installed for mpitrain/native.py."""
+    """Compiles the sources side by side. pip hides a failure, so its reason is installed for base/native.py."""
 
     fault = ""
 

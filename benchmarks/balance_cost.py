@@ -10,7 +10,7 @@ import cyclopts
 
 import mpitrain
 from mpitrain.cli.bench_step import lasting
-from mpitrain.measure.alternating import take_turns
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole

@@ -10,7 +10,7 @@ import numpy as np
 from mpi4py import MPI
 
 import mpitrain
-from mpitrain.measure.alternating import calls_in_a_row, take_turns
+from mpitrain.tools.measure.alternating import calls_in_a_row, take_turns
 
 SIZES = (8, 4096, 100_000, 1 << 20, 32 << 20)
 ROUNDS = 15

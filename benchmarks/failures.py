@@ -52,7 +52,7 @@ if "OMPI_COMM_WORLD_RANK" in os.environ and sys.orig_argv[1:3] == ["-m", "mpitra
     import atexit, time
     from pathlib import Path
     from mpitrain.training.loop.checks import HardwareChecks
-    from mpitrain.survive.recovery import Recovery
+    from mpitrain.training.survive.recovery import Recovery
 
     seconds, calls, depth = [0.0], [], []
 

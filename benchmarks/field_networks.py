@@ -27,11 +27,11 @@ from unet import CHECKED_STEPS, check
 
 import mpitrain
 from mpitrain import nn
+from mpitrain.base.files import write_json
+from mpitrain.base.native import kernel_path
 from mpitrain.data import Stream
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
 from mpitrain.models import NUMBERS, unet
-from mpitrain.native import kernel_path
 from mpitrain.optim import Adam
 from mpitrain.training.command.flags import Whole
 

@@ -12,6 +12,7 @@ import time
 
 import numpy as np
 
+from mpitrain.base.messages.sizes import KIB, MIB, format_size
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.engines.call import Call
@@ -21,7 +22,6 @@ from mpitrain.engines.shared.engine import IN_PLACE_FROM
 from mpitrain.engines.shared.tables import Limits, in_place_table, ordinary_table
 from mpitrain.engines.wire.tables import Geometry, table_of
 from mpitrain.engines.wire.transport import Link
-from mpitrain.messages.sizes import KIB, MIB, format_size
 from mpitrain.tuning import Tuning, cheapest, choose  # noqa: F401 - loaded before the clock starts
 from mpitrain.tuning.choose import CHOSEN
 from mpitrain.tuning.measured import JobShape

@@ -30,7 +30,7 @@ from mpitrain.engines.cores import limit_threads
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.inference.generation import LanguageModel
 from mpitrain.inference.trained import saved_network
-from mpitrain.measure.alternating import take_turns
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.flags import Whole
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -19,9 +19,9 @@ from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer
 
 import mpitrain
+from mpitrain.base.native import compiled
 from mpitrain.data import from_dataset
 from mpitrain.models import CLASSES, NEXT_TOKEN, pretrained
-from mpitrain.native import compiled
 from mpitrain.ops.product_precision import lack_of_integers
 
 MODELS = {

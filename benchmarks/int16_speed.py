@@ -27,12 +27,12 @@ import transformers
 import versus_torch
 
 import mpitrain
+from mpitrain.base.memory import give_back
 from mpitrain.cli.bench_step import lasting
 from mpitrain.data import load
 from mpitrain.engines.cores import limit_threads
-from mpitrain.measure.alternating import take_turns
-from mpitrain.memory import give_back
 from mpitrain.ops.product_precision import lack_of_integers
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.build import build
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from layer_cases import Case, Sides, cases
 
+from mpitrain.base.files import write_json
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
 
 TURN = 0.02  # seconds of one side, at least
 TOLERANCES = {"float32": 1e-4, "tape": 1e-4, "float64": 1e-10, "bfloat16": 0.05}

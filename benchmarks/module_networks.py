@@ -3,7 +3,7 @@
 import numpy as np
 
 from mpitrain import grad, nn
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.models import mlp
 from mpitrain.models.recipe import Size
 from mpitrain.nn.initialise import lecun_normal, normal

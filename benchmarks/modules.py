@@ -27,9 +27,10 @@ from rich.console import Console
 from rich.table import Table
 
 import mpitrain
-from mpitrain import memory, nn
+from mpitrain import nn
+from mpitrain.base import memory
+from mpitrain.base.files import write_json
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
 from mpitrain.models import CLASSES, Task, gpt, resnet
 from mpitrain.models.recipe import SIZES
 from mpitrain.optim import SGD, AdamW

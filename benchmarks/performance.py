@@ -21,9 +21,9 @@ import cyclopts
 import performance_tables as tables
 
 from mpitrain import __version__
+from mpitrain.base.native import kernel_path
+from mpitrain.base.process.resource_limits import cpu_model
 from mpitrain.launch.launcher import plan, survey
-from mpitrain.measure.alternating import cpu_model
-from mpitrain.native import kernel_path
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parent / "docs/explanation/performance.md"

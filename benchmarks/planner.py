@@ -22,14 +22,14 @@ import numpy as np
 
 import mpitrain
 from mpitrain import virtual
+from mpitrain.base.memory import give_back
 from mpitrain.data import Form
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import read
-from mpitrain.memory import give_back
-from mpitrain.planning.auto_mesh import applied, planner_for
-from mpitrain.planning.job import Arrangement
-from mpitrain.planning.machine import Machine
-from mpitrain.planning.search import Planner
+from mpitrain.parallel.planning.job import Arrangement
+from mpitrain.parallel.planning.machine import Machine
+from mpitrain.parallel.planning.search import Planner
+from mpitrain.training.command.auto_mesh import applied, planner_for
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.world import World

@@ -35,14 +35,14 @@ from torch import distributed, nn
 from versus_torch import TOLERANCE, join
 
 import mpitrain
+from mpitrain.base.files import write_json
+from mpitrain.base.memory import give_back
+from mpitrain.base.native import kernel_path
 from mpitrain.data import IGNORED, Batch
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import take_turns
-from mpitrain.memory import give_back
 from mpitrain.models import CLASSES, NEXT_TOKEN, pretrained
-from mpitrain.native import kernel_path
 from mpitrain.optim import AdamW
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 

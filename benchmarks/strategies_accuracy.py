@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain import virtual
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.cli.compare import configured
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import Network
-from mpitrain.messages.sizes import format_size
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import run_training
 

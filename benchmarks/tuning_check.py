@@ -13,11 +13,11 @@ from typing import Annotated, Any
 
 import cyclopts
 
+from mpitrain.base.files import write_json
 from mpitrain.engines.init import init
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import environment
-from mpitrain.measure.contenders import BENCHED
-from mpitrain.measure.search import measure
+from mpitrain.tools.measure.alternating import environment
+from mpitrain.tools.measure.contenders import BENCHED
+from mpitrain.tools.measure.search import measure
 from mpitrain.tuning import Candidate, Tuning, choose
 from mpitrain.world import World
 

@@ -21,11 +21,11 @@ from rich.table import Table
 
 import mpitrain
 from mpitrain import nn
+from mpitrain.base.files import write_json
+from mpitrain.base.native import kernel_path
 from mpitrain.data import Stream
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
 from mpitrain.models import CLASSES
-from mpitrain.native import kernel_path
 from mpitrain.optim import Adam
 from mpitrain.training.command.flags import Whole
 

@@ -12,9 +12,9 @@ import torch
 from gloo_group import join
 
 import mpitrain
+from mpitrain.base.files import write_json
 from mpitrain.cli.arguments import nbytes_of
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import calls_in_a_row, take_turns, uncounted
+from mpitrain.tools.measure.alternating import calls_in_a_row, take_turns, uncounted
 
 
 def main(*, nbytes: str = "8,1K,64K,1M,16M", rounds: int = 9, json: Path | None = None) -> None:

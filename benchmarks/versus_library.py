@@ -13,8 +13,8 @@ import numpy as np
 from mpi4py import MPI
 
 import mpitrain
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import calls_in_a_row, environment, take_turns
+from mpitrain.base.files import write_json
+from mpitrain.tools.measure.alternating import calls_in_a_row, environment, take_turns
 
 COUNTS = (4, 100, 1500, 11_000, 70_002, 300_000, 1_000_000, 2_000_004, 12_000_000)
 """From 16 bytes to 48 MB; not the powers of two at which both sides were tuned."""

@@ -13,11 +13,11 @@ import cyclopts
 import numpy as np
 
 import mpitrain
+from mpitrain.base.files import write_json
+from mpitrain.base.native import VARIABLE, kernel_path
 from mpitrain.cli.bench_step import lasting
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import take_turns
-from mpitrain.native import VARIABLE, kernel_path
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.trainer import Trainer

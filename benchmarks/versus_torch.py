@@ -41,13 +41,13 @@ from torch import distributed, nn
 from torch_models import GPT, ResNet
 
 import mpitrain
+from mpitrain.base.files import write_json
+from mpitrain.base.native import kernel_path, set_kernel_threads
 from mpitrain.cli.bench_step import lasting
 from mpitrain.data import load
 from mpitrain.engines.cores import limit_threads
-from mpitrain.files import write_json
-from mpitrain.measure.alternating import take_turns
-from mpitrain.native import kernel_path, set_kernel_threads
 from mpitrain.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, in_torch
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole

@@ -1,5 +1,5 @@
 // CUDA's C++ on the CPU: a kernel's own source, built by g++ and run thread by thread, so that kernels are tested and
-// the emulated device trains where there is no GPU. Set in front of the source by mpitrain/emulated/compiler.py.
+// the emulated device trains where there is no GPU. Set in front of the source by mpitrain/ops/emulated/compiler.py.
 //
 // The threads of a block are fibers on one thread of the operating system (cpu/fibers.h): each runs until it reaches a
 // barrier or a warp function, in an order that a seed chooses: 0 natural, all in step; 1 reversed, each warp running
@@ -19,7 +19,7 @@
 #include <cstring>
 #include <type_traits>
 
-#define __global__ __attribute__((used))  // a mark by which emulated/compiler.py finds the kernels
+#define __global__ __attribute__((used))  // a mark by which ops/emulated/compiler.py finds the kernels
 #define __device__
 #define __forceinline__ inline __attribute__((always_inline))
 #define __launch_bounds__(...)

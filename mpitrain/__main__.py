@@ -10,8 +10,14 @@ if __name__ == "__main__":
         from mpitrain.launch.lifeline import connected
 
         with connected():
-            from mpitrain.cli import main
+            try:
+                from mpitrain.cli import main
 
-            main()
+                main()
+            except Exception as error:
+                from mpitrain.launch.machine_faults import report_error
+
+                report_error(error)
+                raise
     except KeyboardInterrupt:  # while it loads
         sys.exit(130)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import WITH_TF32, Array
+from mpitrain.base.array import WITH_TF32, Array
 from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
@@ -87,7 +87,9 @@ def find(name: str, local_rank: int = 0) -> Device:
     if name == "cpu":
         return Device(name, np)
     if name == "emulated":
-        return Device(name, import_module("mpitrain.emulated"))
+        from mpitrain.ops import emulated
+
+        return Device(name, emulated)
     if name != "cuda":
         raise UsageError(f"no device {name!r}: expected one of {', '.join(NAMES)}")
     cupy = _cupy()

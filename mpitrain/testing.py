@@ -23,7 +23,6 @@ from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
-from mpitrain.parts import frameworks
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.first_difference import StepRecord, explain_difference
 from mpitrain.world import World
@@ -122,7 +121,9 @@ def check_count(
         AssertionError: The count is not what the loss divides by, or the loss couples samples.
     """
 
-    frameworks.compare_with_halves(model, loss, dataset, collate, samples, tolerance)
+    from mpitrain.torch.loop.count_check import compare_with_halves
+
+    compare_with_halves(model, loss, dataset, collate, samples, tolerance)
 
 
 def _results(steps: int, trainer: Trainer) -> dict[str, np.ndarray]:

@@ -12,10 +12,10 @@ import pytest
 from deadlines import LIMIT
 from suites import FULL, PLAIN, SUITES, is_in_share, may_have_tests_of, misplaced, share, suite_of, thinned_out
 
+from mpitrain.base.messages.log import printing
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
-from mpitrain.messages.log import printing
-from mpitrain.process.garbage_collection import collector_paused
 
 # Before NumPy is loaded, and for what tests launch: several processes share the cores, and a thread that waits spins.
 for library in ("OPENBLAS", "OMP", "MKL"):

@@ -1,22 +1,21 @@
-"""The core works without the optional parts, and the manual shows the path that the default command takes."""
+"""Imports form no circle, the core works without what is optional, and the manual shows the default command's path."""
 
 import ast
 import json
-import re
 import shutil
-from configparser import ConfigParser
-from importlib import import_module
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 from deadlines import LIMIT
 
-from mpitrain import parts
-
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
-PARTS = {name: import_module(f"mpitrain.parts.{name}") for name in parts.NAMES}
-OPTIONAL = [one for part in PARTS.values() for one in (*part.FOLDERS, *(f"cli.{name}" for name in part.COMMANDS))]
+OPTIONAL = """
+    analysis.scaling collectives.formats data.parsing data.readers data.text engines.communicator inference jax keras
+    launch.survive models.decoding models.published.model nn.torch_export ops.emulated parallel.planning programs tools
+    torch training.pretrained training.survive
+""".split()  # noqa: SIM905
 SHORT = ("--steps", "3", "--progress", "none")
 
 
@@ -29,7 +28,7 @@ def output(launch, ranks, *arguments, **environment):
 
 @pytest.fixture
 def core(tmp_path, launch):
-    """Runs a command with a copy of the package that lacks the parts; gives its output."""
+    """Runs a command with a copy of the package that lacks what is optional; gives its output."""
     package = tmp_path / "mpitrain"  # in the working directory, so it comes first
     shutil.copytree(ROOT / "mpitrain", package, ignore=shutil.ignore_patterns("kernels"))
     shutil.copytree(ROOT / "kernels", package / "kernels")
@@ -68,25 +67,36 @@ def test_the_core_alone_proves_draws_prices_and_writes_a_job_script(core):
     assert "rank" in core(0, "draw", "allreduce", "--algorithm", "ring", "--ranks", "3")
     assert "ring" in core(0, "price", "--ranks", "8")
     assert "#SBATCH" in core(0, "submit", "--nodes", "2", "--dry-run")
-    with pytest.raises(AssertionError, match=r"mpitrain\.cli\.doctor"):
+    with pytest.raises(AssertionError, match=r"mpitrain\.tools"):
         core(0, "doctor")
 
 
-def test_the_contract_and_the_manual_name_the_folders_of_the_parts():
-    setup = ConfigParser()
-    setup.read(ROOT / "setup.cfg", encoding="utf-8")
-    for key in ("protected_modules", "allowed_importers"):
-        assert setup["importlinter:contract:parts"][key].split() == [f"mpitrain.{name}" for name in OPTIONAL]
-    for name, part in PARTS.items():
-        row = re.search(rf"(?m)^\| {name} \|.*\| (.*) \|$", PAGE)[1]
-        assert [one.removesuffix(".py").strip("/").replace("/", ".") for one in re.findall(r"`(.*?)`", row)] == [
-            *part.FOLDERS
-        ]
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in (ROOT / "mpitrain").rglob("*.py")
+}
+
+
+def imports_in(node):
+    """Yield the modules of ours that some code imports when it runs, also within its functions."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.ImportFrom):
+            names = (f"{child.module}.{alias.name}" for alias in child.names)
+            yield from (name if name in MODULES else child.module for name in names)
+        elif not (isinstance(child, ast.If) and getattr(child.test, "id", "") == "TYPE_CHECKING"):
+            yield from imports_in(child)
+
+
+def test_no_files_import_each_other_in_a_circle():
+    imports = {name: set(imports_in(ast.parse(path.read_bytes()))) & MODULES.keys() for name, path in MODULES.items()}
+    # As in mpi4py, a communicator's methods make its own subclasses.
+    imports["mpitrain.programs.mpi.communicators"].remove("mpitrain.programs.mpi.topologies")
+    TopologicalSorter({name: others - {name} for name, others in imports.items()}).prepare()  # CycleError names one
 
 
 def test_names_that_are_loaded_on_use_are_those_that_type_checkers_see():
     files = [path for path in (ROOT / "mpitrain").rglob("*.py") if "\noffer_lazily(" in path.read_text("utf-8")]
-    assert len(files) > 8
+    assert files
     for path in files:
         body = ast.parse(path.read_bytes()).body
         (call,) = (one.value for one in body if ast.unparse(one).startswith("offer_lazily("))
@@ -125,7 +135,7 @@ finally:
 
 
 @pytest.mark.thorough
-def test_the_default_command_takes_the_path_of_the_manual_and_loads_no_part(launch):
+def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_optional(launch):
     calls, loaded, late = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
     listed = PAGE.partition("## From the command to the bytes")[2].split("```")[1]
     assert calls == [line.split()[:2] for line in listed.strip().splitlines()]

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from refusals import refused
 
-from mpitrain import emulated
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
 from mpitrain.device import Device, check_sharing, find
 from mpitrain.errors import UsageError
+from mpitrain.ops import emulated
 
 NO_GPU = "nvidia-smi shows whether there is one; --device cpu needs none"
 

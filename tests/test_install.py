@@ -94,7 +94,7 @@ def test_plain_install_runs(installed, tmp_path):
 
 def test_plain_install_has_the_compiled_kernels_for_every_python(compiled, tmp_path):
     assert "Tag: cp311-abi3-" in next(compiled.glob("mpitrain-*.dist-info/WHEEL")).read_text()
-    where = "import mpitrain.native as n; print(n.extension().__file__, n.kernel_path().name)"
+    where = "import mpitrain.base.native as n; print(n.extension().__file__, n.kernel_path().name)"
     file, path = python(tmp_path, "-c", where, PYTHONPATH=str(compiled), MPITRAIN_KERNELS="auto").stdout.split()
     assert file == f"{compiled}/mpitrain/kernels/_native.abi3.so" and path != "numpy"
 

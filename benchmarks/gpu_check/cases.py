@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain import nn
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
 from mpitrain.ops import batch_norm, reduce
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope

@@ -22,7 +22,7 @@ import numpy as np
 import mpitrain
 from mpitrain.cli.arguments import nbytes_of
 from mpitrain.engines.progress import LAYERS, NONE, THREAD
-from mpitrain.measure.alternating import take_turns
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.world import Plan, World
 
 ROUNDS = 9

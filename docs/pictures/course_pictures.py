@@ -27,9 +27,9 @@ from mpitrain.collectives import (
     ring,
 )
 from mpitrain.engines.perfetto import write_trace
-from mpitrain.pages.report import report_page
-from mpitrain.pages.run_data import RunData
 from mpitrain.programs.run import run, with_comm
+from mpitrain.tools.pages.report import report_page
+from mpitrain.tools.pages.run_data import RunData
 
 HERE = Path(__file__).parents[1] / "course"
 PICTURES = {

@@ -9,7 +9,7 @@ from lesson_pages import framed
 import mpitrain
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.interconnect import Network, read
-from mpitrain.pages.gallery import gallery
+from mpitrain.tools.pages.gallery import gallery
 
 MOST_RANKS = 32
 """Of the overview. The rows up to 256 ranks would take most of the time of a build."""

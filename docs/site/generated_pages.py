@@ -9,7 +9,7 @@ from cyclopts import App
 from cyclopts.help import HelpEntry, HelpPanel
 from rich.console import Console
 
-from mpitrain.cli import COMMANDS, app
+from mpitrain.cli.parser import COMMANDS, parser
 from mpitrain.training.store.metric_fields import FIELDS, KINDS
 
 CODE = re.compile(r"`[^`]+`|(?<![\w-])--?[a-z][\w-]*|(?P<special>[\\*_<>|$\[\]`])")
@@ -38,7 +38,7 @@ def commands_page() -> str:
     for title, names in COMMANDS.items():
         parts.append(f"## {title}")
         for name in names:
-            parts += _sections(app[name], [name])
+            parts += _sections(parser()[name], [name])
     return "\n\n".join(parts)
 
 
@@ -64,7 +64,7 @@ def _panels(command: App, words: list[str]) -> list[HelpPanel]:
     panels: list[HelpPanel] = []
     usual, command.help_formatter = command.help_formatter, lambda console, options, panel: panels.append(panel)
     try:
-        app.help_print(words, console=Console(file=io.StringIO()))
+        parser().help_print(words, console=Console(file=io.StringIO()))
     finally:
         command.help_formatter = usual
     return panels

@@ -29,6 +29,7 @@ from mpitrain.analysis.values import (
     domain_of,
     spell,
 )
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import catalogued
 from mpitrain.collectives.schedule import Schedule, check_schedule
@@ -36,7 +37,6 @@ from mpitrain.collectives.source_lines import place, told
 from mpitrain.collectives.step_table import root_for, table_of
 from mpitrain.collectives.steps import OUTPUT, Copy, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
-from mpitrain.messages.rank_names import numbered
 
 # What a wrong schedule lacks, found by looking a second time: right ones pay nothing for it.
 

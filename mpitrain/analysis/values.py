@@ -11,6 +11,7 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import (
     INPUT,
@@ -27,7 +28,6 @@ from mpitrain.collectives.steps import (
     Step,
 )
 from mpitrain.errors import ScheduleError
-from mpitrain.messages.rank_names import numbered
 
 # What each collective promises: what a rank holds before it, and what it must hold after it.
 #

@@ -7,111 +7,24 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache
 from importlib import import_module
 from itertools import takewhile
 from typing import TYPE_CHECKING, NoReturn
 
-from mpitrain import __version__
+from mpitrain.base.messages.escaping import escaped_output
+from mpitrain.base.process.garbage_collection import collector_paused
+from mpitrain.cli.parser import COMMANDS, parser
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
-from mpitrain.messages.escaping import escaped_output
-from mpitrain.process.garbage_collection import collector_paused
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
-    from cyclopts import App, ArgumentCollection
-
-    app: App
-
-COMMANDS = {
-    "Train": {
-        "train": "Train a model. The default; see mpitrain train --help.",
-        "run": "Start a training, another command or a program on N ranks.",
-        "submit": "The same in a SLURM job, which outlives its time limit.",
-        "data": "Show how a file or folder would be read.",
-        "models": "List the built-in models, and their recipes.",
-        "mesh": "Plan how ranks share a model: memory and time of a step.",
-        "sweep": "Search for hyperparameters, with many trials in one job.",
-        "compare": "Train with several strategies, and compare them.",
-        "runs": "List the runs in a folder.",
-        "report": "Write a page about a run: curves, results, slow ranks.",
-    },
-    "Inference": {
-        "eval": "Evaluate a run on held-out or new data.",
-        "predict": "Predict classes, numbers or fields for new samples.",
-        "generate": "Continue texts with a language model.",
-        "checkpoint": "Verify a checkpoint, or export it: ONNX, transformers.",
-    },
-    "Programs written for mpi4py or PyTorch": {"exec": "Run one unchanged, on real or virtual ranks."},
-    "Study collective algorithms, without MPI": {
-        "draw": "Show what each rank sends, round by round.",
-        "prove": "Prove an algorithm correct, also your own.",
-        "price": "Predict what algorithms cost on an interconnect.",
-        "scale": "Predict how far data parallel training scales.",
-        "synthesise": "Make an algorithm for one interconnect.",
-        "export-schedule": "Write an algorithm as MSCCL's XML, or as GOAL.",
-        "gallery": "Write a site with animations of all algorithms.",
-        "teach": "Take or teach a course of twelve lessons.",
-    },
-    "Check and measure your machine or cluster": {
-        "doctor": "Check a job; --report FILE.html measures it, too.",
-        "bench": "Time our collectives beside the MPI library's.",
-        "tune": "Time all algorithms, so that auto takes the fastest.",
-        "explain": "Say which algorithm auto takes, and why.",
-        "calibrate": "Measure what a message costs, for predictions.",
-        "autopsy": "Find where the ranks of a dead job went different ways.",
-    },
-}
-"""By group, each command's line in `mpitrain --help`. A command is the function of its name in the file of its name,
-which is loaded when the command is used."""
-
-ABOUT = """Train neural networks on many MPI processes, with explicit collectives.
-
-Try `mpitrain run -n 4`. For options: `mpitrain COMMAND --help`."""
+    from cyclopts import App
 
 FOR_ONE_RANK = (
     "runs", "report", "models", "mesh", "checkpoint", "prove", "draw", "gallery", "price", "export-schedule",
     "synthesise", "scale", "teach", "autopsy",
 )  # fmt: skip
 """The commands that have no use for several ranks."""
-
-
-def options_from_files(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
-    """Training takes options from a file, too."""
-    if any(argument.name == "--config" for argument in arguments):
-        from mpitrain.cli.options import from_toml
-
-        from_toml(app, commands, arguments)
-
-
-@cache
-def _app(is_overview: bool = False) -> "App":
-    """Return the parser of all commands. The overview only lists them, with their lines of `COMMANDS`."""
-    from cyclopts import App, Group, Parameter
-
-    app = App(
-        name="mpitrain",
-        help=ABOUT,
-        usage="Usage: mpitrain [COMMAND] [OPTIONS]",
-        version=__version__,
-        config=options_from_files,
-        suppress_keyboard_interrupt=False,
-        default_parameter=Parameter(allow_repeating=True),  # the last counts, as scripts with "$@" at the end expect
-    )
-    others = app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
-    app.register_install_completion_command(group=others, help="Let Tab complete commands and options.")
-    for place, (title, lines) in enumerate(COMMANDS.items()):
-        group = Group(title, sort_key=(0, place))
-        for order, (name, line) in enumerate(lines.items()):
-            function, listed = name.replace("-", "_"), line if is_overview else None
-            app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group, sort_key=order, help=listed)
-    return app
-
-
-def __getattr__(name: str) -> "App":
-    if name != "app":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return _app()
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:
@@ -135,7 +48,7 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
         if arguments[:1] not in (["exec"], ["run"]):  # programs print and log what they like
-            from mpitrain.messages.log import printing
+            from mpitrain.base.messages.log import printing
 
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
@@ -178,7 +91,9 @@ def _is_alone(command: str, rank: int) -> bool:
             print(f"mpitrain: a script has started {command}, so each process works alone; {remedy}", file=sys.stderr)
         return True
     if command in FOR_ONE_RANK:
-        import_module("mpitrain.cli.launched").leave_to_first_rank()
+        from mpitrain.cli.launched import leave_to_first_rank
+
+        leave_to_first_rank()
     return command in FOR_ONE_RANK
 
 
@@ -198,8 +113,8 @@ def _command_of(arguments: list[str]) -> str:
 def _load_command(arguments: list[str], of_process: bool) -> tuple["App", list[str]]:
     """Return the parser with the command that is asked for; and the `arguments`, after `train` if they ask its help."""
     if arguments in (["--help"], ["-h"]):
-        return _app(is_overview=True), arguments
-    app = _app()
+        return parser(is_overview=True), arguments
+    app = parser()
     names = [name for group in COMMANDS.values() for name in group]
     command = _command_of(arguments)
     if of_process and command in names:
@@ -209,7 +124,9 @@ def _load_command(arguments: list[str], of_process: bool) -> tuple["App", list[s
     if arguments[:1] == [command] and command in names:
         return app, arguments
     if app.default_command is None:
-        app.default(import_module("mpitrain.cli.train").train)
+        from mpitrain.cli.train import train
+
+        app.default(train)
     others = [word for word in arguments if word not in ("--help", "-h")]
     is_about_train = others != arguments and others[:1] != ["--install-completion"] and _command_of(others) == "train"
     return app, ["train", *arguments] if is_about_train and "train" not in others[:1] else arguments

@@ -8,12 +8,12 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.base.messages.sizes import parse_size
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, full_name, listed, own_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
-from mpitrain.messages.sizes import parse_size
 from mpitrain.training.command.flags import Whole
 
 Ranks = Annotated[Whole, Parameter(name=["-n", "--ranks"], alias="-np")]

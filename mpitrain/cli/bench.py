@@ -9,6 +9,8 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli import bench_predict
 from mpitrain.cli.arguments import Sizes, check_picture, find_typed, sizes_of
 from mpitrain.cli.bench_memory import memory
@@ -18,13 +20,9 @@ from mpitrain.cli.inputs import algorithm_files, tuning_file
 from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.measure.alternating import environment
-from mpitrain.measure.contenders import (
-    BENCHED,
-)
-from mpitrain.measure.records import Measurement, Record, records_of
+from mpitrain.tools.measure.alternating import environment
+from mpitrain.tools.measure.contenders import BENCHED
+from mpitrain.tools.measure.records import Measurement, Record, records_of
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 
@@ -273,8 +271,8 @@ def bench_collective(
         if options.json is not None and world.rank == 0:
             write_json(options.json, {"environment": facts, "records": records})
         if options.plot is not None:
-            from mpitrain.measure.contenders import ping_pong
-            from mpitrain.measure.pictures import draw_times
+            from mpitrain.tools.measure.contenders import ping_pong
+            from mpitrain.tools.measure.pictures import draw_times
 
             link = ping_pong(world, options.sizes)
             if world.rank == 0:

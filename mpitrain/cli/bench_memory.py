@@ -11,14 +11,14 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.memory import Loan, give_back, pool
+from mpitrain.base.messages.console import Console
 from mpitrain.cli.inputs import training_files
 from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.errors import UsageError
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.memory import Loan, give_back, pool
-from mpitrain.messages.console import Console
 from mpitrain.nn.cost import counting, owned
 from mpitrain.parallel.strategies.buckets import BucketBuffers
 from mpitrain.training.command.build import build

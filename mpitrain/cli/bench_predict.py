@@ -6,9 +6,9 @@ from typing import Any
 
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.errors import UsageError
-from mpitrain.measure.calibration import schedule_of
-from mpitrain.measure.costs.file import Calibration, alike, nearest, of_place, read_calibrations
-from mpitrain.measure.costs.model import Errors
+from mpitrain.tools.measure.calibration import schedule_of
+from mpitrain.tools.measure.costs.file import Calibration, alike, nearest, of_place, read_calibrations
+from mpitrain.tools.measure.costs.model import Errors
 from mpitrain.world import World
 
 Record = dict[str, Any]

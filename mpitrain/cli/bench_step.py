@@ -10,11 +10,11 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.messages.console import Console
 from mpitrain.cli.inputs import training_files
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.measure.alternating import take_turns
-from mpitrain.messages.console import Console
+from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
 from mpitrain.training.description.options import Engine

@@ -4,20 +4,20 @@ from pathlib import Path
 
 import numpy as np
 
+from mpitrain.base.files import read, write_asked
+from mpitrain.base.files.output_checks import check_outputs, check_second_file
+from mpitrain.base.messages.sizes import KIB, MIB, format_size
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.cli.bench import check_room, room
 from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.shared.tables import TILE
 from mpitrain.errors import UsageError
-from mpitrain.files import read, write_asked
-from mpitrain.files.output_checks import check_outputs, check_second_file
-from mpitrain.measure.alternating import machine_of, method_of
-from mpitrain.measure.calibration import MEASURED, flat_network, measure, network_text
-from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
-from mpitrain.measure.costs.model import CostModel, Sample, fit
-from mpitrain.measure.costs.terms import COUNTED
-from mpitrain.messages.sizes import KIB, MIB, format_size
+from mpitrain.tools.measure.alternating import machine_of, method_of
+from mpitrain.tools.measure.calibration import MEASURED, flat_network, measure, network_text
+from mpitrain.tools.measure.costs.file import Calibration, as_text, read_calibrations, with_another
+from mpitrain.tools.measure.costs.model import CostModel, Sample, fit
+from mpitrain.tools.measure.costs.terms import COUNTED
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 

@@ -7,19 +7,19 @@ from typing import Annotated, Literal
 import numpy as np
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.files.tensor_files import safetensors
+from mpitrain.base.messages.escaping import one_line
+from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.files.tensor_files import safetensors
 from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.trained import saved_network, saved_run, weights_of
-from mpitrain.messages.escaping import one_line
-from mpitrain.messages.log import logger
-from mpitrain.messages.sizes import format_size
 from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.notes import annotate

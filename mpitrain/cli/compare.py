@@ -9,15 +9,15 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.collectives.catalogue import collectives_of, full_name, listed, own_file
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import Diverged, ScheduleError, UsageError
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.messages.sizes import format_size
 from mpitrain.models.task import with_digits
 from mpitrain.parallel.strategies.catalogue import STRATEGIES, full_strategy_name, strategy_named
-from mpitrain.sweeps.trials import Groups, Result, Trial, TrialSignals
+from mpitrain.tools.sweeps.trials import Groups, Result, Trial, TrialSignals
 from mpitrain.training.command.config import Config, as_typed, located
 from mpitrain.training.description.misplaced import check_placed, is_comparable, options_taking, remedy_for
 from mpitrain.training.loop.display import terminal

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.data import DescribedSamples
 from mpitrain.data.account import account_of
 from mpitrain.data.catalogue import notes_of
@@ -14,7 +15,6 @@ from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
-from mpitrain.messages.escaping import one_line
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import DataFlags
 

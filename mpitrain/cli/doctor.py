@@ -13,22 +13,22 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.messages.console import Console, styled
 from mpitrain.cli.inputs import tuning_file
-from mpitrain.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
-from mpitrain.doctor.facts import PROBES, Facts, look
-from mpitrain.doctor.trial import try_launch
 from mpitrain.engines.watch.endings import abort_without_mpi
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_outputs
 from mpitrain.launch.environment import HEAD_START, environment_rank, extra_start_seconds, stdout_terminal
 from mpitrain.launch.library import MissingLibrary
 from mpitrain.launch.wrong_launcher import wrong_launcher
-from mpitrain.messages.console import Console, styled
+from mpitrain.tools.doctor.checks import CHECKS, FAIL, NOTE, OK, Finding, Report, diagnose
+from mpitrain.tools.doctor.facts import PROBES, Facts, look
+from mpitrain.tools.doctor.trial import try_launch
 
 if TYPE_CHECKING:
-    from mpitrain.doctor.evidence import Evidence
+    from mpitrain.tools.doctor.evidence import Evidence
 
 PATIENCE = 45.0
 """Seconds within which the ranks of a small job must have started, and again for their reports."""
@@ -106,7 +106,7 @@ def doctor(
 
 def _evidence(page: Path, json_file: Path | None, speaks: bool) -> "Evidence":
     """Begin the report, which only the rank that `speaks` writes. Raise `UsageError` for a wrong name."""
-    from mpitrain.doctor.evidence import Evidence
+    from mpitrain.tools.doctor.evidence import Evidence
 
     if page.suffix != ".html":
         raise UsageError(f"--report {page}: expected a name that ends in .html, such as cluster.html", agreed=True)

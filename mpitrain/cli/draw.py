@@ -5,14 +5,13 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, ranks_for, ring_of_sequence
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.parts import tools
 from mpitrain.training.command.flags import Whole
 
 
@@ -132,11 +131,13 @@ def as_page(
 ) -> list[ScheduleError]:
     """Write a page of the algorithms, and return the errors of the wrong ones."""
     from mpitrain.cli.price import network_of
+    from mpitrain.tools.pages.film import film, racing_film
+    from mpitrain.tools.pages.page import films
 
     on = network_of(network, **costs)
-    make = tools.racing_film if len(found) > 1 else tools.film
+    make = racing_film if len(found) > 1 else film
     made = [make(one, ranks, on, root) for one in found]
-    write_page(path, tools.films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made], code))
+    write_page(path, films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made], code))
     return [fault for _, fault in made if fault]
 
 
@@ -148,7 +149,10 @@ def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path 
     if html is None:
         print("\n\n".join(drawn(name, stages, microbatches) for name in names))
     else:
-        write_page(html, tools.films("pipelines", [tools.pipeline(name, stages, microbatches) for name in names], code))
+        from mpitrain.tools.pages.film import pipeline
+        from mpitrain.tools.pages.page import films
+
+        write_page(html, films("pipelines", [pipeline(name, stages, microbatches) for name in names], code))
 
 
 def draw_dimension(name: str, ranks: int, algorithm: str | None, html: Path | None) -> None:

@@ -7,6 +7,8 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from threading import Event
@@ -21,18 +23,23 @@ ON_ALL_RANKS = ("train", "sweep", "compare", "eval", "predict", "generate")
 
 WITHOUT_MPI = {"--help", "-h", "--version", "--virtual"}
 
-IMPORTED_LATE = (
-    "mpitrain.analysis.card",
-    "mpitrain.analysis.prove",
-    "mpitrain.engines.init",
-    "numpy.random",
-    "safetensors.numpy",
-    "threadpoolctl",
+NOT_SENT = (
+    "analysis/scaling",
+    "cli",
+    "collectives/formats",
+    "data/parsing",
+    "data/readers",
+    "data/text",
+    "engines/communicator",
+    "inference",
+    "keras",
+    "ops/emulated",
+    "parallel/planning",
+    "programs",
+    "tools",
+    "torch",
 )
-"""What the ranks of most runs need, but their command does not import at once.
-
-After its first step a run imports nothing of ours: the installation may change, or go away, while it trains.
-"""
+"""The folders that few runs need. Rank 0 sends of them only what it has loaded."""
 
 _PREFLIGHT_DUE = Event()
 
@@ -48,7 +55,21 @@ def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) 
         return nullcontext()
     if command in ("train", "sweep") and "--preflight" in arguments:
         _PREFLIGHT_DUE.set()
-    return loaded_once(launched, (f"mpitrain.cli.{command}", *IMPORTED_LATE))
+    return loaded_once(launched, partial(_load, command), NOT_SENT)
+
+
+def _load(command: str) -> None:
+    """Import a command, and what most of its runs import later.
+
+    After its first step a run imports nothing of ours: the installation may change, or go away, while it trains.
+    """
+    import_module(f"mpitrain.cli.{command}")
+    import numpy.random  # noqa: F401
+    import safetensors.numpy  # noqa: F401
+    import threadpoolctl  # noqa: F401
+
+    from mpitrain.analysis import card, prove  # noqa: F401
+    from mpitrain.engines import init  # noqa: F401
 
 
 def run_preflight(data: Path | None) -> None:

@@ -129,8 +129,8 @@ def eval(
 
 def _show(details: dict[str, Any] | None) -> None:
     """Print what the score is worth, and the tables of the classes or targets."""
-    from mpitrain.messages.console import styled
-    from mpitrain.messages.escaping import one_line
+    from mpitrain.base.messages.console import styled
+    from mpitrain.base.messages.escaping import one_line
     from mpitrain.training.loop.display import print_listing, terminal
     from mpitrain.training.loop.results import beside_guessing, listings
 

@@ -14,18 +14,18 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
+from mpitrain.base.messages.tracebacks import format_error
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.cli.arguments import nbytes_of
 from mpitrain.cli.inputs import algorithm_files, module_files, tuning_file
 from mpitrain.cli.train import network_of
 from mpitrain.collectives.source_lines import spot
 from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.launch.machine_faults import report_error
-from mpitrain.messages.tracebacks import format_error
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
 from mpitrain.training.loop.signals import TRY_AGAIN, TimeLimit, code_of_time_limit, take_warnings

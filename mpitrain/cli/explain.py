@@ -8,8 +8,8 @@ from cyclopts import Parameter
 
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.errors import UsageError
-from mpitrain.measure.contenders import BENCHED
-from mpitrain.measure.search import TOKEN
+from mpitrain.tools.measure.contenders import BENCHED
+from mpitrain.tools.measure.search import TOKEN
 from mpitrain.world import World
 
 

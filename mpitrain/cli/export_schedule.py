@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, ranks_for
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Opaque, segments_of
@@ -9,8 +11,6 @@ from mpitrain.collectives.formats.goal import to_goal
 from mpitrain.collectives.formats.msccl_export import to_msccl
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
 
 MOST_RANKS = 1 << 16
 

@@ -23,7 +23,7 @@ def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None, co
         Show the code of the algorithms. Use --no-code for students who will write it.
     """
     from mpitrain.cli.price import network_of
-    from mpitrain.pages.gallery import gallery as pages
+    from mpitrain.tools.pages.gallery import gallery as pages
 
     check_ranks(ranks, 64)
     on = network_of(network)

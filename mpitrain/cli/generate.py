@@ -12,6 +12,8 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.inputs import files_in
 from mpitrain.cli.launched import ranks_of_command
 from mpitrain.data.text.prompts import Record, read_prompts, record_of
@@ -19,8 +21,6 @@ from mpitrain.data.text.tokenizer import Tokenizer
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
 from mpitrain.inference.generation import Answered, LanguageModel, check_drawing, check_memory
 from mpitrain.inference.trained import saved_network
 from mpitrain.launch.environment import stdout_terminal

@@ -1,12 +1,11 @@
 """The files that the options of a command name, for the check that no output replaces one."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpitrain.collectives.catalogue import listed, own_file
-from mpitrain.parts import formats
 
 if TYPE_CHECKING:
     from mpitrain.training.description.options import Options
@@ -38,10 +37,18 @@ def files_in(source: str | Path | None, samples: object = None) -> Iterator[Path
     if source is None:
         return
     report = getattr(samples, "report", None) or Report()
-    for file in report.files or formats.files_read(Path(os.path.expanduser(source)), report.reader):
+    for file in report.files or _files_read(source, report.reader):
         yield file
         if report.reader == "hdf5" or ending(file) in HDF5_ENDINGS:
-            yield from formats.linked_files(file)
+            from mpitrain.data.parsing.stores import linked_files
+
+            yield from linked_files(file)
+
+
+def _files_read(source: str | Path, reader: str) -> Iterable[Path]:
+    from mpitrain.data.readers.recognise import files_read
+
+    return files_read(Path(os.path.expanduser(source)), reader)
 
 
 def training_files(options: "Options", samples: object = None) -> Iterator[str | Path | None]:

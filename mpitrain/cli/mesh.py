@@ -14,14 +14,14 @@ from cyclopts import Parameter
 from rich.console import Group
 from rich.table import Table
 
+from mpitrain.base.messages.console import Console
+from mpitrain.base.messages.sizes import format_size, parse_size
 from mpitrain.cli.arguments import check_ranks
 from mpitrain.data import Form
 from mpitrain.data.readers.sounds import LONGEST as LONGEST_SOUND
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.text.corpus import MODEL_SEQUENCE
 from mpitrain.errors import UsageError
-from mpitrain.messages.console import Console
-from mpitrain.messages.sizes import format_size, parse_size
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.models.published.family import Head
@@ -31,10 +31,10 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.partition import cut
-from mpitrain.planning.auto_mesh import choices, machine_of, planner_for
-from mpitrain.planning.job import Arrangement, Sides
-from mpitrain.planning.search import Forecast, Planner
-from mpitrain.planning.wording import MOST_RANKS, time_of
+from mpitrain.parallel.planning.job import Arrangement, Sides
+from mpitrain.parallel.planning.search import Forecast, Planner
+from mpitrain.parallel.planning.wording import MOST_RANKS, time_of
+from mpitrain.training.command.auto_mesh import choices, machine_of, planner_for
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.flags import GROUPS, Whole, with_flags

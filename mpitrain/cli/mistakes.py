@@ -6,7 +6,7 @@ from itertools import chain, groupby, pairwise
 
 from cyclopts import CoercionError, CycloptsError, UnknownOptionError, UnusedCliTokensError
 
-from mpitrain.cli import COMMANDS
+from mpitrain.cli.parser import COMMANDS
 
 RANKS = "for several ranks use mpitrain run -n N"
 IN_A_JOB = "in a SLURM job, mpitrain submit"

@@ -5,10 +5,10 @@ from typing import Any
 
 from rich.table import Table
 
-from mpitrain.messages.console import Console
+from mpitrain.base.messages.console import Console
 from mpitrain.models.catalogue import A_PRETRAINED_MODEL
+from mpitrain.models.published.families import FAMILIES
 from mpitrain.models.recipe import Recipe
-from mpitrain.parts import pretrained
 from mpitrain.training.description.fields import flag
 
 INNER = ("data", "base_batch", "scaling", "decays")
@@ -37,7 +37,7 @@ def models() -> None:
     }
     Console().print(table)
     Console().print(f"Defaults where a recipe has none: {_shown(common)}", highlight=False)
-    families = ", ".join(family.title for family in pretrained.FAMILIES.values())
+    families = ", ".join(family.title for family in FAMILIES.values())
     Console().print(
         f"Or a folder or a name on the Hugging Face hub, such as {A_PRETRAINED_MODEL}: {families}", highlight=False
     )

@@ -1,4 +1,4 @@
-"""Options from files: `--config run.toml`, and the configuration of a run that is continued or used."""
+"""Checks the options of a training before a job starts, and changes those of a run for other data."""
 
 import os
 import re
@@ -10,10 +10,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from cyclopts import App, Argument, ArgumentCollection
-from cyclopts.config import Dict
-
-from mpitrain.data import NAMES, Form
+from mpitrain.cli.option_files import run_with_options
+from mpitrain.cli.parser import parser
+from mpitrain.data import Form
 from mpitrain.data.catalogue import locate
 from mpitrain.data.loading.cache import files_of
 from mpitrain.data.loading.folders import is_pattern
@@ -23,100 +22,20 @@ from mpitrain.launch.environment import environment_rank
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import named
-from mpitrain.parts import formats, pretrained
 from mpitrain.training.command.build import check_suited
-from mpitrain.training.command.config import Config, as_typed
-from mpitrain.training.command.config_file import check_format, options_of, read_options
+from mpitrain.training.command.config import Config, as_typed, is_fetched
+from mpitrain.training.command.config_file import options_of
 from mpitrain.training.command.resuming import without_obsolete
-from mpitrain.training.description.fields import OnResume, flag
-from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, Options, unused_options
+from mpitrain.training.description.fields import flag
+from mpitrain.training.description.options import DataOptions, FileOptions, unused_options
 from mpitrain.training.description.rules import MISSING_RANKS, OTHER_RANKS, Conflict
-from mpitrain.training.description.run import Description, Ranks
+from mpitrain.training.description.run import Ranks
 from mpitrain.training.store.run_folder import RunFolder
-
-ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
-"""What a resumed run does not take from its file: where it stopped, and which file to write over."""
-
-NOT_WITH_RESUME = {"--config", "--run-dir", "--name"} | {
-    flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED and not one.interchangeable
-}
-"""The flags that would make it another run, or put it into another folder."""
 
 MOST_RANKS_PER_NODE = 512
 
 SMALL_FILES, SMALL_BYTES = 200, 1 << 23
 """Data up to this size are read by one process before a job starts."""
-
-
-def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
-    """Give options that the command line leaves open the values of a file, as if they had been typed: of the one that
-    `--config` names, and of the run that is continued."""
-    config, resume, folder = (_given(arguments, name) for name in ("--config", "--resume", "--folder"))
-    if resume is not None:
-        for argument in arguments:
-            moved = argument.name == "--data" and _given(arguments, "--data") not in NAMES
-            if argument.tokens and not moved and argument.name in NOT_WITH_RESUME:
-                values = _stored_and_typed(argument, Path(resume))
-                raise UsageError(
-                    f"{argument.name} cannot change when a run is resumed: {values}; omit it, or start a new run"
-                )
-    if config is not None:
-        _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
-    begun = run_with_options(*(None if one is None else Path(one) for one in (resume, folder)))
-    if begun is not None:
-        check_format(begun)
-    if begun is not None and ((path := RunFolder(begun).config).exists() or resume is not None):
-        asked = "--folder" if resume is None else "--resume"
-        _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
-
-
-def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
-    """Return the run whose stored options a training takes: a branch has those of --resume until it has its own.
-
-    Raise `UsageError` if the run would be written into a checkpoint.
-    """
-    if (written := folder or resume) is not None:
-        RunFolder(written).check_is_run()
-    has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).saved
-    return folder if resume is None or has_begun else resume
-
-
-def _stored_and_typed(argument: Argument, run: Path) -> str:
-    """Say which value a run has for an option, and which one is typed."""
-    name = argument.name[2:].replace("-", "_")
-    if name not in OPTIONS or OPTIONS[name].resume is not OnResume.FIXED:
-        return "it continues as its config.toml says"
-    value = options_of(run).get(argument.name[2:])
-    was = Description(caller="command", options=Options()).spelled(name, tuple(value) if type(value) is list else value)
-    typed = [argument.tokens[0].keyword or argument.name, *(token.value for token in argument.tokens if token.value)]
-    return f"it was saved with {was}, found {' '.join(typed)}"
-
-
-def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: Sequence[str] = ()) -> None:
-    """The values of one file, `but` for these options."""
-    content = {name: value for name, value in read_options(path, what).items() if name not in but}
-    if but and _given(arguments, "--mesh") == AUTO != content.get("mesh"):  # a run had these for its earlier mesh
-        content = {name: value for name, value in content.items() if name not in ("microbatches", "pipeline")}
-    if _given(arguments, "--batch") is not None:
-        content.pop("global-batch", None)
-    if isinstance(content.get("target"), list):
-        content["target"] = ",".join(content["target"])
-    Dict(content, source=str(path))(_WithoutCommands(app), (), arguments)  # type: ignore[arg-type]
-
-
-class _WithoutCommands:
-    """An application of which no option in a file is taken for a command of the same name."""
-
-    def __init__(self, app: App):
-        self.app_stack = app.app_stack
-
-    def __contains__(self, name: str) -> bool:
-        return False
-
-
-def _given(arguments: ArgumentCollection, name: str) -> str | None:
-    argument = next((argument for argument in arguments if argument.name == name), None)
-    return argument.tokens[0].value if argument is not None and argument.tokens else None
 
 
 class Asked(NamedTuple):
@@ -129,9 +48,7 @@ class Asked(NamedTuple):
 
 def train_options(arguments: Sequence[str]) -> Asked:
     """Before anything starts or waits in a queue: `UsageError` or `CycloptsError` for the first that is wrong."""
-    from mpitrain.cli import app
-
-    _, bound, _ = app.parse_args(["train", *arguments], exit_on_error=False, print_error=False)
+    _, bound, _ = parser().parse_args(["train", *arguments], exit_on_error=False, print_error=False)
     given = bound.arguments
     resume, folder = given.get("resume"), given.get("folder")
     return Asked(checked_options(given.get("options", Config()), run_with_options(resume, folder))[0], resume, folder)
@@ -210,10 +127,14 @@ def check_data(asked: Asked) -> None:
     if continues and config.is_published:
         return
     if config.is_published:
-        config = pretrained.fetched(config)
-    has_tokenizer = pretrained.is_fetched(config) and config.published.other_tokenizer is not None
+        from mpitrain.training.pretrained.config import fetched
+
+        config = fetched(config)
+    has_tokenizer = is_fetched(config) and config.published.other_tokenizer is not None
     if config.tokenizer is not None and not continues and not has_tokenizer:
-        formats.definition_of(config.tokenizer)
+        from mpitrain.data.text.tokenizer import definition_of
+
+        definition_of(config.tokenizer)
     if source is None or not (source.exists() or is_pattern(source)) or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)
         config = config.suited(samples)

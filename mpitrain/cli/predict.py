@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from cyclopts import Parameter
 
+from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.cli.inputs import files_in
 from mpitrain.cli.launched import ranks_of_command
 from mpitrain.cli.options import with_other_data
@@ -23,7 +24,6 @@ from mpitrain.data.wording import counted
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.inference.frozen_network import FrozenNetwork, placement_of
 from mpitrain.inference.outputs.prediction_output import Answers, check_format, show
 from mpitrain.inference.trained import SavedNetwork, saved_network, sides_of_run
@@ -33,7 +33,7 @@ from mpitrain.models.forecast import unrolled
 from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once
 from mpitrain.ops.product_precision import enough_samples
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.sweeps.folder import SweepFolder
+from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
 from mpitrain.training.command.reading import samples_for, schema_of

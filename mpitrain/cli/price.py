@@ -17,6 +17,11 @@ from mpitrain.analysis.price.curve import fitted_for, schedule_for
 from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
 from mpitrain.analysis.price.walk import Sample
 from mpitrain.analysis.prove import proved
+from mpitrain.base.files import write_asked, write_json
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.messages.console import Console
+from mpitrain.base.messages.escaping import csv_text
+from mpitrain.base.process import resource_limits
 from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ranks_for, ring_of_sequence
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.cli.price_table import PriceRow, Prices, Quote, records, show, time_range
@@ -25,13 +30,8 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import root_for
 from mpitrain.engines.virtual import dry_run
 from mpitrain.errors import Deadlock, RankFailed, ScheduleError, UsageError
-from mpitrain.files import write_asked, write_json
-from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Flat, Torus
-from mpitrain.messages.console import Console
-from mpitrain.messages.escaping import csv_text
-from mpitrain.process import resource_limits
 
 RANKS, MOST_RANKS = 8, 1 << 18
 

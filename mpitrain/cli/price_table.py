@@ -10,9 +10,9 @@ from rich.table import Table
 from mpitrain.analysis.price import Bound, Curve, Reign
 from mpitrain.analysis.price.curve import UNDECIDED, winners
 from mpitrain.analysis.price.traffic import LinkLoad
+from mpitrain.base.messages.console import Console
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.interconnect import Network
-from mpitrain.messages.console import Console
-from mpitrain.messages.sizes import format_size
 
 HOW = {
     "walked": "exact: the messages of all ranks were followed",

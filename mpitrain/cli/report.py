@@ -5,16 +5,16 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.draw import write_page
 from mpitrain.cli.runs import by_age, incomparable, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.pages.differences import options_in
-from mpitrain.sweeps.folder import SweepFolder
+from mpitrain.tools.pages.differences import options_in
+from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 
 if TYPE_CHECKING:
-    from mpitrain.pages.page import Page
+    from mpitrain.tools.pages.page import Page
 
 
 def report(
@@ -37,8 +37,8 @@ def report(
         Compare what collectives took with their price on this interconnect: the .toml file of `mpitrain calibrate`.
     """
     from mpitrain.interconnect import read
-    from mpitrain.pages.report import report_page
-    from mpitrain.pages.run_data import RunData
+    from mpitrain.tools.pages.report import report_page
+    from mpitrain.tools.pages.run_data import RunData
 
     check_outputs({"--out": out}, [*runs, predict])
     network = None if predict is None else read(predict, "--predict")
@@ -61,8 +61,8 @@ def report(
 
 
 def _page_of_sweep(sweep: SweepFolder) -> "Page":
-    from mpitrain.pages.run_data import RunData
-    from mpitrain.pages.sweep import MOST_CURVES, sweep_page
+    from mpitrain.tools.pages.run_data import RunData
+    from mpitrain.tools.pages.sweep import MOST_CURVES, sweep_page
 
     trials = standings(sweep)
     ended = [path for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]

@@ -14,10 +14,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.cli import COMMANDS
 from mpitrain.cli.early_start import option_files, run_named
 from mpitrain.cli.inputs import algorithm_files, module_files
 from mpitrain.cli.options import Asked, check_data, fits_fewer_ranks, train_options
+from mpitrain.cli.parser import COMMANDS
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.hosts import Host, hosts_of
@@ -28,8 +28,6 @@ from mpitrain.launch.record import JobRecord
 from mpitrain.launch.roll import HOST_LOST
 from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES, check_scale
-from mpitrain.parts import survive as surviving
-from mpitrain.parts import tools
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -115,7 +113,9 @@ def run(
         raise UsageError(f"--max-restarts {max_restarts}: expected 0 or more, with --survive and a program; or omit it")
     asked, sweep = train_options(arguments) if training else None, None
     if arguments[:1] == ("sweep",) and not {"--help", "-h"} & set(arguments):
-        sweep, asked = tools.sweep_options(arguments[1:])
+        from mpitrain.cli.sweep import sweep_options
+
+        sweep, asked = sweep_options(arguments[1:])
     record, programs = JobRecord.current(), programs_of(arguments, asked)
     if record.run is None:
         record.recall(run_named(arguments), () if asked is None else option_files(arguments), not dry_run)
@@ -123,7 +123,11 @@ def run(
         record.compare_programs(programs)
     command = "exec" if asked is None else "sweep" if sweep else "train"
     has_folder = asked is None or bool(asked.resume or asked.folder)
-    files = surviving.JobFiles(command, record, programs, has_folder) if survive else None
+    files = None
+    if survive:
+        from mpitrain.training.survive.job_files import JobFiles
+
+        files = JobFiles(command, record, programs, has_folder)
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
@@ -142,7 +146,11 @@ def run(
         spares=_spares(survive, others, spare_hosts, spare_nodes),
         record=record if survive or record.history else None,
     )
-    site = surviving.site_of(job, spare_nodes) if survive else None
+    site = None
+    if survive:
+        from mpitrain.launch.survive.sites import site_of
+
+        site = site_of(job, spare_nodes)
     if dry_run:
         job = job if site is None else site.job_on(site.hosts)
         launch = job.launch({**os.environ, **job.allocation})
@@ -154,9 +162,11 @@ def run(
         again = "--resume with the run's folder" if sweep is None else "the same command"
         remedy = f"{again} continues from its last checkpoint" * resumable
     else:
+        from mpitrain.launch.survive.restarts import Restarts
+
         fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
         with closing(files):
-            code, line = surviving.Restarts(
+            code, line = Restarts(
                 site, files, fits if sweep is None else sweep.ranks_per_trial.__le__, waiting, max_restarts
             ).run()
         remedy = files.resume_line() if code else ""

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.files import FAULTS, Unreadable, read_json
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, Unreadable, read_json
-from mpitrain.messages.escaping import one_line
-from mpitrain.pages.differences import differing, first_difference, losses_in, options_in
-from mpitrain.sweeps.folder import SweepFolder
+from mpitrain.tools.pages.differences import differing, first_difference, losses_in, options_in
+from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING

@@ -12,18 +12,18 @@ from rich.console import Group
 from rich.table import Table
 
 from mpitrain.analysis.prove import proved
+from mpitrain.analysis.scaling import assumptions
+from mpitrain.analysis.scaling.assumptions import Assumption
+from mpitrain.analysis.scaling.step import Load, Point, Priced, cheapest, load, sweep
+from mpitrain.base.files import write_json
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.messages.console import Console, styled
 from mpitrain.cli.arguments import SEVERAL, check_picture, nbytes_of
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find, full_name
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import write_json
-from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import read
-from mpitrain.messages.console import Console, styled
-from mpitrain.scaling import assumptions
-from mpitrain.scaling.assumptions import Assumption
-from mpitrain.scaling.step import Load, Point, Priced, cheapest, load, sweep
 from mpitrain.training.command.flags import Whole
 
 # The options of `scale`, and whether they can be had.
@@ -231,7 +231,7 @@ def scale(*, options: Annotated[Options, Parameter(name="*")] = DEFAULTS) -> Non
         content = {"network": str(network), "models": of_models, "published": published}
         write_json(options.json, content | {"assumptions": [[told, source] for told, source, _ in rests_on]})
     if options.plot is not None:
-        from mpitrain.measure.pictures import draw_scaling
+        from mpitrain.tools.measure.pictures import draw_scaling
 
         draw_scaling(options.plot, network, swept, published)
 

@@ -14,15 +14,14 @@ from typing import Annotated, Any, NamedTuple
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import toml
 from mpitrain.cli.early_start import option_files
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
 from mpitrain.cli.run import as_command, programs_of, seconds_to_wait, with_delimiter
 from mpitrain.errors import UsageError
-from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, WITHOUT_CHECKPOINTS, Folder, Job, Swept, early, swept_by
 from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
-from mpitrain.parts import frameworks, tools
 
 __all__ = ["submit", "with_delimiter"]
 
@@ -200,7 +199,9 @@ def _known(arguments: Sequence[str], configs: Sequence[str], programs: Sequence[
 
 def _name_of_program(command: Sequence[str]) -> str:
     """Return a name for the job of `exec ... program.py`. `UsageError` if there is no such file."""
-    words = frameworks.with_delimiter(list(command))
+    from mpitrain.cli.exec import with_delimiter as delimited
+
+    words = delimited(list(command))
     program = words[words.index("--") + 1 :]
     if program[:1] == ["-m"] and program[1:]:
         return program[1]
@@ -211,11 +212,11 @@ def _name_of_program(command: Sequence[str]) -> str:
 
 def _other_command(arguments: Sequence[str], on_gpus: bool, is_of_training: bool) -> tuple[str, ...]:
     """Return the arguments of a command that is no training. Raise if its parser refuses them; files may come later."""
-    from mpitrain.cli import app
+    from mpitrain.cli.parser import parser
 
     if is_of_training:
         raise UsageError(f"{arguments[0]}: expected no --array or --survive, which are for trainings; omit it")
-    app.parse_args(list(arguments), exit_on_error=False, print_error=False)
+    parser().parse_args(list(arguments), exit_on_error=False, print_error=False)
     return _with_device(arguments, on_gpus and arguments[0] != "doctor")  # which finds them by itself
 
 
@@ -248,7 +249,9 @@ def _sweep(given: list[str], swept: Swept | None, preflight: bool) -> Training:
 
     if swept is not None:
         raise UsageError(f"--array: expected none with sweep; use --vary {swept.option}=... instead")
-    sweep, _ = tools.sweep_options(given[1:])
+    from mpitrain.cli.sweep import sweep_options
+
+    sweep, _ = sweep_options(given[1:])
     words = (*_without(given, "--folder"), *["--preflight"] * (preflight and "--preflight" not in given))
     trials = [Asked(trial.config, None, trial.folder) for trial in sweep.trials]
     folder = Folder("--folder", shlex.quote(str(sweep.folder.path)))

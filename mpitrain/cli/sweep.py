@@ -10,17 +10,17 @@ from typing import Annotated, Any
 
 from cyclopts import Argument, ArgumentCollection, CycloptsError, Group, Parameter, Token
 
-from mpitrain.cli import app
 from mpitrain.cli.mistakes import MEANT
 from mpitrain.cli.options import Asked
+from mpitrain.cli.parser import parser
 from mpitrain.cli.runs import print_sweep
 from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.engines.agreement import text_of
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.sweeps.search import Axis, Range, Value
-from mpitrain.sweeps.sweep import OF_THE_JOB, Sweep
-from mpitrain.sweeps.trials import TrialSignals
+from mpitrain.tools.sweeps.search import Axis, Range, Value
+from mpitrain.tools.sweeps.sweep import OF_THE_JOB, Sweep
+from mpitrain.tools.sweeps.trials import TrialSignals
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
@@ -95,7 +95,7 @@ def _train(planned: Sweep, signals: TrialSignals, world: World) -> bool:
 
 def sweep_options(arguments: Sequence[str]) -> tuple[Sweep, Asked]:
     """Check the options of a sweep before a job starts. Return it, and what its first trial means to `train`."""
-    _, bound, _ = app.parse_args(["sweep", *arguments], exit_on_error=False, print_error=False)
+    _, bound, _ = parser().parse_args(["sweep", *arguments], exit_on_error=False, print_error=False)
     bound.apply_defaults()
     planned = _planned(*(bound.arguments[name] for name in ("vary", "folder", "trials", "ranks_per_trial", "options")))
     planned.folder.check_takes(planned.record)
@@ -103,7 +103,7 @@ def sweep_options(arguments: Sequence[str]) -> tuple[Sweep, Asked]:
 
 
 def _planned(vary: Sequence[str], folder: Path, trials: int | None, ranks_per_trial: int, options: Config) -> Sweep:
-    known = app["train"].assemble_argument_collection()
+    known = parser()["train"].assemble_argument_collection()
     axes: dict[str, Axis] = {}
     for text in vary:
         try:

@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.arguments import Ranks, check_ranks, nbytes_of
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
 from mpitrain.interconnect import read
 
 MOST_RANKS = 256
@@ -40,7 +40,7 @@ def synthesise(
     from mpitrain.analysis.prove import prove
     from mpitrain.collectives.formats.msccl_export import to_msccl
     from mpitrain.collectives.formats.msccl_import import from_msccl
-    from mpitrain.synthesis import search
+    from mpitrain.tools.synthesis import search
 
     if collective not in search.PHASES:
         raise UsageError(f"cannot synthesise {collective!r}: expected one of {', '.join(search.PHASES)}")

@@ -9,14 +9,14 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs
-from mpitrain.messages.escaping import one_line
-from mpitrain.teach.grading import Graded, as_csv, grade_folder
-from mpitrain.teach.lessons import LESSONS, Lesson, lesson_of
-from mpitrain.teach.marking import Mark
-from mpitrain.teach.pipeline_picture import Pipeline
+from mpitrain.tools.teach.grading import Graded, as_csv, grade_folder
+from mpitrain.tools.teach.lessons import LESSONS, Lesson, lesson_of
+from mpitrain.tools.teach.marking import Mark
+from mpitrain.tools.teach.pipeline_picture import Pipeline
 
 
 def teach(
@@ -58,7 +58,7 @@ def teach(
         return check(Path(what), html)
     if action == "grade":
         return grade(Path(what), json, csv)
-    from mpitrain.teach.gradescope import write_autograder
+    from mpitrain.tools.teach.gradescope import write_autograder
 
     lesson_named(what)
     write_autograder(Path("autograder.zip"), int(what))
@@ -132,8 +132,8 @@ def show(found: Mark, html: Path | None) -> None:
     if html is not None:
         from mpitrain.cli.draw import write_page
         from mpitrain.interconnect import read
-        from mpitrain.pages.film import film
-        from mpitrain.pages.page import films
+        from mpitrain.tools.pages.film import film
+        from mpitrain.tools.pages.page import films
 
         schedule = found.failed
         made, _ = film(schedule.algorithm, schedule.size, read("flat"), schedule.root)
@@ -146,7 +146,7 @@ def show_pipeline(found: Mark, pipeline: Pipeline, html: Path | None) -> None:
     print("\n" + "\n".join(f"    {line}".rstrip() for line in pipeline.drawn().splitlines()))
     if html is not None:
         from mpitrain.cli.draw import write_page
-        from mpitrain.pages.page import films
+        from mpitrain.tools.pages.page import films
 
         write_page(html, films(found.task, [pipeline.film(found.task, found.text)]))
 
@@ -173,7 +173,7 @@ def table(found: Sequence[Graded]) -> None:
     """Print the marks of one lesson."""
     from rich.table import Table
 
-    from mpitrain.messages.console import Console
+    from mpitrain.base.messages.console import Console
 
     rows, files = Table(), Counter(one.student for one in found)
     names = [one_line(one.student + f" ({one.file})" * (files[one.student] > 1)) for one in found]

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import first_bytes
+from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.cli.inputs import training_files
-from mpitrain.cli.options import checked_options, run_with_options
+from mpitrain.cli.option_files import run_with_options
+from mpitrain.cli.options import checked_options
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.files import first_bytes
-from mpitrain.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher

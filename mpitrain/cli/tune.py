@@ -6,16 +6,16 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.cli.bench import check_room
 from mpitrain.cli.explain import collectives_of
 from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_nothing_lost, check_outputs
-from mpitrain.measure.alternating import machine_of, method_of
-from mpitrain.measure.search import measure
+from mpitrain.tools.measure.alternating import machine_of, method_of
+from mpitrain.tools.measure.search import measure
 from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import Candidate
 from mpitrain.tuning.measured import Measured, PlaceTable, as_text, merged, read_tables
@@ -64,7 +64,7 @@ def tune(
             ours[name] = measure(world, name, sizes, rounds, about)
             print(_told(name, ours[name]), flush=True)
         if export is not None:
-            from mpitrain.measure.search import measure_library
+            from mpitrain.tools.measure.search import measure_library
 
             for name in names:
                 if (found := measure_library(world, name, sizes, rounds, about)) is not None:

@@ -15,7 +15,6 @@ from pathlib import Path
 from mpitrain.collectives.algorithm import Algorithm, home
 from mpitrain.collectives.source_lines import in_words, line_raised, seen, spot
 from mpitrain.errors import ScheduleError
-from mpitrain.parts import planning
 
 
 def in_file(path: str, collective: str, name: str | None = None) -> Algorithm:
@@ -50,7 +49,9 @@ def how(collective: str) -> str:
 def algorithms_in(path: str) -> Mapping[str, Algorithm]:
     """All that are written there, by the names of their functions. Read once: each is one object in all calls."""
     if _is_msccl(path):
-        return {Path(path).stem: planning.read_msccl(path).algorithm}
+        from mpitrain.collectives.formats.msccl_import import read_msccl
+
+        return {Path(path).stem: read_msccl(path).algorithm}
     name = f"own.{Path(path).stem}"
     try:
         with _importing_from(Path(path).resolve().parent):

@@ -10,12 +10,11 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.escaping import one_line
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import IGNORED, as_batch, unpacked_targets
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.wording import listed, shortened
-from mpitrain.messages.escaping import one_line
-from mpitrain.messages.log import logger
-from mpitrain.parts import formats
 
 MOST_SHOWN, MOST_NUMBERS = 300, 12
 """The characters of one text of a sample, and the numbers of one array."""
@@ -65,7 +64,9 @@ def _first_sample(samples: Any, schema: Schema) -> str:
 
 def _text(schema: Schema, ids: np.ndarray) -> str:
     if schema.tokenizer:
-        text = formats.tokenizer_of(schema).decode(ids.tolist())
+        from mpitrain.data.text.tokenizer import tokenizer_of
+
+        text = tokenizer_of(schema).decode(ids.tolist())
     else:
         text = ids[ids < 256].astype(np.uint8).tobytes().decode(errors="replace")
     return repr(shortened(text, MOST_SHOWN))

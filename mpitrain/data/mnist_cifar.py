@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import check_folder, read, size
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.labelled import Images, Labelled
 from mpitrain.data.samples.protocols import Joined, check_size, described, sides_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, read, size
 
 # The IDX file format of MNIST and its kin, plain or gzipped, read strictly.
 #

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.errors import UsageError, causes_of
-from mpitrain.messages.rank_names import numbered
 from mpitrain.world import World
 
 TREE = "binomial_tree"

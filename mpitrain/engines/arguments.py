@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import as_array
+from mpitrain.base.array import as_array
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.cache import Outcome
 from mpitrain.engines.chunks import cuts_of, even_lengths

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import as_array, is_traced, namespace
+from mpitrain.base.array import as_array, is_traced, namespace
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.chunks import even_lengths
 from mpitrain.engines.watch.sites import call_site

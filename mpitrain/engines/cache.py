@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.engines.buffers import address
 from mpitrain.engines.progress import Progress
 

@@ -19,29 +19,21 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from types import CodeType
 
-from mpitrain import parts
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.launch.environment import LaunchedRank, extra_start_seconds, ranks_on_host
 from mpitrain.launch.installation import PACKAGE, fingerprint
 from mpitrain.launch.library import NoMpi
-from mpitrain.process.garbage_collection import collector_paused
 
 DEADLINE = 20.0
 """Seconds in which the code must have reached all ranks of a small job."""
 
 FEW_RANKS = 16
 """So many on one host import side by side."""
-
-SENT_PARTS = ("pretrained", "survive")
-"""The optional parts that all ranks of a training may need."""
-
-OF_A_WORLD = ("mpitrain.engines.mpi.world", "mpitrain.engines.mpi.watchdog")
-"""Modules that can only be imported once MPI runs."""
 
 LOADING = threading.Event()
 """Set while MPI runs but the ranks have no world yet. `init` clears it."""
@@ -51,18 +43,19 @@ Modules = dict[str, tuple[str, list[str] | None, bytes | None]]
 
 
 @contextmanager
-def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
-    """Start MPI. In this block, ranks import the modules `names`, and all that they need, from rank 0. Collective.
+def loaded_once(launched: LaunchedRank, load: Callable[[], None], omitted: Collection[str]) -> Iterator[None]:
+    """Start MPI. In this block, ranks get the modules that `load` imports from rank 0. Collective.
 
-    An exception in the block ends the job.
+    They get all others of ours, too, but for the `omitted` folders. An exception in the block ends the job.
     """
     at_hand, failure, modules = set(sys.modules), None, Modules()
     is_sent = launched.size is None or launched.size > min(FEW_RANKS, ranks_on_host(os.environ))
     try:
         with collector_paused():
-            for name in names if launched.rank == 0 or not is_sent else ():
-                import_module(name)  # before MPI starts, so that the limit for the start counts this time
-            modules = _pack_unloaded() | _pack(sys.modules.keys() - at_hand) if launched.rank == 0 and is_sent else {}
+            if launched.rank == 0 or not is_sent:
+                load()  # before MPI starts, so that the limit for the start counts this time
+            if launched.rank == 0 and is_sent:
+                modules = _pack_unloaded(omitted) | _pack(sys.modules.keys() - at_hand)
             gc.freeze()  # modules are no garbage
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
         failure = error
@@ -105,8 +98,8 @@ def _broadcast(packed: Modules, at_hand: Collection[str]) -> Modules:
     comm, own = MPI.COMM_WORLD, fingerprint()
     seconds = DEADLINE + extra_start_seconds(comm.size)
     if comm.rank == 0:
-        for name in OF_A_WORLD:
-            import_module(name)
+        from mpitrain.engines.mpi import watchdog, world  # noqa: F401 - all ranks need these, once MPI runs
+
         message = own, packed | _pack(sys.modules.keys() - at_hand - packed.keys())
     elif message := tree.receive(comm, tree.parent(comm.rank), tree.CODE, seconds):
         tree.reached.add(tree.parent(comm.rank))
@@ -144,14 +137,12 @@ def _pack(names: Collection[str]) -> Modules:
     return modules
 
 
-def _pack_unloaded() -> Modules:
+def _pack_unloaded(omitted: Collection[str]) -> Modules:
     """Return the modules of ours that a rank may import later, on use. This does not run them."""
-    others = [import_module(f"mpitrain.parts.{name}") for name in parts.NAMES if name not in SENT_PARTS]
-    omitted = ("mpitrain.cli.", *(f"mpitrain.{folder}." for part in others for folder in part.FOLDERS))
     modules: Modules = {}
     for file in PACKAGE.rglob("*.py"):
         name = ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
-        if name in sys.modules or f"{name}.".startswith(omitted):
+        if name in sys.modules or any(file.is_relative_to(PACKAGE / folder) for folder in omitted):
             continue
         folders = [str(file.parent)] if file.stem == "__init__" else None
         with suppress(OSError, SyntaxError, ValueError):  # such as an editor's lock file; whoever needs it will see why

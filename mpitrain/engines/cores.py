@@ -16,10 +16,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.native import cublas_version, kernel_path, kernel_threads, set_kernel_threads
+from mpitrain.base.process.resource_limits import cores, hardware_threads, physical_cores, quotas
 from mpitrain.engines.agreement import different_texts, texts
 from mpitrain.errors import UsageError
-from mpitrain.native import cublas_version, kernel_path, kernel_threads, set_kernel_threads
-from mpitrain.process.resource_limits import cores, hardware_threads, physical_cores, quotas
 from mpitrain.world import World
 
 

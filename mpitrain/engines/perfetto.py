@@ -17,8 +17,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.files import parsing, read_json
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, read_json
 from mpitrain.world import Activity
 
 ROWS = dict.fromkeys(("step", "compute", "data", "wait"), "program") | {

@@ -10,19 +10,19 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import release_pages
+from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.text.prompts import Prompting, Record, record_of
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, different_texts, text_of
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import release_pages
-from mpitrain.inference.decoding import Sampler, has_only_built_in
 from mpitrain.inference.frozen_network import bytes_on, check_finite
 from mpitrain.inference.panel_weights import with_panels
 from mpitrain.inference.trained import SavedNetwork, saved_network
-from mpitrain.messages.log import logger
-from mpitrain.messages.sizes import format_size
 from mpitrain.models import Pretrained
+from mpitrain.models.decoding import Sampler, has_only_built_in
 from mpitrain.models.published.reference import is_reference
 from mpitrain.nn.container import Sequential, with_layers
 from mpitrain.nn.layer import Layer

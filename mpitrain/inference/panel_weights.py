@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.nn.container import Container, joined, owners_of, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.attention import Attention

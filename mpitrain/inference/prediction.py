@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs, mapped_files
+from mpitrain.base.files.tensor_files import releasable
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import find
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs, mapped_files
-from mpitrain.files.tensor_files import releasable
 from mpitrain.inference.frozen_network import FrozenNetwork, placement_of
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.layer import Layer
@@ -25,8 +25,8 @@ from mpitrain.nn.predict import (
     rows_of,
     samples_at_once,
 )
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.trainer.prediction import Member, RawInputs, predict_all, predict_on_all
 from mpitrain.world import World
 

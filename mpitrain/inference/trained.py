@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, overload
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
@@ -18,14 +19,13 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.prediction import Predictor
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import annotate
 from mpitrain.nn.predict import check_precision
-from mpitrain.planning.job import Arrangement
+from mpitrain.parallel.planning.job import Arrangement
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network

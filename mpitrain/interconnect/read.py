@@ -26,8 +26,8 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files import parsing, read_json, toml
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, read_json, toml
 from mpitrain.interconnect.faults import ANY, Fault, Straggler
 from mpitrain.interconnect.graph import Cable
 from mpitrain.interconnect.network import Network

@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping
 from fractions import Fraction
 
+from mpitrain.base.messages.sizes import parse_size
 from mpitrain.errors import UsageError
-from mpitrain.messages.sizes import parse_size
 
 PREFIXES = {"": 0, "K": 3, "M": 6, "G": 9, "T": 12, "P": 15}
 SECONDS = {"s": Fraction(1), "ms": Fraction(1, 10**3), "us": Fraction(1, 10**6), "ns": Fraction(1, 10**9)}

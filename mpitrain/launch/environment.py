@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain.process.resource_limits import slurm_runs
+from mpitrain.base.process.resource_limits import slurm_runs
 
 HEAD_START = 5.0
 """Seconds that rank 0 gets to say what has failed, if the others cannot wait for it in MPI."""

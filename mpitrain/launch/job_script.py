@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.escaping import for_sbatch
 from mpitrain.errors import UsageError
 from mpitrain.launch.record import JOB
-from mpitrain.messages.escaping import for_sbatch
 
 EARLY = 120
 """Seconds before the time limit at which a job saves itself."""

@@ -38,20 +38,19 @@ Needs nothing but Python. In a process that `run` has not started, all of this d
 import atexit
 import json
 import os
-import signal
 import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.detached import start_detached
 from mpitrain.launch.environment import environment_rank, launcher_on_host
 from mpitrain.launch.handshake import Address, connect, end_if_cut_off
 from mpitrain.launch.times import TIMES
-from mpitrain.parts import survive
 
 LIFELINE = "MPITRAIN_LIFELINE"
 """Holds, with commas between them: the seconds in which `run` must answer a rank, the job's key, the seconds for which
@@ -61,9 +60,6 @@ cannot reach it."""
 IN_JOURNAL = ("fit", "opened", "trains", "closed", "progress", "snapshot", "broken", "doubtful", "failed")
 """The words that go into the journal."""
 
-
-OF_A_RANK = ("OMPI_", "PMI_", "PMIX_", "SLURM_PROCID")
-"""How the variables begin by which tools find the ranks of a job. A sentry does not get them."""
 
 _connections: list[socket.socket] = []  # the one of this process, if it has one
 _journals: list[str] = []  # the path of the job's, if this rank has no connection
@@ -80,11 +76,6 @@ def connected() -> Iterator[None]:
         code = 0
     except SystemExit as end:
         code = end.code % 256 if isinstance(end.code, int) else int(end.code is not None)
-        raise
-    except Exception as error:
-        from mpitrain.launch.machine_faults import report_error
-
-        report_error(error)
         raise
 
 
@@ -142,7 +133,9 @@ def _connect() -> None:
     arguments = (os.getpid(), daemon_number, TIMES.rank_exit, int(bool(attempt)))
     start_detached((sys.executable, "-I", "-S", str(script), *map(str, arguments)), connection, {}, keeps_errors=True)
     if attempt is not None and attempt.ranks_start_keepers:
-        survive.start_keeper(attempt)
+        from mpitrain.launch.survive.host_keeper import start_keeper
+
+        start_keeper(attempt)
     if attempt is not None:
         threading.Thread(target=_beat, name="mpitrain pulse", daemon=True).start()
     os.register_at_fork(after_in_child=_forget)
@@ -158,31 +151,3 @@ def _forget() -> None:
     """Close a forked child's copy of the connection: its end is not that of the rank."""
     while _connections:
         _connections.pop().close()
-
-
-def start_detached(
-    command: Sequence[str], given: socket.socket, variables: Mapping[str, str], keeps_errors: bool
-) -> None:
-    """Start a process in a session of its own, out of reach of the launcher's signals, with a socket as its input.
-
-    It is no child of the rank, whose program may wait for all its children. If it `keeps_errors`, it has our stderr.
-    """
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_A_RANK)} | {**variables}
-    if child := os.fork():
-        with suppress(ChildProcessError):  # where SIGCHLD is ignored
-            os.waitpid(child, 0)
-        return
-    try:
-        os.setsid()
-        if os.fork() == 0:
-            os.dup2(given.fileno(), 0)
-            for output in (1,) if keeps_errors else (1, 2):
-                os.dup2(os.open(os.devnull, os.O_WRONLY), output)
-            for descriptor in map(int, os.listdir("/proc/self/fd")):
-                if descriptor > 2:
-                    with suppress(OSError):
-                        os.close(descriptor)
-            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # SLURM signals all processes of a job
-            os.execve(sys.executable, [*command], environment)
-    finally:
-        os._exit(0)

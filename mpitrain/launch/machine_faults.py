@@ -8,11 +8,11 @@ import zlib
 from collections.abc import Iterator
 from errno import errorcode
 
+from mpitrain.base.messages.escaping import visible
+from mpitrain.base.process.ownership import Owner, owner_of, package_of
 from mpitrain.errors import UsageError, causes_of
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.messages.escaping import visible
-from mpitrain.process.ownership import Owner, owner_of, package_of
 
 FOLDER_GONE = "the folder is gone"
 """The cause, and the reason in the line, of a write that has found its disk absent."""

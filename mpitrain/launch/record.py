@@ -22,9 +22,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.messages.escaping import visible
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
-from mpitrain.messages.escaping import visible
 
 JOB = "MPITRAIN_JOB"
 """Holds the `JobRecord` as JSON, after the number of the SLURM job for which it is meant: other jobs inherit it."""
@@ -212,7 +212,7 @@ def options_in(path: str) -> dict[str, Any] | None:
     """Return the content of a file of options. None if it has none that could be valid, or is a pipe."""
     with suppress(OSError, UsageError, TypeError):
         if os.path.isfile(path):
-            from mpitrain.files import toml  # each rank of a large job loads this module from the disk
+            from mpitrain.base.files import toml  # each rank of a large job loads this module from the disk
 
             return dict(json.loads(json.dumps(toml(Path(path).read_bytes(), "", ""))))
     return None

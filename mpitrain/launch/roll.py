@@ -13,10 +13,10 @@ from enum import Enum
 from itertools import islice
 from typing import NamedTuple
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.hosts import Host
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.rank_names import numbered
 
 HOST_LOST = os.EX_UNAVAILABLE
 """69: the exit code of a job that has lost a host. A batch script may start it again, on other nodes."""

@@ -7,16 +7,16 @@ from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from functools import cache
 
-from mpitrain.errors import UsageError
-from mpitrain.launch.hosts import Host
-from mpitrain.launch.library import answer, name_of
-from mpitrain.process.resource_limits import (
+from mpitrain.base.process.resource_limits import (
     hardware_threads,
     physical_cores,
     slurm_cpus_of_nodes,
     slurm_cpus_per_core,
     slurm_cpus_per_task,
 )
+from mpitrain.errors import UsageError
+from mpitrain.launch.hosts import Host
+from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
 """What srun tells one task, and the tasks of another step must not inherit from a shell of `srun --pty`."""

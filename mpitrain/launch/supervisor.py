@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from mpitrain.base.messages.escaping import visible
 from mpitrain.errors import UsageError
 from mpitrain.launch import slurm
 from mpitrain.launch.environment import extra_start_seconds
@@ -31,7 +32,6 @@ from mpitrain.launch.launcher import Launch
 from mpitrain.launch.listener import Listener, users_file_limits
 from mpitrain.launch.roll import DROPPED, Node, Roll, Verdict
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.escaping import visible
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 """Options of Linux's prctl: get a signal when the parent has ended; adopt the orphans of descendants."""

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Container, Sequential
 from mpitrain.nn.declaration import Declaration, Scope

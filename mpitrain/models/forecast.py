@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.schema import Schema
@@ -22,7 +22,7 @@ from mpitrain.models.task import Metric, Task
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.module import Module, Weight
 from mpitrain.nn.predict import widened_copy
-from mpitrain.tape.traced import flattened
+from mpitrain.ops.tape.traced import flattened
 
 NORMALISED_RMSE = "normalised_rmse"
 """The score by which forecasts are compared: the RMSE, with each variable divided by its standard deviation."""

@@ -7,14 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.process.capturing import one_call
 from mpitrain.errors import UsageError
 from mpitrain.models.loss import name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.cast import widened
-from mpitrain.process.capturing import one_call
-from mpitrain.tape.grad import value_and_grad
-from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
+from mpitrain.ops.tape.grad import value_and_grad
+from mpitrain.ops.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import IGNORED, SAME_TEXT
 from mpitrain.data.samples.entities import entities, marks_entities
 from mpitrain.data.samples.letters import text_of_letters, transcribed
@@ -15,7 +15,7 @@ from mpitrain.data.samples.preprocessing import BLANK
 from mpitrain.errors import UsageError
 from mpitrain.models.task import CLASSES, JudgingMetric, Task
 from mpitrain.ops.ctc import ctc
-from mpitrain.tape.functions import custom_gradient, log_softmax
+from mpitrain.ops.tape.functions import custom_gradient, log_softmax
 
 # Tags.
 

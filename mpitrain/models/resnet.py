@@ -11,8 +11,8 @@ from typing import Any, Self
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import lecun_normal

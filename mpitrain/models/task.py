@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.data.samples.batch import IGNORED, as_batch, with_target_mask
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Samples

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from mpitrain.array import Array, assign, namespace
+from mpitrain.base.array import Array, assign, namespace
 from mpitrain.nn.layer import Cut
 
 BLOCK = 1 << 20

@@ -1,4 +1,4 @@
-"""Layers in a pass that is captured for a replay (mpitrain/replay/).
+"""Layers in a pass that is captured for a replay (mpitrain/nn/replay/).
 
 A capture looks into modules, and into the layers that declare `captures`. Each pass of any other layer is one call of
 the record, so its code runs in every replay, and may do what it likes with the numbers.
@@ -7,10 +7,10 @@ the record, so its code runs in every replay, and may do what it likes with the 
 from inspect import isfunction
 from typing import Any
 
+from mpitrain.base.process.capturing import CAPTURE, with_effects
+from mpitrain.base.process.ownership import Owner, is_ours, owner_of
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.process.capturing import CAPTURE, with_effects
-from mpitrain.process.ownership import Owner, is_ours, owner_of
 
 
 class LayerContext:

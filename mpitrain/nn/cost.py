@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import Loan
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import Loan
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import Call, Layer
@@ -21,9 +21,9 @@ from mpitrain.nn.modules.layer_step import LayerStep, shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined, all_with_conditions
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
-from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.refusals import is_users
-from mpitrain.tape.traced import Traced, flattened
+from mpitrain.ops.tape.counting import LISTENER
+from mpitrain.ops.tape.refusals import is_users
+from mpitrain.ops.tape.traced import Traced, flattened
 
 # Looking on while layers work, to count what they cost and keep.
 

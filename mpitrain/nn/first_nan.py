@@ -15,16 +15,16 @@ from weakref import ref
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.graph import Graph, row_counts
+from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, row_counts
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.observer import CodeSite, Observed, PassObserver, float_arrays
 from mpitrain.ops.cast import is_half
-from mpitrain.process.ownership import is_ours, package_of
-from mpitrain.tape.refusals import is_users
-from mpitrain.tape.traced import Traced, flattened
+from mpitrain.ops.tape.refusals import is_users
+from mpitrain.ops.tape.traced import Traced, flattened
 
 HUGE = 1e9
 """A number of the data above this size may be the cause of an overflow, as a fill value such as 9.97e36 is."""

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
 from mpitrain.nn.container import descendants, joined, put_off
 from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import Call, Later, Layer
@@ -28,7 +28,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import annotate
 from mpitrain.ops.cast import is_half
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.ops.tape.traced import flattened, mapped
 
 STEPS = (1e-6, 1e-8, 1e-4, 1e-7, 1e-9, 1e-3, 1e-10)
 """The steps h in the order in which they are tried, relative to the size of the array's elements."""

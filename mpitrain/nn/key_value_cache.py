@@ -1,6 +1,6 @@
 """The keys and values of the positions that a causal network has seen, so that each new token costs one position."""
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 
 
 class KeyValueCache:

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import Wrapper, with_layers
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Finished, Later, Layer

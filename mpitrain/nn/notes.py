@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping
 from copy import copy
 from typing import Any, NamedTuple, Protocol
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.ops.cast import converted
-from mpitrain.process.ownership import is_ours
 
 
 class HasValues(Protocol):

@@ -24,16 +24,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
-from mpitrain.graph import Graph, arrays_of
+from mpitrain.base.array import Array
+from mpitrain.base.graph import Graph, arrays_of
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredLogits
-from mpitrain.process.ownership import is_ours
-from mpitrain.tape.refusals import is_users, users_frame
-from mpitrain.tape.rules import elementwise
-from mpitrain.tape.rules.indexing import Scattered
-from mpitrain.tape.tape import OPEN, Tape, with_pulls
-from mpitrain.tape.traced import Operand, Traced, flattened, is_array, is_inexact
+from mpitrain.ops.tape.refusals import is_users, users_frame
+from mpitrain.ops.tape.rules import elementwise
+from mpitrain.ops.tape.rules.indexing import Scattered
+from mpitrain.ops.tape.tape import OPEN, Tape, with_pulls
+from mpitrain.ops.tape.traced import Operand, Traced, flattened, is_array, is_inexact
 
 BACKWARDS = ("backward", "prepare_backward", "backward_input", "backward_weights")
 

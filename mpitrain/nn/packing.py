@@ -25,8 +25,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import Container, Wrapper, descendants, joined, with_layers
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer

@@ -7,7 +7,7 @@ The owner has them in a dict `parts`. To the rest of the package it is one layer
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.nn.layer import Layer, Parameter
 from mpitrain.nn.notes import NO_NOTES, WeightNotes
 

@@ -4,7 +4,7 @@ rest is padding (packing.py)."""
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.attention import Variant
 from mpitrain.ops.gather import Origins
 

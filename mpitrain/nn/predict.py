@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.graph import Graph, as_graph, map_arrays, row_counts
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, as_graph, map_arrays, row_counts
 from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
 from mpitrain.nn.declaration import declaration_of
@@ -19,7 +19,7 @@ from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.nn.recurrent_padding import mark_after_custom_code
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import INTERCHANGEABLE, Products
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.ops.tape.traced import flattened, mapped
 
 SAMPLES_AT_ONCE = 256
 

@@ -19,8 +19,8 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import notes_on
-from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.tape import Tape, with_pulls
+from mpitrain.ops.tape.counting import LISTENER
+from mpitrain.ops.tape.tape import Tape, with_pulls
 
 LOSS, EXCHANGE, COUNTING = "(loss)", "(exchanges in the backward)", "(counting)"
 """Rows that are no layers. The last is the profile's own work."""

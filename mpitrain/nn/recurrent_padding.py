@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.marks import READS_PADDING, UNKNOWN_RULE

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout

@@ -27,15 +27,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
+from mpitrain.base.process.capturing import one_call
 from mpitrain.errors import UsageError
-from mpitrain.memory import empty
-from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import LEVELS, WeightDropout
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, launch, type_name
-from mpitrain.process.capturing import one_call
 
 
 class Bounds(NamedTuple):

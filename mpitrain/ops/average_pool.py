@@ -5,9 +5,9 @@ For the compiled kernels it is a depthwise convolution whose weights are all the
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.convolution import Window, bordered, pad, places

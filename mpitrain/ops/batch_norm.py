@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel, wide_type, widened
 from mpitrain.ops.flat import drop_tiny
 from mpitrain.ops.launch import (

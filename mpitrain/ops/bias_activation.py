@@ -23,13 +23,13 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
+from mpitrain.base.process.capturing import one_call
 from mpitrain.ops.cast import copy_rounded, for_kernel, is_half, widened
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, int64s, launch, over_rows, type_name, units_of
-from mpitrain.process.capturing import one_call
 
 # Elements. A tile of x, y, slope and scratch in float32 is 512 KiB, half of a core's second-level cache.
 TILE = 1 << 15

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.launch import PACK, THREADS, blocks, int64s, launch, type_name
 
 TILE = 1 << 14  # elements that go from float64 to float32 at a time

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.ops.cast import cast
 
 COLUMNS = 1021

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.memory import empty
+from mpitrain.base.memory import empty
 from mpitrain.ops.convolution import MODES, ZEROS, Pair, Window
 from mpitrain.ops.product_precision import stacked_product
 

@@ -4,8 +4,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.dropout import HALF, MASK, philox
 from mpitrain.ops.flat import check_vector

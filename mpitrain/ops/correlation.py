@@ -8,9 +8,9 @@ compiled kernels need no such matrix: see `compiled_convolution.py`.
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import cast, copy_rounded, is_half, widened

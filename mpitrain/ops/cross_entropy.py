@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, attribute, in_packs, int32s, launch, type_name, units_of

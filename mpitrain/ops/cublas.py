@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import WITH_TF32, Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import load_cublas
+from mpitrain.base.array import WITH_TF32, Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import load_cublas
 from mpitrain.ops.launch import PACK, type_name
 
 TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14, "complex64": 4, "complex128": 5}

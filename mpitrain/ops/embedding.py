@@ -7,9 +7,9 @@ kernels/embedding.cu and kernels/native/embedding.c.
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.indices import Site, checked_indices, record_for
 from mpitrain.ops.launch import THREADS, blocks, launch, type_name

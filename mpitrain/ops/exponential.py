@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 
 # A million weights of exp(-32) do not change a sum of 1 in float32. Far smaller ones make subnormal products with
 # gradients, which are many times slower on Intel's processors.

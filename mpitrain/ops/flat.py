@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch, type_name
 from mpitrain.ops.norm import sum_of_squares

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.launch import PACK, in_packs, launch, over_rows
 
 

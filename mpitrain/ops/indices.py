@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.errors import UsageError
-from mpitrain.memory import empty
 from mpitrain.ops.launch import THREADS, blocks, launch
 
 FILE = "indices.cu"

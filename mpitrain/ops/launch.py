@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 
 # The CUDA sources of `kernels/`, ready for a compiler that knows no paths.
 

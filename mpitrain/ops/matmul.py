@@ -20,9 +20,10 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled, kernel_path
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled, kernel_path
+from mpitrain.base.process.capturing import one_call
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
@@ -30,7 +31,6 @@ from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, Striding, fitted, in_packs, int32s, int64s, launch, type_name, units_of
 from mpitrain.ops.product_precision import stacked_product, takes_integers
-from mpitrain.process.capturing import one_call
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 

@@ -9,9 +9,9 @@ import math
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.convolution import Window, bordered, pad, parts, places, window_numbers
 from mpitrain.ops.launch import in_packs, int32s, launch, over_rows, type_name, units_of

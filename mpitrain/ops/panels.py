@@ -6,9 +6,9 @@ already, and keep the matrix's type: a product reads each number once, and widen
 
 import numpy as np
 
-from mpitrain.array import Array
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.matmul import matmul

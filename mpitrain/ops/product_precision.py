@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain import native
-from mpitrain.process.capturing import CAPTURE, one_call
+from mpitrain.base import native
+from mpitrain.base.process.capturing import CAPTURE, one_call
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
 INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone

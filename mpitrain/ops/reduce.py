@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.cast import widened
 from mpitrain.ops.launch import launch, type_name
 

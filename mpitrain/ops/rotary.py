@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.cast import is_half
 from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import NULL, THREADS, blocks, launch, type_name

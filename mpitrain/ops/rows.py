@@ -1,15 +1,15 @@
 """Sums and softmaxes of many short rows by kernels/native/rows.c. NumPy starts a loop for each row, which takes 20 ns.
 
-Each function returns None where no kernel serves. The definitions are `sum`, and those in tape/functions.py.
+Each function returns None where no kernel serves. The definitions are `sum`, and those in ops/tape/functions.py.
 """
 
 import math
 
 import numpy as np
 
-from mpitrain.array import Array
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.matmul import row_sum
 

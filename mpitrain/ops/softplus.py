@@ -3,9 +3,9 @@
 NumPy's `logaddexp` takes one number at a time, and thirty times as long.
 """
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 
 
 def softplus(x: Array) -> Array:

@@ -8,9 +8,9 @@ computed in float32 and rounded once. The twins are kernels/swiglu.cu and kernel
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops.bias_activation import TILE, activation_number, bias_activation
 from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of

@@ -7,9 +7,9 @@ the neighbour on its side, if there is one. The twin is kernels/native/upsample.
 import math
 from collections.abc import Iterator
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 
 
 def upsample(x: Array, axis: int, factor: int, linear: bool) -> Array:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
-from mpitrain.native import compiled
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.native import compiled
 from mpitrain.ops import correlation
 from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.convolution import DEVICE_SCRATCH, MODES, Window, source_of, turned

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans

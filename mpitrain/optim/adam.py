@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
 from mpitrain.optim.optimiser import Needs, Optimiser, check_betas, check_not_negative

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.launch import PACK, THREADS, blocks, launch
 from mpitrain.optim.optimiser import check_below_one, load_arrays

@@ -9,7 +9,7 @@ to the optimiser's step, which multiplies by it as it reads them.
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.ops.norm import clip_factor, sum_of_squares
 
 UNLIMITED = float("inf")

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
 from mpitrain.ops.launch import NULL, THREADS, launch, type_name

@@ -17,7 +17,7 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.ops.flat import Spans, check_vectors
 from mpitrain.optim.line_search import Trial, strong_wolfe

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 
 LEAST_SCALE = 2.0**-24
 """The smallest number of float16. A gradient that is not finite at a smaller scale has not overflowed."""

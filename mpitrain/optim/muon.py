@@ -17,7 +17,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.flat import Spans, drop_tiny
 from mpitrain.ops.matmul import reproducible_product
 from mpitrain.optim.adam import AdamW

@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.process.assignments import CheckedAttributes
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
-from mpitrain.process.assignments import CheckedAttributes
-from mpitrain.process.ownership import is_ours
 
 RATES = ("lr", "learning_rate")
 """The attributes in which the optimisers of other libraries keep their rate."""

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans

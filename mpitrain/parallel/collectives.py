@@ -22,20 +22,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.messages.rank_names import grouped, numbered
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, catalogued, find
 from mpitrain.engines.agreement import rows, texts
 from mpitrain.engines.chunks import even_lengths
-from mpitrain.memory import empty
-from mpitrain.messages.rank_names import grouped, numbered
 from mpitrain.nn.modules.recording import present_recording
+from mpitrain.ops.tape.primitive import Function, Rule, copied, primitive, zeros
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.rules.shapes import as_operand
+from mpitrain.ops.tape.tape import OPEN, Pull
+from mpitrain.ops.tape.traced import Operand, any_traced, constant, is_array, plain
 from mpitrain.parallel.transposed_gossip import transposed_gossip
-from mpitrain.tape.primitive import Function, Rule, copied, primitive, zeros
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.rules.shapes import as_operand
-from mpitrain.tape.tape import OPEN, Pull
-from mpitrain.tape.traced import Operand, any_traced, constant, is_array, plain
 from mpitrain.world import AlgorithmLike, Counts, World
 
 Shape = tuple[int, ...]

@@ -14,7 +14,7 @@ from math import prod
 
 import numpy as np
 
-from mpitrain.array import Array, assign, namespace, to_host
+from mpitrain.base.array import Array, assign, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast, widened

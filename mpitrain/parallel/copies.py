@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.engines.agreement import differs
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.layout import Layout

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, assign, namespace
+from mpitrain.base.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
 from mpitrain.ops.cast import widened

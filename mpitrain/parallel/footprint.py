@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
@@ -26,7 +27,6 @@ from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup, SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.parallel.wide_sums import sum_type
-from mpitrain.process.ownership import is_ours
 
 
 class Footprint(NamedTuple):

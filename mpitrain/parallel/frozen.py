@@ -18,14 +18,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.files.tensor_files import release_pages
+from mpitrain.base.memory import ALIGNMENT
+from mpitrain.base.messages.log import logger
 from mpitrain.device import Device
 from mpitrain.engines.agreement import TREE, differs, first_rank, texts
 from mpitrain.engines.shared.node_memory import node_memory
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import release_pages
-from mpitrain.memory import ALIGNMENT
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from mpitrain.base.memory import ALIGNMENT
 from mpitrain.engines.agreement import rows
-from mpitrain.memory import ALIGNMENT
 from mpitrain.nn.container import Sequential, Wrapper, joined, leaves, owners_of, with_layers
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout

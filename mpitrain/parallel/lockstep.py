@@ -8,9 +8,9 @@ import zlib
 
 import numpy as np
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
-from mpitrain.messages.rank_names import numbered
 from mpitrain.world import World
 
 

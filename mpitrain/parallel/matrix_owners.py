@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.layer import Cut, Parameter
 from mpitrain.parallel.pieces import UNCUT

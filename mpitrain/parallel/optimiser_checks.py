@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.ops.cast import cast
 from mpitrain.ops.changes import checksum
+from mpitrain.ops.tape.traced import is_array
 from mpitrain.optim.optimiser import Needs, Optimiser, needs_of
-from mpitrain.process.ownership import is_ours
-from mpitrain.tape.traced import is_array
 
 
 def unserved_arguments(made: Optimiser, served: Needs, decays: str) -> list[str]:

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, box_shape, boxes
 from mpitrain.nn.container import copied, leaves
@@ -27,7 +28,6 @@ from mpitrain.parallel.sequence import check_divisible
 from mpitrain.parallel.space.slabs import Slabs
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.parallel.wide_sums import sum_type
-from mpitrain.process.ownership import is_ours
 from mpitrain.world import Event, World
 
 

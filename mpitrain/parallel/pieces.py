@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.memory import give_back
 from mpitrain.data import share
 from mpitrain.engines.agreement import rows
-from mpitrain.memory import give_back
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
 from mpitrain.nn.layout import Layout

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential, joined
@@ -25,6 +25,7 @@ from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.logits import DeferredLogits, sketched
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.modules.outline import Group, Inlined
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.pipeline_check import (
     ActivationShape,
     OwnLayerWatch,
@@ -43,7 +44,6 @@ from mpitrain.parallel.pipeline_schedules import (
     ScheduleEntry,
 )
 from mpitrain.parallel.pipeline_timeline import arrivals
-from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import Event, Work, World
 
 TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8", "bool")

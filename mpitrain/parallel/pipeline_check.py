@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.container import descendants
 from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.process.ownership import is_ours
-from mpitrain.tape.traced import flattened, is_inexact, mapped
+from mpitrain.ops.tape.traced import flattened, is_inexact, mapped
 
 
 @dataclass(frozen=True)

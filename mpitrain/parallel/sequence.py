@@ -26,13 +26,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.process.global_generators import seeded
 from mpitrain.collectives import ring
 from mpitrain.collectives.steps import Step
 from mpitrain.data import share
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
-from mpitrain.memory import empty
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.cost import pass_flops, try_forward, watching
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
@@ -43,8 +44,7 @@ from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.probe import probe_of
 from mpitrain.ops.attention import Variant, band_of, pairs_seen
 from mpitrain.ops.cast import wide_type
-from mpitrain.process.global_generators import seeded
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.world import Work, World
 
 KEYS, GRADIENTS = 0, 1

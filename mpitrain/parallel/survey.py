@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.process.global_generators import put_back
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
@@ -34,11 +35,9 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in, rebind
-from mpitrain.parallel import space
+from mpitrain.ops.tape.tape import Step
+from mpitrain.ops.tape.traced import flattened, is_array, mapped, plain
 from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.process.global_generators import put_back
-from mpitrain.tape.tape import Step
-from mpitrain.tape.traced import flattened, is_array, mapped, plain
 from mpitrain.world import World
 
 LARGE_FIELD, SLAB_ROWS = 1 << 20, 16
@@ -157,6 +156,8 @@ def stage_costs(network: Layer, sample: Any, stages: World) -> dict[str, float]:
 
 def takes_slabs(network: Layer, inputs: Any) -> bool:
     """Return whether space ranks can share a network: it takes fields, and nothing in it refuses split arrays."""
+    from mpitrain.parallel.space.layers import on_slabs, split_fields
+
     if max(one.ndim for one in flattened(inputs)[0]) < 3:
         return False
     network, slabs, samples = _bound_to_zeros(network), Slabs(SoloWorld()), int(_has_modules(network))
@@ -164,7 +165,7 @@ def takes_slabs(network: Layer, inputs: Any) -> bool:
     call = Call(False, samples=np.arange(samples), forgetting=True)
     try:
         with np.errstate(all="ignore"):
-            space.on_slabs(network, slabs).forward(space.split_fields(_zeros(inputs, samples), slabs), call)
+            on_slabs(network, slabs).forward(split_fields(_zeros(inputs, samples), slabs), call)
     except UsageError:
         return False
     return True

@@ -22,10 +22,10 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.data import share
 from mpitrain.errors import UsageError
-from mpitrain.memory import empty
 from mpitrain.nn.container import Container, descendants, subclasses_in, with_layers
 from mpitrain.nn.declaration import Declaration, declaration_of
 from mpitrain.nn.layer import Call, Cut, Layer, Parameter, Transfer, named

@@ -12,14 +12,14 @@ each action of this rank's steps is transposed here, and an alltoall carries the
 
 from itertools import pairwise
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Combine, Copy, Move, Reduce, scratch_chunks
 from mpitrain.engines.binding import Piece, program_of
 from mpitrain.engines.chunks import cuts_of, even_lengths, scratch_cuts
 from mpitrain.engines.scheduled_world import fitted
 from mpitrain.ops.cast import wide_type
-from mpitrain.tape.primitive import zeros
+from mpitrain.ops.tape.primitive import zeros
 from mpitrain.world import World
 
 Message = tuple[int, Array]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.nn.container import Wrapper, leaves, mark_ties
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.parallel.fixed_tree import Loan, TreeSum, Turns, homes_of, loans, one_each, subtrees

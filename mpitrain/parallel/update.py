@@ -12,13 +12,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.memory import empty
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import share
 from mpitrain.engines.cores import check_same_products
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.memory import empty
-from mpitrain.messages.log import logger
 from mpitrain.nn.layout import Slot
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
@@ -32,7 +33,6 @@ from mpitrain.parallel.optimiser_checks import CustomSteps, unserved_arguments
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
-from mpitrain.process.ownership import is_ours
 from mpitrain.world import World
 
 

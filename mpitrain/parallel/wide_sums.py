@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.ops.cast import cast
 from mpitrain.world import Plan, Work
 

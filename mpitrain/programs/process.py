@@ -31,9 +31,9 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
+from mpitrain.base.process.ownership import Owner, owner_of
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.watch.stacks import outwards
-from mpitrain.process.ownership import Owner, owner_of
 from mpitrain.programs.logging_by_rank import Loggers, Settings
 from mpitrain.programs.system_by_rank import System, Systems
 

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 import mpi4py
 
-from mpitrain.communicator import Communicator
-from mpitrain.communicator.choice import Algorithms, algorithms_of
-from mpitrain.communicator.describe import COLLECTIVES, begun
-from mpitrain.communicator.methods import size_of
+from mpitrain.base.messages.rank_names import named as named_peer
+from mpitrain.engines.communicator import Communicator
+from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
+from mpitrain.engines.communicator.describe import COLLECTIVES, begun
+from mpitrain.engines.communicator.methods import size_of
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, MPI, run_endings
 from mpitrain.engines.mpi.watchdog import QUIET
@@ -24,7 +25,6 @@ from mpitrain.engines.watch.recorder import Note
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import OPEN
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
-from mpitrain.messages.rank_names import named as named_peer
 from mpitrain.programs.mpi.place import StandIn
 from mpitrain.programs.mpi.report import Report
 from mpitrain.programs.starting import starts_at_import

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.rank_names import listed
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.engines.progress import RANK_GPU
@@ -27,7 +28,6 @@ from mpitrain.engines.watch.sites import INSIDE
 from mpitrain.engines.watch.stacks import outwards
 from mpitrain.engines.watch.tally import stamp
 from mpitrain.engines.watch.whereabouts import place_of, waiting_of
-from mpitrain.messages.rank_names import listed
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.renewal import ProcessGroupNames, Renewal, own_groups
 

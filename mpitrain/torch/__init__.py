@@ -8,7 +8,6 @@ The import also gives torch.distributed a backend:
 under mpirun or srun. Rank, size and addresses are those of the job; no environment variable need be set.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from mpitrain.errors import TORCH_LOOP, UsageError
@@ -21,21 +20,20 @@ if TYPE_CHECKING:
 
 if not HAS_BACKEND_REGISTRY:
     allow_monitored_barrier()
-_STARTER = outside.starter()
-if _STARTER is None:
+if outside.STARTER is None:
     from mpitrain.torch import backend
 
     backend.register()
 else:
-    outside.register_gloo(_STARTER)
+    outside.register_gloo(outside.STARTER)
 
 
 def instead_of_gloo() -> None:
     """Give programs that ask for gloo a group over MPI, which says that it is gloo. NCCL's groups stay NCCL's."""
-    if _STARTER is None:
+    if outside.STARTER is None:
         backend.replace_gloo()
     else:
-        outside.say_gloo(_STARTER)
+        outside.say_gloo(outside.STARTER)
 
 
 class _NotHorovod(UsageError, AttributeError):
@@ -44,7 +42,9 @@ class _NotHorovod(UsageError, AttributeError):
 
 def __getattr__(name: str) -> Any:
     if name in ("State", "Step"):  # a program that only wants the backend does not load the training
-        return getattr(import_module("mpitrain.torch.loop.state"), name)
+        from mpitrain.torch.loop import state
+
+        return getattr(state, name)
     if name in ("init", "rank", "size", "local_rank", "DistributedOptimizer", "broadcast_parameters", "elastic"):
         raise _NotHorovod(f"mpitrain.torch.{name} is Horovod's name; expected {TORCH_LOOP}")
     raise AttributeError(f"module 'mpitrain.torch' has no attribute {name!r}")

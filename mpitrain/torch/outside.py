@@ -36,6 +36,10 @@ def starter() -> str | None:
     return None
 
 
+STARTER = starter()
+"""Who had started this process when `mpitrain.torch` was imported."""
+
+
 def register_gloo(started_by: str) -> None:
     """Make gloo's groups for whoever asks for the backend "mpitrain"."""
 

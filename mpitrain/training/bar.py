@@ -5,8 +5,8 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.messages.escaping import one_line
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -39,7 +39,7 @@ class Bar:
         if self._bar is None:
             from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-            from mpitrain.messages.console import Console
+            from mpitrain.base.messages.console import Console
 
             console = Console(stderr=True, force_terminal=True, width=(stdout_terminal(os.environ) or (100,))[0])
             columns = (

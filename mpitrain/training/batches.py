@@ -14,6 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.graph import Graph, arrays_of
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.global_generators import BORROWED, global_states, put_back, seeded
 from mpitrain.data import Images, epoch_order, share
 from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import (
@@ -33,15 +36,12 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, arrays_of
-from mpitrain.messages.log import logger
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
-from mpitrain.process.global_generators import BORROWED, global_states, put_back, seeded
-from mpitrain.tape.traced import flattened
 from mpitrain.world import World
 
 HELD_OUT = -1

@@ -3,10 +3,10 @@
 from math import inf
 
 from mpitrain.analysis.price.quick import Links, claimed, routed
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
-from mpitrain.process.garbage_collection import collector_paused
 from mpitrain.tuning.candidates import THE_LIBRARY, Allowed, Candidate, Choice, told
 from mpitrain.tuning.measured import JobShape
 

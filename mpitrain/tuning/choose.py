@@ -2,12 +2,11 @@
 
 from collections.abc import Mapping
 from functools import lru_cache
-from importlib import import_module
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from mpitrain.base.messages.sizes import KIB, format_size
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
-from mpitrain.messages.sizes import KIB, format_size
 from mpitrain.tuning.candidates import Allowed, Choice, told
 from mpitrain.tuning.defaults import A_CORE_EACH, default
 from mpitrain.tuning.measured import JobShape, Measured, PlaceTable
@@ -98,10 +97,3 @@ def _measured(
     below, above = map(format_size, around)
     sizes = f"at {below}" if below == above else f"between {below} and {above}"
     return told(collective, costs, f"measured {sizes}, {place}")
-
-
-def __getattr__(name: str) -> Any:
-    """Load the cost model when one of its names is first used."""
-    if name not in ("BLIND", "CLUSTER", "UNKNOWN", "priced"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("mpitrain.tuning.cheapest"), name)

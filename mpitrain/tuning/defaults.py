@@ -9,7 +9,7 @@ data take one round of flags, in which every rank sums everything, and large dat
 
 from typing import NamedTuple
 
-from mpitrain.messages.sizes import KIB, MIB, format_size
+from mpitrain.base.messages.sizes import KIB, MIB, format_size
 from mpitrain.tuning.candidates import Allowed, Candidate, Choice
 
 

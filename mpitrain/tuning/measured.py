@@ -12,9 +12,9 @@ from math import exp, log
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.files import parsing
 from mpitrain.collectives.catalogue import find
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.files import parsing
 from mpitrain.tuning.candidates import Candidate
 
 

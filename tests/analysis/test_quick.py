@@ -13,7 +13,8 @@ from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
 from mpitrain.collectives.steps import chunk_count
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Wire
-from mpitrain.tuning.choose import CHOSEN, UNKNOWN
+from mpitrain.tuning.cheapest import UNKNOWN
+from mpitrain.tuning.choose import CHOSEN
 
 FLAT = Links(Wire(1.5e-6, 8e-11), Wire(1.5e-6, 8e-11), 5e-11)
 """The network `flat`."""

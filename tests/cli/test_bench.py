@@ -10,7 +10,15 @@ from mpitrain.cli.bench import check_room, line, side_by_side, summary
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.measure.contenders import BENCHED, Contender, Given, Memory, algorithm_bandwidth, bus_bandwidth, check
+from mpitrain.tools.measure.contenders import (
+    BENCHED,
+    Contender,
+    Given,
+    Memory,
+    algorithm_bandwidth,
+    bus_bandwidth,
+    check,
+)
 
 pytestmark = pytest.mark.thorough
 

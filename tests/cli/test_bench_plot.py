@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from mpitrain.measure.contenders import Link, fitted
-from mpitrain.measure.pictures import contenders, curves, draw_times
+from mpitrain.tools.measure.contenders import Link, fitted
+from mpitrain.tools.measure.pictures import contenders, curves, draw_times
 
 pytestmark = pytest.mark.thorough
 

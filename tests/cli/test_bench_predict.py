@@ -11,13 +11,10 @@ from mpitrain.cli.bench_predict import nearness, predict
 from mpitrain.cli.bench_predict import table as predicted_table
 from mpitrain.cli.calibrate import table
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.measure.calibration import MEASURED, Turn, steady
-from mpitrain.measure.costs.file import (
-    Calibration,
-    Flat,
-)
-from mpitrain.measure.costs.model import CostModel, Errors
-from mpitrain.measure.costs.terms import COUNTED, KNOTS, MOVING
+from mpitrain.tools.measure.calibration import MEASURED, Turn, steady
+from mpitrain.tools.measure.costs.file import Calibration, Flat
+from mpitrain.tools.measure.costs.model import CostModel, Errors
+from mpitrain.tools.measure.costs.terms import COUNTED, KNOTS, MOVING
 from mpitrain.tuning import JobShape, Tuning
 
 PLACE = JobShape("Some MPI 1", ranks=2, nodes=1, ranks_per_node=2, crowded=False)

@@ -6,8 +6,8 @@ from mpitrain.analysis.price import price
 from mpitrain.cli import main
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network, read
-from mpitrain.measure.calibration import flat_network
-from mpitrain.measure.costs.model import Sample
+from mpitrain.tools.measure.calibration import flat_network
+from mpitrain.tools.measure.costs.model import Sample
 
 pytestmark = pytest.mark.thorough
 

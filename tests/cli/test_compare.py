@@ -11,10 +11,10 @@ import pytest
 from suites import FULL
 from wrong_programs import RING, source
 
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.cli.compare import compare, configured
 from mpitrain.errors import UsageError
-from mpitrain.messages.sizes import format_size
-from mpitrain.sweeps import trials
+from mpitrain.tools.sweeps import trials
 from mpitrain.training.command.config import Config
 
 

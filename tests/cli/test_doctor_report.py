@@ -8,7 +8,7 @@ import pytest
 from deadlines import LIMIT
 
 from mpitrain.interconnect import read
-from mpitrain.measure.contenders import BENCHED
+from mpitrain.tools.measure.contenders import BENCHED
 from mpitrain.tuning.measured import read_tables
 
 pytestmark = pytest.mark.thorough
@@ -17,8 +17,8 @@ PROGRAM = """
 import os, signal, sys, time
 import numpy as np
 from mpitrain.cli import main
-from mpitrain.doctor import communication, evidence, trainings
-from mpitrain.doctor.part import Part
+from mpitrain.tools.doctor import communication, evidence, trainings
+from mpitrain.tools.doctor.part import Part
 
 communication.SIZES, communication.ROUNDS, trainings.TIMED_STEPS = (64, 1024, 16384), 2, 2
 communication.IMPLAUSIBLE = float(os.environ.get("IMPLAUSIBLE", "inf"))  # these ranks may share cores

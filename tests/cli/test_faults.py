@@ -3,8 +3,8 @@
 import pytest
 
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.measure.contenders import BENCHED
 from mpitrain.models import MODELS
+from mpitrain.tools.measure.contenders import BENCHED
 
 CHOICES = ", ".join(("auto", *MODELS))
 FAULTS = {

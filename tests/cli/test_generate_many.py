@@ -14,8 +14,8 @@ import mpitrain
 from mpitrain import virtual
 from mpitrain.cli import main
 from mpitrain.errors import UsageError
-from mpitrain.inference import decoding as generation
 from mpitrain.inference.panel_weights import with_panels
+from mpitrain.models import decoding as generation
 from mpitrain.models import pretrained
 
 thorough = pytest.mark.thorough

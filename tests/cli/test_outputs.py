@@ -12,9 +12,9 @@ from PIL import Image
 from stored_runs import files_in
 
 import mpitrain
+from mpitrain.base.files.output_checks import check_outputs, mapped_files
 from mpitrain.data.readers.recognise import files_read
 from mpitrain.errors import UsageError
-from mpitrain.files.output_checks import check_outputs, mapped_files
 
 RELEASED = Path(__file__).parents[1] / "released"
 TRAIN = "--target species --hidden 2 --steps 1 --progress none"

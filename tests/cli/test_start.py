@@ -6,7 +6,7 @@ import subprocess
 import pytest
 from deadlines import LIMIT
 
-from mpitrain.cli import COMMANDS
+from mpitrain.cli.parser import COMMANDS
 
 
 @pytest.fixture
@@ -59,6 +59,6 @@ def test_a_word_of_several_algorithms_lists_them_with_the_textbooks_first(here):
 @pytest.mark.thorough
 def test_one_process_trains_without_the_analysis_of_schedules(loading):
     _, loaded = loading("--steps", "1", "--hidden", "4")
-    needless = ("mpitrain.analysis", "mpitrain.interconnect", "mpitrain.scaling", "mpi4py", "rich.progress")
+    needless = ("mpitrain.analysis", "mpitrain.interconnect", "mpitrain.analysis.scaling", "mpi4py", "rich.progress")
     assert "mpitrain.training.trainer" in loaded
     assert [name for name in loaded if name.startswith(needless)] == []

@@ -16,7 +16,7 @@ from deadlines import LIMIT, wait_until
 
 from mpitrain.cli.sweep import sweep_options
 from mpitrain.data.readers import arrays
-from mpitrain.sweeps import trials as mechanism
+from mpitrain.tools.sweeps import trials as mechanism
 from mpitrain.training.loop.callbacks import KeepBest
 from mpitrain.training.store.run_folder import RunFolder
 

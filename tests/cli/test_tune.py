@@ -8,7 +8,7 @@ import pytest
 from deadlines import LIMIT
 
 from mpitrain.launch.launcher import survey
-from mpitrain.measure.search import between
+from mpitrain.tools.measure.search import between
 from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable
 from mpitrain.tuning.openmpi_rules import FIXED, LibraryAlgorithm, rules

@@ -26,7 +26,7 @@ pytestmark = [
 SHORT = ("--hidden", "8", "--global-batch", "500", "--epochs", "1", "--progress", "plain")
 FIRST_PARTS = """
 from mpitrain.cli import main
-from mpitrain.doctor import evidence
+from mpitrain.tools.doctor import evidence
 
 nodes, *others = evidence.PARTS
 evidence.PARTS = (nodes._replace(seconds=600), *(part._replace(measure=lambda _: ()) for part in others))

@@ -16,7 +16,7 @@ pytestmark = [
 ]
 STEPS = """
 import os, subprocess
-from mpitrain.process.resource_limits import slurm_cpus_of_nodes
+from mpitrain.base.process.resource_limits import slurm_cpus_of_nodes
 from mpitrain.launch import launcher, slurm
 from mpitrain.launch.hosts import Host
 

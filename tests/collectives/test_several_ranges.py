@@ -18,9 +18,9 @@ from mpitrain.engines.binding import Piece, bind, pack
 from mpitrain.engines.reductions import OPS
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Network
-from mpitrain.measure.costs.parts import message_parts
-from mpitrain.pages.film import film
-from mpitrain.teach.submission import decoded, encoded
+from mpitrain.tools.measure.costs.parts import message_parts
+from mpitrain.tools.pages.film import film
+from mpitrain.tools.teach.submission import decoded, encoded
 
 RANGES = [range(2, 4), 0, 1]
 ALPHA, BETA = Fraction(1009, 7), Fraction(3, 1013)

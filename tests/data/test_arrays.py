@@ -10,11 +10,11 @@ import zarr
 from refusals import refused
 from safetensors.numpy import save_file
 
+from mpitrain.base.files import unpack_limit as budget
 from mpitrain.data import catalogue, load, share
 from mpitrain.data.loading.chunked import Chunked, chunked_in
 from mpitrain.data.loading.holdout import Subset
 from mpitrain.errors import UsageError
-from mpitrain.files import unpack_limit as budget
 
 COUNT = 60
 IMAGES = load("fashion").train_inputs[:COUNT]

@@ -10,10 +10,10 @@ import pytest
 from refusals import refused
 from safetensors.numpy import save
 
+from mpitrain.base.files import unpack_limit as budget
+from mpitrain.base.files.tensor_files import open_safetensors
 from mpitrain.data.readers import npy_files
 from mpitrain.data.readers.npy_files import open_npy
-from mpitrain.files import unpack_limit as budget
-from mpitrain.files.tensor_files import open_safetensors
 
 ARRAY = np.arange(24, dtype=np.int16).reshape(2, 3, 4)
 

@@ -11,8 +11,8 @@ import zarr
 from editions import as_released
 from refusals import refused
 
+from mpitrain.base.files import unpack_limit as budget
 from mpitrain.data import load
-from mpitrain.files import unpack_limit as budget
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:numpy.ndarray size changed",  # of netCDF4's wheel

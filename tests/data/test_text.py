@@ -13,8 +13,8 @@ from own_files import write_tokenizer
 from pyarrow import parquet
 from refusals import refused
 
+from mpitrain.base.messages.escaping import csv_text
 from mpitrain.data import load
-from mpitrain.messages.escaping import csv_text
 
 
 def text_of(windows):

@@ -225,4 +225,4 @@ def test_files_that_are_no_modules_are_not_sent(tmp_path, monkeypatch):
     (package / "._unloaded.py").write_bytes(b"\0\5\26\7Mac OS X")
     (package / ".#unloaded.py").symlink_to("user@host.123")
     monkeypatch.setattr(code_broadcast, "PACKAGE", package)
-    assert list(code_broadcast._pack_unloaded()) == ["mpitrain.unloaded"]
+    assert list(code_broadcast._pack_unloaded(())) == ["mpitrain.unloaded"]

@@ -10,8 +10,8 @@ import pytest
 from python_steps import steps_of_python
 
 from mpitrain.analysis import sum_tree as trees
+from mpitrain.base.messages.sizes import KIB, MIB
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.messages.sizes import KIB, MIB
 
 first_call = run_path(str(Path(__file__).parents[2] / "benchmarks/first_call.py"))["first_call"]
 

@@ -53,7 +53,7 @@ from mpitrain.data.readers.tables import delimited, lines
 from mpitrain.data.samples.preprocessing import Takes
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.measure.costs.file import read_calibrations
+from mpitrain.tools.measure.costs.file import read_calibrations
 from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable, as_text, read_tables
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
 from mpitrain.ops.swiglu import swiglu, swiglu_backward
 

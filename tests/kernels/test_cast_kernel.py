@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-from mpitrain import emulated as xp
+from mpitrain.ops import emulated as xp
 from mpitrain.ops.cast import add, cast
 
 pytestmark = pytest.mark.kernels

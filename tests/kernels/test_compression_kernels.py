@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops import compress as topk
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 

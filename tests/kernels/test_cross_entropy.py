@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-import mpitrain.emulated as xp
-from mpitrain.memory import empty
+import mpitrain.ops.emulated as xp
+from mpitrain.base.memory import empty
 from mpitrain.ops import cross_entropy as op
 from mpitrain.ops.cross_entropy import cross_entropy
 

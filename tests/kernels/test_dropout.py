@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, kernel, thread_order, unwritten
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops.dropout import dropout, dropout_backward, philox
 from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import source

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, dtype_of
 
-import mpitrain.emulated as xp
-from mpitrain.emulated import _limits, module
+import mpitrain.ops.emulated as xp
 from mpitrain.errors import UsageError
 from mpitrain.ops import attention, launch
 from mpitrain.ops.cross_entropy import cross_entropy
+from mpitrain.ops.emulated import _limits, module
 
 pytestmark = [pytest.mark.kernels, pytest.mark.emulated_only]
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops import norm
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import clip_norm

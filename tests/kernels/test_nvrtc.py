@@ -6,7 +6,7 @@ import mpitrain.kernels
 import pytest
 from nvrtc import ARCHITECTURES, compile_, installed
 
-from mpitrain.emulated import RawModule
+from mpitrain.ops.emulated import RawModule
 from mpitrain.ops.launch import expand, options, source
 
 pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not installed(), reason="NVRTC is not installed; make test-cuda")]

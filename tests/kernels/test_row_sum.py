@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops import matmul as op
 from mpitrain.ops.matmul import row_sum
 

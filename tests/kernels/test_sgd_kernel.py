@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-import mpitrain.emulated as xp
-from mpitrain.emulated import module
+import mpitrain.ops.emulated as xp
 from mpitrain.ops import launch
+from mpitrain.ops.emulated import module
 from mpitrain.optim import SGD
 
 pytestmark = pytest.mark.kernels

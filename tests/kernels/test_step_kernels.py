@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from guarded_arrays import SEEDS, dtype_of, guarded, thread_order
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops import flat
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Table
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from guarded_arrays import SEEDS, kernel, thread_order
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 
 pytestmark = pytest.mark.kernels
 

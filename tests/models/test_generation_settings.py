@@ -8,7 +8,7 @@ import pytest
 from published import write_model
 
 from mpitrain.errors import UsageError
-from mpitrain.inference import decoding as generation
+from mpitrain.models import decoding as generation
 from mpitrain.models import pretrained
 
 

@@ -12,8 +12,8 @@ from safetensors.numpy import load_file, save_file
 
 import mpitrain
 from mpitrain import nn, virtual
+from mpitrain.base.files.tensor_files import open_safetensors
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.files.tensor_files import open_safetensors
 from mpitrain.models import CLASSES, generate, pretrained, save_pretrained
 from mpitrain.models.published.hub import is_folder
 from mpitrain.nn.container import leaves

@@ -12,7 +12,8 @@ from cases import CALLED, check_calls
 from mpi4py import MPI
 
 import mpitrain
-from mpitrain import native, virtual
+from mpitrain import virtual
+from mpitrain.base import native
 from mpitrain.engines.executor.rows import POST, SEND, SEND_FRAME
 from mpitrain.engines.mpi import link, transport
 from mpitrain.engines.mpi.start import MANY_THREADS

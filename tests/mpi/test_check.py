@@ -7,8 +7,8 @@ import pytest
 from mpi4py import MPI
 
 from mpitrain import CollectiveMismatch, ScheduleError, UsageError
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.messages.rank_names import numbered
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 

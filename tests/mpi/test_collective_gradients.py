@@ -6,9 +6,10 @@ import pytest
 from collective_gradients import CASES, LENGTHS, check
 
 import mpitrain
-from mpitrain import UsageError, emulated, parallel
+from mpitrain import UsageError, parallel
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.ops import emulated
 
 pytestmark = pytest.mark.mpi
 

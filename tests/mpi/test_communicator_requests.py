@@ -48,7 +48,7 @@ class Driver:
 
 
 def test_arrays_on_a_device_go_through_the_host(mpi, monkeypatch):
-    from mpitrain.communicator import memory as device
+    from mpitrain.engines.communicator import memory as device
 
     pretended = Driver()
     monkeypatch.setattr(device, "driver", lambda: pretended)

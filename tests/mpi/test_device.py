@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from cases import assert_same, check_calls, check_counts
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
 from mpitrain.device import find
@@ -161,7 +161,7 @@ def test_records_tell_when(worlds, transport):
 @pytest.mark.emulated_only
 def test_nccl_s_stand_in_looks_at_both_sides(worlds):
     """Neighbours that mean different things by a message."""
-    from mpitrain.emulated.nccl import NcclError
+    from mpitrain.ops.emulated.nccl import NcclError
 
     world = worlds["nccl"]
     if world.size == 1:

@@ -12,7 +12,8 @@ from cases import CALLED, assert_same, case, contributions
 from mpi4py import MPI
 
 import mpitrain
-from mpitrain import CollectiveMismatch, native
+from mpitrain import CollectiveMismatch
+from mpitrain.base import native
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena, engine

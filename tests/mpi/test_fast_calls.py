@@ -15,7 +15,8 @@ from cases import assert_same, case, check_calls, contributions
 from mpi4py import MPI
 
 import mpitrain
-from mpitrain import CollectiveMismatch, native
+from mpitrain import CollectiveMismatch
+from mpitrain.base import native
 from mpitrain.engines.executor.rows import SEND, SEND_FRAME
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena, engine

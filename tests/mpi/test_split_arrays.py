@@ -5,9 +5,9 @@ import pytest
 from split_cases import EXCHANGING, compare, is_real
 from tape_cases import CASES
 
-from mpitrain import emulated
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.ops import emulated
 
 pytestmark = pytest.mark.mpi
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import CollectiveMismatch, UsageError
 from mpitrain.device import find
 

@@ -8,10 +8,10 @@ import pytest
 from mpi4py import MPI
 from suite_world import *  # noqa: F403
 
+from mpitrain.base.process.resource_limits import cores
 from mpitrain.engines.cores import cores_of_rank
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
-from mpitrain.process.resource_limits import cores
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 

@@ -18,8 +18,8 @@ from suites import tests_in
 
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.communicator import Communicator
-from mpitrain.communicator.calls import own_counts_suffice
+from mpitrain.engines.communicator import Communicator
+from mpitrain.engines.communicator.calls import own_counts_suffice
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.errors import ScheduleError
 

@@ -5,7 +5,7 @@ import ctypes
 import numpy as np
 import pytest
 
-from mpitrain import memory
+from mpitrain.base import memory
 from mpitrain.nn import Call, Layout
 
 TRAINING = Call(training=True)

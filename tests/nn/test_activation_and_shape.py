@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import mpitrain.emulated as xp
-from mpitrain.array import to_host
+import mpitrain.ops.emulated as xp
+from mpitrain.base.array import to_host
 from mpitrain.nn import GELU, Call, Flatten, ReLU, Sigmoid, SiLU, Tanh
 from mpitrain.nn.layers.activation import ExactGELU, SwiGLU
 from mpitrain.ops import bias_activation

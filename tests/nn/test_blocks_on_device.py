@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from skipping import skip
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.nn import packing
 from mpitrain.nn.container import mark_frozen
 from mpitrain.ops import launch

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from every_layer import LAYERS
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
 from mpitrain.nn import Call, Layer, Layout
 from mpitrain.nn.notes import annotate

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
 from mpitrain.errors import UsageError
 from mpitrain.nn import Call, Layout

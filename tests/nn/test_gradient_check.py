@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from every_layer import LAYERS
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
 from mpitrain.models.dlrm import DLRM
 from mpitrain.models.gpt import gpt

@@ -6,9 +6,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.notes import annotate

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.nn import binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 from mpitrain.ops import cross_entropy
 

@@ -4,9 +4,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain import nn
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.nn.gradient_check import check_gradients
 
 LENGTHS = (5, 1, 3, 4)

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from mpitrain import memory, nn
+from mpitrain import nn
+from mpitrain.base import memory
 from mpitrain.nn.layers.shape import AxisWindow
 from mpitrain.ops import volumes
 from mpitrain.ops.convolution import MODES, Window

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from guarded_arrays import DTYPES, dtype_of
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.ops.matmul import matmul
 
 LAYOUTS = {

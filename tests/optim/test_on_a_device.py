@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.optim import OPTIMISERS, Average
 
 WEIGHTS = [slice(0, 40), slice(60, 60), slice(70, 200)]

@@ -10,7 +10,7 @@ import pytest
 from collective_gradients import CASES, Case, check, drawn, loss, on_one_rank
 
 import mpitrain
-from mpitrain import UsageError, emulated, nn, parallel, virtual
+from mpitrain import UsageError, nn, parallel, virtual
 from mpitrain.analysis.consensus import mixed
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import collective, per_rank
@@ -20,6 +20,7 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models import CLASSES, Task
 from mpitrain.nn.loss import Scored
+from mpitrain.ops import emulated
 from mpitrain.parallel import DataParallel, ShardedGradients, ShardedOptimiser, ShardedParameters
 from mpitrain.testing import assert_equals_serial
 

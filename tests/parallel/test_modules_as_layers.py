@@ -13,14 +13,15 @@ from sequences import WORDS, Sequences
 from suites import FULL
 
 import mpitrain
-from mpitrain import UsageError, memory, nn, virtual
+from mpitrain import UsageError, nn, virtual
+from mpitrain.base import memory
 from mpitrain.data import Features
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.inference.torch_export import in_torch
 from mpitrain.models import CLASSES, Task
 from mpitrain.nn.initialise import normal
+from mpitrain.nn.torch_export import in_torch
 from mpitrain.optim import LAMB, SGD, AdamW, Muon
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, ShardedParameters

@@ -7,7 +7,6 @@ ITSELF, SAME_NAME, IMPORTS_IT, SAME_FOLDER = range(4)
 """How a test file mirrors a changed file, from the closest to the loosest."""
 
 OTHER_FOLDERS = {
-    "mpitrain/communicator": ("tests/mpi",),
     "mpitrain/engines": ("tests/mpi", "tests/virtual"),
     "mpitrain/ops": ("tests/kernels",),
     "mpitrain/world.py": ("tests/mpi", "tests/virtual"),

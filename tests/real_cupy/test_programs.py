@@ -103,7 +103,7 @@ def test_a_failed_kernel_ends_the_job(on_cupy, ranks, transport):
 @gate
 @pytest.mark.parametrize(("nccl", "found"), [(True, (22707, "")), (False, (None, "libnccl.so.2 cannot be loaded"))])
 def test_doctor_asks_the_real_cupy(python, nccl, found):
-    from mpitrain.doctor.facts import ASK_CUPY
+    from mpitrain.tools.doctor.facts import ASK_CUPY
 
     _, out, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA=f"nccl={nccl:d}")
     facts = json.loads(out or errors)
@@ -111,8 +111,8 @@ def test_doctor_asks_the_real_cupy(python, nccl, found):
 
 
 def test_doctor_names_the_extra_for_a_v100(python):
-    from mpitrain.doctor.checks import gpu
-    from mpitrain.doctor.facts import ASK_CUPY
+    from mpitrain.tools.doctor.checks import gpu
+    from mpitrain.tools.doctor.facts import ASK_CUPY
 
     _, _, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA="capability=70")
     facts = {"gpu": "Tesla V100", "cupy": None, "faults": {"cupy": errors.splitlines()[-1]}}
@@ -131,7 +131,7 @@ def test_doctor_is_content_with_cupy_on_a_login_node(mpitrain, python):
 
 REPORT = """
 from mpitrain.cli import main
-from mpitrain.doctor import communication, evidence, trainings
+from mpitrain.tools.doctor import communication, evidence, trainings
 communication.SIZES, trainings.TIMED, trainings.TIMED_STEPS = (64, 1024), trainings.COMPARED["data"], 3
 evidence.GRACE = 900.0  # the mock compiles and interprets every kernel
 main(["doctor", "--report", "it.html"])

@@ -36,7 +36,7 @@ def test_counters(passes):
 
 def test_every_kernel(passes):
     not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py", "test_nvrtc.py"))
-    out = passes("kernels optim/test_on_a_device.py tape/test_device_indices.py", *not_for_gpus)
+    out = passes("kernels optim/test_on_a_device.py ops/tape/test_device_indices.py", *not_for_gpus)
     launched = re.search(r"^launched: (.*)", out, re.MULTILINE)[1].split()
     assert families() and set(families()) - set(map(family_of, launched)) == set()
 
@@ -44,9 +44,9 @@ def test_every_kernel(passes):
 @pytest.mark.parametrize(
     ("paths", "chosen"),
     [
-        ("tape/test_rules.py", "emulated_device"),
-        ("tape/test_rules.py", "narrow and emulated"),
-        ("tape/test_grad.py tape/test_no_lost_gradient.py ops/test_cublas.py", ""),
+        ("ops/tape/test_rules.py", "emulated_device"),
+        ("ops/tape/test_rules.py", "narrow and emulated"),
+        ("ops/tape/test_grad.py ops/tape/test_no_lost_gradient.py ops/test_cublas.py", ""),
         ("nn/test_contract.py nn/test_activation_and_shape.py nn/test_everyday_layers.py", ""),
         ("nn/test_layer.py nn/test_loss.py nn/test_padding.py nn/test_gradient_check.py", ""),
         ("nn/test_blocks_on_device.py training/test_cuda_graph.py", ""),

@@ -15,8 +15,8 @@ from mpitrain import virtual
 from mpitrain.collectives import ring
 from mpitrain.collectives.catalogue import find
 from mpitrain.interconnect import read
-from mpitrain.measure.costs.file import read_calibrations
-from mpitrain.sweeps import folder as sweep_folder
+from mpitrain.tools.measure.costs.file import read_calibrations
+from mpitrain.tools.sweeps import folder as sweep_folder
 from mpitrain.training.store.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
 from mpitrain.tuning.measured import read_tables

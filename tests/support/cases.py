@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
 from mpitrain.engines.chunks import even_cuts
 

@@ -9,7 +9,7 @@ import numpy as np
 
 import mpitrain
 from mpitrain import parallel
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.collectives.algorithm import collective, whole
 from mpitrain.collectives.mixing import mean_of, push
 from mpitrain.collectives.steps import Reduce, Send, Step

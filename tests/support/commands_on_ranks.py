@@ -5,14 +5,14 @@ from unittest import mock
 from greenlet import getcurrent
 
 from mpitrain import virtual
-from mpitrain.cli import app
+from mpitrain.cli.parser import parser
 from mpitrain.engines import init
 from mpitrain.errors import UsageError
 
 
 def on_ranks(ranks, line, network="flat"):
     """Run a command line on all ranks. Return what each has returned, or the text of its `UsageError`."""
-    command, bound, _ = app.parse_args(line.split(), exit_on_error=False)
+    command, bound, _ = parser().parse_args(line.split(), exit_on_error=False)
     worlds = {}
 
     def program(world):

@@ -47,7 +47,7 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
         import numpy as np
         from mpitrain.nn import Linear
         from mpitrain.training.store.run_folder import RunFolder
-        from mpitrain.survive.snapshots import SnapshotWriter
+        from mpitrain.training.survive.snapshots import SnapshotWriter
         from mpitrain.training.trainer import Trainer
 
         job, host = Path(os.environ["OF_JOB"]), os.environ.get("ON_HOST", "h1")

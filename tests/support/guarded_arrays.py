@@ -14,8 +14,8 @@ import ctypes
 import ml_dtypes
 import numpy as np
 
-import mpitrain.emulated as xp
-from mpitrain.emulated import thread_order  # noqa: F401  (for the tests)
+import mpitrain.ops.emulated as xp
+from mpitrain.ops.emulated import thread_order  # noqa: F401  (for the tests)
 from mpitrain.ops.launch import expand
 
 SEEDS = (0, 1, 2)  # natural, reversed, shuffled

@@ -24,7 +24,7 @@ import numpy.ma  # its import reads the docstring of np.empty, which `forced` re
 import pytest
 from hypothesis import strategies as st
 
-from mpitrain import memory, native
+from mpitrain.base import memory, native
 
 ROOT = Path(__file__).parents[2]
 FLAGS = os.environ.get("MPITRAIN_KERNEL_FLAGS", "").split()

@@ -7,7 +7,7 @@ from copy import copy
 import numpy as np
 
 from mpitrain import UsageError
-from mpitrain.tape.traced import flattened, plain
+from mpitrain.ops.tape.traced import flattened, plain
 
 MATRIX = np.array([[2.0, 0.5, 0.25], [0.5, 3.0, -1.0], [0.25, -1.0, 4.0]])
 ARRAYS = (MATRIX, MATRIX[0], np.array([1.5]))

@@ -2,7 +2,7 @@
 
 import sys
 
-from mpitrain.process.garbage_collection import collector_paused
+from mpitrain.base.process.garbage_collection import collector_paused
 
 
 def steps_of_python(work):

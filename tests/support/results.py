@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from guarded_arrays import unwritten
 
-from mpitrain import memory
+from mpitrain.base import memory
 
 
 @contextlib.contextmanager

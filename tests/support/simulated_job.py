@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from mpitrain.launch.hosts import Host
 from mpitrain.launch.roll import Expected, Node, Roll, Verdict
-from mpitrain.survive import events
-from mpitrain.survive.policy import Policy, Terms
+from mpitrain.launch.survive import events
+from mpitrain.launch.survive.policy import Policy, Terms
 
 STEPS, SNAPSHOTS, CHECKPOINTS = 60, 5, 25
 WAIT, DISK, LOGIN, SILENCE = 300, 600, 30, 30

@@ -5,10 +5,10 @@ import re
 import numpy as np
 from tape_cases import Case, arrays_of, by_numpy, derivatives, evaluated
 
+from mpitrain.ops.tape.tape import OPEN
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.space.array import Split, SplitError
 from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.tape.tape import OPEN
-from mpitrain.tape.traced import flattened, mapped
 
 SIDES = (5, 2, 4)
 

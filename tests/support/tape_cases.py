@@ -12,7 +12,7 @@ import numpy as np
 
 import mpitrain
 from mpitrain import nn
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 
 UNARY = """
     negative positive exp exp2 expm1 square sin cos tan arctan sinh cosh tanh arcsinh deg2rad rad2deg absolute sign sinc

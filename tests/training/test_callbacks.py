@@ -17,9 +17,9 @@ from mpitrain.data import Features, Stream
 from mpitrain.models import CLASSES, Metric
 from mpitrain.nn import Linear, Sequential
 from mpitrain.optim import SGD
-from mpitrain.pages.report import report_page
-from mpitrain.pages.run_data import RunData
 from mpitrain.parallel import strategy_named
+from mpitrain.tools.pages.report import report_page
+from mpitrain.tools.pages.run_data import RunData
 from mpitrain.training.loop.callbacks import Monitor, Standing
 
 POINTS = np.random.default_rng(0).normal(100, 10, (60, 2)).astype(np.float32)
@@ -278,7 +278,7 @@ def test_a_program_with_logging_gets_the_messages_there(tmp_path, caplog, capsys
 
 
 def test_a_program_without_logging_sees_them_too():
-    program = "from mpitrain.messages.log import logger; logger.info('a note'); logger.warning('a \\x1b warning')"
+    program = "from mpitrain.base.messages.log import logger; logger.info('a note'); logger.warning('a \\x1b warning')"
     done = subprocess.run([sys.executable, "-c", program], text=True, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == ("a note\n", "a \\x1b warning\n")
 

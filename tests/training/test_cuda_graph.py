@@ -17,7 +17,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NEXT_TOKEN, NUMBERS, pretrained
 from mpitrain.nn import logits
-from mpitrain.tape.traced import constant
+from mpitrain.ops.tape.traced import constant
 from mpitrain.training.trainer import cuda_graph
 
 pytestmark = pytest.mark.kernels

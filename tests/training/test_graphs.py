@@ -10,8 +10,8 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel import SHARDED
-from mpitrain.tape.traced import flattened
 
 thorough = pytest.mark.thorough
 

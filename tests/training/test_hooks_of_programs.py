@@ -131,7 +131,7 @@ def test_a_callback_may_use_all_our_keys_in_the_summary(here, capsys, order):
 
 def test_without_progress_nothing_goes_to_stdout(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(mpitrain.messages.log.logger, "propagate", False)  # as in a program without handlers
+    monkeypatch.setattr(mpitrain.base.messages.log.logger, "propagate", False)  # as in a program without handlers
     Path("rows.csv").write_text("a,kind\n" + "".join(f"{a},{'xy'[b]}\n" for a, b in zip(X[:, 0], Y, strict=True)))
     samples = data.load("rows.csv", target="kind")
 

@@ -10,7 +10,8 @@ from deadlines import LIMIT
 from kernel_paths import INSTALLED, forced, load
 
 import mpitrain
-from mpitrain import Learner, StepTrainer, Trainer, native, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, nn, virtual
+from mpitrain.base import native
 from mpitrain.data import from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError

@@ -49,7 +49,7 @@ def test_runs_write_the_documented_fields_and_no_others(tmp_path):
         (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count").replace(TERM, "size"))
         for field in FIELDS
         for kind in field.kinds
-        if kind not in EVENTS  # tests/survive/test_survive.py has these
+        if kind not in EVENTS  # tests/launch/survive/test_survive.py has these
     } | {("end", "mine")}
     assert written(tmp_path / "sync", "sync") == documented - {("epoch", "apart")}
     assert written(tmp_path / "local", "local") == documented - {("epoch", "waiting_seconds")}

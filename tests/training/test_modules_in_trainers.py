@@ -10,8 +10,8 @@ import mpitrain
 from mpitrain import Learner, StepTrainer, UsageError, nn, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, Task
+from mpitrain.ops.tape.traced import constant
 from mpitrain.optim import SGD
-from mpitrain.tape.traced import constant
 
 rng = np.random.default_rng(0)
 POINTS, LABELS = rng.standard_normal((23, 4)).astype(np.float32), rng.integers(0, 3, 23)

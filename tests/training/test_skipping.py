@@ -11,7 +11,8 @@ from random_weights import bound
 from skipping import compute_all, skip
 
 import mpitrain
-from mpitrain import Trainer, memory, nn, virtual
+from mpitrain import Trainer, nn, virtual
+from mpitrain.base import memory
 from mpitrain.data import IGNORED, Batch
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NEXT_TOKEN, Task, pretrained

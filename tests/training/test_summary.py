@@ -6,12 +6,12 @@ import re
 
 import pytest
 
+from mpitrain.base.messages.console import Console
 from mpitrain.cli import main
 from mpitrain.engines.scheduled_world import ScheduledWorld
-from mpitrain.messages.console import Console
 from mpitrain.models import CLASSES
-from mpitrain.pages.report import report_page
-from mpitrain.pages.run_data import RunData
+from mpitrain.tools.pages.report import report_page
+from mpitrain.tools.pages.run_data import RunData
 from mpitrain.training.loop.summary import show
 
 

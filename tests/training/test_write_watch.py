@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import mpitrain
-from mpitrain import Learner, StepTrainer, Trainer, UsageError, emulated, fit, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, virtual
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.data import Features
 from mpitrain.device import find
@@ -15,7 +15,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import WrongBits
 from mpitrain.models import NUMBERS
-from mpitrain.ops import changes
+from mpitrain.ops import changes, emulated
 from mpitrain.ops.changes import checksum
 from mpitrain.optim import SGD
 from mpitrain.parallel import frozen

@@ -9,7 +9,7 @@ from mpitrain.collectives.algorithm import Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Candidate, JobShape, Measured, Tuning, choose
-from mpitrain.tuning.choose import UNKNOWN
+from mpitrain.tuning.cheapest import UNKNOWN
 from mpitrain.tuning.defaults import A_CORE_EACH, IN_RANK_ORDER, MORE_RANKS_THAN_CORES
 
 QUIET = JobShape("Some MPI 1", ranks=4, nodes=1, ranks_per_node=4, crowded=False)

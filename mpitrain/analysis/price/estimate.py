@@ -24,10 +24,10 @@ from mpitrain.analysis.price.message_times import ZERO, Costs, Envelope, Lines, 
 from mpitrain.analysis.price.rounds import TooManyLinks, bounded, find_rounds, in_step, links_of
 from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.price.walk import Sample, Walked, alone, program_cost, walk, works_of
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.interconnect import Network, Number, read
 from mpitrain.interconnect.topology import FatTree, Flat, Nodes, Wire
-from mpitrain.process.garbage_collection import collector_paused
 
 # Segments that follow each other: two of them are walked, each further one takes as long as the busiest rank's part.
 #

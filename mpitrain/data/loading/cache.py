@@ -27,13 +27,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import releasable
+from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import releasable
-from mpitrain.messages.log import logger
-from mpitrain.messages.sizes import format_size
 
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.data.loading.folders import walk
-from mpitrain.files.unpack_limit import Budget
 
 SEARCHED = 1 << 25  # bytes of packed chunks
 DEFLATE_TIMES = 1032  # the most that deflate shrinks

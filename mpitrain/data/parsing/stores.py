@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import releasable
+from mpitrain.base.files.unpack_limit import TIMES, check_room
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import Chunked, library_faults
 from mpitrain.data.loading.extras import library
@@ -24,8 +26,6 @@ from mpitrain.data.parsing.packed_chunks import check_hdf5_chunks, check_zarr_ch
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import releasable
-from mpitrain.files.unpack_limit import TIMES, check_room
 
 MOST_NAMES = 8  # under which a group is listed; links to groups of links would multiply without end
 MOST_DEPTH = 16  # of virtual data sets that consist of others

@@ -13,10 +13,10 @@ from typing import IO, Any
 
 import numpy as np
 
+from mpitrain.base.files import BROKEN_GZIP, GZIP_MAGIC, marked_encoding, parsing, unreadable
+from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.data.loading.request import Request
 from mpitrain.errors import UsageError
-from mpitrain.files import BROKEN_GZIP, GZIP_MAGIC, marked_encoding, parsing, unreadable
-from mpitrain.files.unpack_limit import Budget
 
 BLOCK = 1 << 20  # bytes
 HEAD = 1 << 13

@@ -5,7 +5,7 @@ A reader knows nothing of ranks. It hands tasks to a `Team`, which is one proces
 must not call the team or the cache. What is prepared must not depend on the number of ranks. Raise `cache.VERSION` when
 a reader makes something else of the same file. Stored runs must go on reading what they read. So a reader stores each
 decision in the schema, and later reads follow that; there will be no further edition. All that a file unpacks to passes
-`files/unpack_limit.py`.
+`base/files/unpack_limit.py`.
 
 Files of fields take one more way, in `data/readers/simulations/`: xarray surveys their labels into the cache, the axes
 get their roles, and ranks read slabs without xarray. Only `labels.py` imports it there. A schema without `field_axes`

@@ -31,6 +31,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import check_folder
+from mpitrain.base.files.tensor_files import open_safetensors
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
@@ -62,8 +64,6 @@ from mpitrain.data.samples.report import Grid
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, find_name, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder
-from mpitrain.files.tensor_files import open_safetensors
 
 KINDS: dict[str, SampleKind] = {"images": "images", "image": "images", "series": "series", "features": "features"}
 INPUTS = (*KINDS, "x", "inputs", "input", "data")

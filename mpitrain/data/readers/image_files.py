@@ -18,6 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import unreadable
+from mpitrain.base.files.unpack_limit import MAX_MIB, allowed_bytes, check_room
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
@@ -33,8 +35,6 @@ from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
-from mpitrain.files import unreadable
-from mpitrain.files.unpack_limit import MAX_MIB, allowed_bytes, check_room
 
 FORMATS = {
     "JPEG": ".jpg .jpeg .jpe .jfif",

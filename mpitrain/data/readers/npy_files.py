@@ -18,13 +18,13 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from mpitrain.base.files import parsing, size, unreadable
+from mpitrain.base.files.tensor_files import releasable
+from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import check_size, sides_of
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, size, unreadable
-from mpitrain.files.tensor_files import releasable
-from mpitrain.files.unpack_limit import check_room
 
 LONGEST_HEADER = 1 << 16  # bytes; NumPy's are some hundreds
 LOCAL_HEADER = 30  # bytes, and then the name and an extra field

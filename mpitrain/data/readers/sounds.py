@@ -15,6 +15,8 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import check_folder, parsing, unreadable
+from mpitrain.base.files.unpack_limit import Budget, check_room
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
@@ -27,8 +29,6 @@ from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, parsing, unreadable
-from mpitrain.files.unpack_limit import Budget, check_room
 
 ENDINGS = frozenset((".wav", ".wave", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff", ".au"))
 EXPECTED = "expected WAV, FLAC or the like; replace or remove it"

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.loading.folders import ending, note_others, part_named, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
@@ -33,7 +34,6 @@ from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.sequences import split
 from mpitrain.data.wording import counted, find_name, listed, shortened
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import check_room
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.table import Table

@@ -18,14 +18,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import check_folder, marked_encoding, unpacked
+from mpitrain.base.files.unpack_limit import PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, marked_encoding, unpacked
-from mpitrain.files.unpack_limit import PARSED_BYTE, Budget, check_room
 
 LINE_ENDS = b"\n\r\v\f\x1c\x1d\x1e"
 OBJECT = 300  # bytes that Python takes for a line, or for the array of a channel

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.graph import Graph
+from mpitrain.base.process.global_generators import reseed
 from mpitrain.data.samples.batch import Batch, as_batch, count_samples
 from mpitrain.data.samples.protocols import Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph
-from mpitrain.process.global_generators import reseed
 
 
 def from_dataset(

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from mpitrain.base.memory import empty
 from mpitrain.data.samples.shuffle import hashed
-from mpitrain.memory import empty
 
 MARGIN = 8
 """An image is shifted by up to its side divided by this: 4 pixels of 32."""

@@ -5,9 +5,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.graph import Graph, as_graph, row_counts, rows_of_graphs
 from mpitrain.data.samples.graph_targets import is_named, join_targets, named_rows
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, as_graph, row_counts, rows_of_graphs
 
 IGNORED = -100
 """The label of a target that does not count, as in PyTorch."""

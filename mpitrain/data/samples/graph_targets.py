@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.graph import FEATURES, Graph, row_counts, with_target_counts
 from mpitrain.errors import UsageError
-from mpitrain.graph import FEATURES, Graph, row_counts, with_target_counts
 
 
 def join_targets(graph: Graph, targets: Any, name: str) -> tuple[Graph, np.ndarray]:

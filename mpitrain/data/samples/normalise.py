@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import release_pages
+from mpitrain.base.memory import empty
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import release_pages
-from mpitrain.memory import empty
-from mpitrain.messages.log import logger
 
 LOOKED_AT = 1 << 28  # bytes
 AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larger

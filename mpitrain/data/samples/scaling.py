@@ -9,7 +9,7 @@ from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.tape.traced import flattened
+from mpitrain.ops.tape.traced import flattened
 
 
 class Scaling(NamedTuple):

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
+from mpitrain.base.files import decoded, parsing, read
 from mpitrain.data.wording import shortened
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read
 
 
 @dataclass(frozen=True)

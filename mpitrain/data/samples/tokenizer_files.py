@@ -18,10 +18,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.files import parsing
 from mpitrain.data.samples.settings import Settings, is_a, text_of
 from mpitrain.data.wording import shortened
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
 
 SPECIAL_TOKENS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"

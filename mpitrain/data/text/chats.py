@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.editions.chats import OldChats
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
@@ -34,7 +35,6 @@ from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, listed
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import check_room
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.source import TableFile

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import size
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.fitting import check_kind
@@ -44,7 +45,6 @@ from mpitrain.data.text.whole_text import MaskedText, check_room_for_text, frame
 from mpitrain.data.text.windows import HELD_OUT, SEQUENCE, Files, Memory, Source, Text, Tokens, checked
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.files import size
 
 LLM_C = {20240520: "<u2", 20240801: "<u4"}
 """The magic numbers of llm.c's token files, for GPT-2 and Llama 3, and the type of their tokens."""

@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files import FAULTS, parsing
 from mpitrain.data.editions import rules_of
 from mpitrain.data.editions.chats import OldChats
 from mpitrain.data.loading.request import Options, Request
@@ -24,7 +25,6 @@ from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, Tokenizer, definition_of, tokenizer_of
 from mpitrain.data.wording import find_name
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing
 
 Record = Mapping[str, Any]
 

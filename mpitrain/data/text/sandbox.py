@@ -17,11 +17,11 @@ from datetime import datetime
 from functools import partial, wraps
 from typing import Any, NamedTuple, NoReturn
 
+from mpitrain.base.files import parsing
+from mpitrain.base.files.unpack_limit import MAX_MIB, ROOM, allowed_bytes
 from mpitrain.data.loading.extras import library
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
-from mpitrain.files.unpack_limit import MAX_MIB, ROOM, allowed_bytes
 
 STEPS, STEPS_PER_MESSAGE, STEPS_PER_CHARACTER, MOST_STEPS = 100_000, 2_000, 50, 4_000_000
 LONGEST, TIMES = 1 << 16, 4

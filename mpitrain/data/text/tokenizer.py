@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import decoded, parsing, read
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.preprocessing import BEYOND_THE_TABLE, Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read
 
 FILE = "tokenizer.json"
 ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")

@@ -17,12 +17,12 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
+from mpitrain.base.files import size, unreadable
 from mpitrain.data.samples.protocols import Indices, SampleKind, in_files, positions
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, order_of_many
 from mpitrain.errors import UsageError
-from mpitrain.files import size, unreadable
 
 HELD_OUT = 10  # the last of so many parts
 BYTES = 256

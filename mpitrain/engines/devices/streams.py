@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from mpitrain.analysis.price.quick import Links
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.engines.call import Call
 from mpitrain.engines.execute import BoundStep, NoMessages

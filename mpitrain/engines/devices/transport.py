@@ -25,7 +25,6 @@ from mpitrain.engines.devices.world import DeviceWorld, ForDevices
 from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import UsageError
-from mpitrain.parts import tools
 from mpitrain.world import World
 
 # Several ranks on one GPU, for tests: what NCCL must be told, which refuses it otherwise.
@@ -128,12 +127,14 @@ def _made(name: str, xp: ModuleType, piece_bytes: int | None, own: ScheduledWorl
 
 def _nccl(own: ScheduledWorld, xp: ModuleType) -> Any:
     """NCCL, or what stands in for it on a device that is none."""
-    if xp.__name__ != "mpitrain.emulated":
+    if xp.__name__ == "cupy":
         return bindings()
+    from mpitrain.ops.emulated.nccl import Nccl
+    from mpitrain.ops.emulated.ndarray import bytes_at
 
     part = own.split(0)
     assert part is not None
-    return tools.Nccl(part, tools.bytes_at)
+    return Nccl(part, bytes_at)
 
 
 def _allow_sharing(host: World, device: Device) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
-from mpitrain.array import as_array, is_traced, namespace
+from mpitrain.base.array import as_array, is_traced, namespace
 from mpitrain.engines.devices.messages import DeviceMessages
 from mpitrain.engines.devices.pinned import PinnedWorld
 from mpitrain.engines.devices.streams import StreamWorld, is_reached

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.collectives.steps import RIGHT
 from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Outcome, Shortcut

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.engines.cache import Outcome, Shortcut
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import Check, Comparison

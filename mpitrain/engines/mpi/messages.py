@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
+from mpitrain.base.messages.rank_names import named
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address
 from mpitrain.engines.execute import Messages, Requests
@@ -18,7 +19,6 @@ from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import MPI_TYPES
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
-from mpitrain.messages.rank_names import named
 from mpitrain.world import Array, Envelope, Work
 
 LENGTHS = 251

@@ -25,11 +25,11 @@ from zlib import crc32
 
 import numpy as np
 
+from mpitrain.base.messages.rank_names import grouped, numbered
 from mpitrain.engines.mpi import tree
 from mpitrain.engines.mpi.start import CROWDED, MPI
 from mpitrain.engines.watch.endings import say_last
 from mpitrain.launch.installation import fingerprint, installation
-from mpitrain.messages.rank_names import grouped, numbered
 
 DEADLINE = 20.0
 """Seconds for one step."""

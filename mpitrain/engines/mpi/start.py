@@ -14,12 +14,12 @@ from collections.abc import Callable
 
 import mpi4py
 
+from mpitrain.base.process.resource_limits import is_crowded
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
 from mpitrain.launch.environment import environment_rank, ranks_on_host
 from mpitrain.launch.library import MissingLibrary, loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
-from mpitrain.process.resource_limits import is_crowded
 
 launched = environment_rank(os.environ)
 CROWDED = is_crowded(ranks_on_host(os.environ))

@@ -30,6 +30,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from mpitrain.base.messages.rank_names import listed
 from mpitrain.engines.mpi.mailbox import Mailbox
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
@@ -60,7 +61,6 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.rank_names import listed
 
 LOOK = 0.1
 """Seconds between two looks."""

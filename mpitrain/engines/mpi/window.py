@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.mpi import messages
 from mpitrain.engines.mpi.messages import as_bytes, counted
@@ -21,7 +22,6 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import may_saturate
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import UsageError
-from mpitrain.messages.sizes import format_size
 from mpitrain.world import Array, Window
 
 BY_NAME = {"sum": MPI.SUM, "prod": MPI.PROD, "min": MPI.MIN, "max": MPI.MAX}

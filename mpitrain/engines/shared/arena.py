@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.memory import Figures, Loan, Pool, PoolLoan, Segment
+from mpitrain.base.memory import Figures, Loan, Pool, PoolLoan, Segment
 
 BYTE = np.dtype(np.uint8)
 OFFSET = 40  # bits of a position that count bytes

@@ -8,7 +8,7 @@ from itertools import chain
 
 import numpy as np
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.engines.buffers import address
 from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Channel, Offer, Run, State
 from mpitrain.engines.executor.rows import DIFFERS, DONE, PAUSED, TRANSFER, UNKNOWN, WAITING, Memory, Row, Table

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Space
 from mpitrain.engines.binding import schedule_of
@@ -38,7 +39,6 @@ from mpitrain.engines.shared.lowering import Location, lowered_of
 from mpitrain.engines.shared.protocol import HEADER_BYTES, SLOT_DATA
 from mpitrain.engines.shared.staging import Listing, staged_listing
 from mpitrain.errors import ScheduleError
-from mpitrain.process.garbage_collection import collector_paused
 
 TILE = 256 << 10
 """Bytes of a chunk that actions in place go through together, while they are in the cache."""

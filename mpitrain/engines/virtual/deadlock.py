@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
+from mpitrain.base.messages.rank_names import listed, numbered
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.virtual.fabric import Message, Own
 from mpitrain.engines.virtual.job import Job
@@ -12,7 +13,6 @@ from mpitrain.engines.watch.hang_report import disagreement
 from mpitrain.engines.watch.whereabouts import waiting_at
 from mpitrain.errors import CollectiveMismatch, Deadlock
 from mpitrain.interconnect import Fault
-from mpitrain.messages.rank_names import listed, numbered
 
 SHOWN = 8
 """Of a longer circle only the ends are shown."""

@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.rank_names import named
 from mpitrain.engines.progress import Progress, Works
 from mpitrain.engines.virtual.kernel import Kernel, Task, TaskLock
 from mpitrain.engines.virtual.stragglers import Pace, bursts
 from mpitrain.engines.watch.sites import call_site
 from mpitrain.errors import Deadlock
 from mpitrain.interconnect import Network, Number
-from mpitrain.messages.rank_names import named
 from mpitrain.world import Activity, Work
 
 # Works under way on virtual ranks: a task of the rank's moves them on where real ranks have a thread for it.

@@ -18,12 +18,12 @@ from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
+from mpitrain.base.files import parsing
+from mpitrain.base.messages.rank_names import listed, numbered
 from mpitrain.engines.watch.recorder import ENTRIES, HEAD, MAGIC, RING, STARTED, WORDS
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.tally import Name
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
-from mpitrain.messages.rank_names import listed, numbered
 
 Told = tuple[float, str]
 """When, and what."""

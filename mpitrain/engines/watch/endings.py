@@ -19,12 +19,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from mpitrain.base.messages.tracebacks import format_error, format_refusal
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import is_failure, report_error
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.tracebacks import format_error, format_refusal
 
 if TYPE_CHECKING:
     from mpitrain.world import World

@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
+from mpitrain.base.messages.rank_names import listed, numbered
 from mpitrain.engines.watch.autopsy import Flight
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.survey import Facts, by_rank, merged, of_type
 from mpitrain.engines.watch.tally import Name
 from mpitrain.engines.watch.whereabouts import Waiting
-from mpitrain.messages.rank_names import listed, numbered
 
 
 class State(NamedTuple):

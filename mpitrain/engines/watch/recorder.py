@@ -25,7 +25,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
 from mpitrain.errors import UsageError

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.rank_names import listed, numbered
 from mpitrain.errors import CollectiveMismatch
-from mpitrain.messages.rank_names import listed, numbered
 from mpitrain.world import Operation
 
 

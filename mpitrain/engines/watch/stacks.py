@@ -12,7 +12,7 @@ from inspect import CO_OPTIMIZED
 from types import FrameType
 from typing import Any
 
-from mpitrain.process.garbage_collection import collector_paused
+from mpitrain.base.process.garbage_collection import collector_paused
 
 LAST_SEEN = "<last seen>"
 """Among a frame's variables, under a name that none can have."""

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
+from mpitrain.base.process.ownership import Owner, owner_of
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.sites import INSIDE, PACKAGE, call_site, place
 from mpitrain.engines.watch.stacks import stack_of, variables_of
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
-from mpitrain.process.ownership import Owner, owner_of
 from mpitrain.world import Operation
 
 NO_WAIT = ("abort", "background", "compute", "explain", "move_on", "now", "observe", "probe", "sleep", "test")

@@ -10,7 +10,7 @@ from array import array
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.engines.buffers import address
 from mpitrain.engines.executor.channel import Run
 from mpitrain.engines.progress import RANK_GPU

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.engines.watch.survey import (
     Facts,
@@ -32,7 +33,6 @@ from mpitrain.engines.watch.survey import (
 )
 from mpitrain.engines.wire.transport import Transport
 from mpitrain.errors import CollectiveFailed
-from mpitrain.messages.rank_names import numbered
 
 SUSPICION = 0.1
 """Seconds in one call after which a rank sends its notes."""

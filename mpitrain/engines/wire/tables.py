@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, Space
 from mpitrain.engines.binding import schedule_of
@@ -45,7 +46,6 @@ from mpitrain.engines.wire.lowering import OWN, LoweredStep, Message, lowered_of
 from mpitrain.engines.wire.outbox import is_quickly_shared, outbox_of, shared_cells
 from mpitrain.engines.wire.protocol import REQUEST_BYTES, STAMP_BYTES
 from mpitrain.engines.wire.transport import Link
-from mpitrain.process.garbage_collection import collector_paused
 from mpitrain.tuning.candidates import NODES
 
 OWN_BYTES, SHARED_BYTES = 6 << 20, 8 << 20

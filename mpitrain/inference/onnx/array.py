@@ -12,10 +12,20 @@ import numpy as np
 
 from mpitrain.errors import UsageError
 from mpitrain.inference.onnx.graph import TYPE_NUMBERS, OnnxGraph, type_in_file
-from mpitrain.tape.refusals import users_line
-from mpitrain.tape.rules.elementwise import UFUNCS
-from mpitrain.tape.rules.indexing import setitem
-from mpitrain.tape.traced import FUNCTIONS, Distributed, Operand, Traced, constant, flattened, mapped, overwrite, plain
+from mpitrain.ops.tape.refusals import users_line
+from mpitrain.ops.tape.rules.elementwise import UFUNCS
+from mpitrain.ops.tape.rules.indexing import setitem
+from mpitrain.ops.tape.traced import (
+    FUNCTIONS,
+    Distributed,
+    Operand,
+    Traced,
+    constant,
+    flattened,
+    mapped,
+    overwrite,
+    plain,
+)
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """The table: for a function of NumPy or of the tape, what records a call of it."""

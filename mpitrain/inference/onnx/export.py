@@ -8,28 +8,28 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain import __version__
+from mpitrain.base.files import write_asked
+from mpitrain.base.files.output_checks import check_outputs, mapped_files
+from mpitrain.base.graph import Graph
+from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.loading.extras import library
 from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.files.output_checks import check_outputs, mapped_files
-from mpitrain.graph import Graph
 from mpitrain.inference.onnx import functions as functions  # which fills the table
 from mpitrain.inference.onnx.array import Recorded, value_of
 from mpitrain.inference.onnx.graph import RECORDED_SIZES, TYPE_NUMBERS, TYPES, Node, OnnxGraph, model_of
 from mpitrain.inference.onnx.layers import through
-from mpitrain.messages.log import logger
-from mpitrain.messages.sizes import format_size
 from mpitrain.models import Pretrained
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import annotate, notes_on
 from mpitrain.nn.predict import checked_inputs, pixels_in, prepared_rows, samples_at_once, some_parameter
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.training.store.export_metadata import metadata_of
 
 CHECKED_SIZES = (1, 5, 67)

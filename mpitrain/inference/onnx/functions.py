@@ -15,10 +15,10 @@ import numpy as np
 from mpitrain.inference.onnx.array import RULES, NoOperator, Recorded, example_of, recorded_in, value_of, wrapped
 from mpitrain.inference.onnx.graph import OnnxGraph, type_in_file
 from mpitrain.nn.layers import activation
-from mpitrain.tape import functions, traced
-from mpitrain.tape.primitive import Function
-from mpitrain.tape.rules import elementwise, fourier, indexing, products, reductions, shapes
-from mpitrain.tape.traced import Operand, is_array, plain
+from mpitrain.ops.tape import functions, traced
+from mpitrain.ops.tape.primitive import Function
+from mpitrain.ops.tape.rules import elementwise, fourier, indexing, products, reductions, shapes
+from mpitrain.ops.tape.traced import Operand, is_array, plain
 
 Emit = Callable[..., str]
 """Takes the graph, the example of the result, and a function's arguments. Adds nodes, and returns the result's name."""

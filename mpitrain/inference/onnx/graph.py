@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
-from mpitrain.tape.refusals import users_line
+from mpitrain.ops.tape.refusals import users_line
 
 RECORDED_SIZES = (2, 3)
 OPSET, IR_VERSION = 18, 8  # those of ONNX 1.13, which the runtimes on clusters read

@@ -17,8 +17,8 @@ from mpitrain.nn.layers.attention import attention_weights
 from mpitrain.nn.modules.outline import Conditions
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import is_built_in
-from mpitrain.tape.functions import softmax
-from mpitrain.tape.traced import mapped
+from mpitrain.ops.tape.functions import softmax
+from mpitrain.ops.tape.traced import mapped
 
 PADDINGS = {"periodic": "wrap", "reflect": "reflect"}
 

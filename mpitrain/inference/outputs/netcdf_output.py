@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 
 from mpitrain import __version__
+from mpitrain.base.files import private_name
 from mpitrain.data.loading.extras import library
 from mpitrain.data.parsing.cf_conventions import attribute_text
 from mpitrain.data.parsing.stores import ONLY_A_DIMENSION
 from mpitrain.data.samples.report import PREDICTED_BY, Grid, OutputArray
 from mpitrain.errors import UsageError
-from mpitrain.files import private_name
 
 ENDINGS = (".nc", ".nc4")
 

@@ -8,18 +8,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.samples.report import Grid, Keys, OutputArray, Predictions
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import function_named
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
 from mpitrain.inference.outputs import netcdf_output
 from mpitrain.inference.outputs.coordinate_columns import with_coordinates
 from mpitrain.inference.outputs.table_output import WRITERS, OutputTable, write_table
 from mpitrain.inference.prediction import npy_parts
-from mpitrain.messages.escaping import one_line
 from mpitrain.nn import softmax
 
 AXES = ((), ("step",), ("row", "column"), ("layer", "row", "column"))

@@ -8,11 +8,11 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.files import write_asked
+from mpitrain.base.messages.escaping import csv_text, for_terminal
 from mpitrain.data.loading.extras import library
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.files import write_asked
-from mpitrain.messages.escaping import csv_text, for_terminal
 
 SHEET_ROWS, SHEET_COLUMNS, CELL_CHARACTERS = 1 << 20, 1 << 14, 32767
 """What a sheet of a workbook can hold."""

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
+from mpitrain.base.files import parsing, read_json
+from mpitrain.base.files.tensor_files import map_safetensors
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, read_json
-from mpitrain.files.tensor_files import map_safetensors
-from mpitrain.messages.escaping import one_line
 from mpitrain.models.published.family import Family
 from mpitrain.models.published.files import ADAPTER, ADAPTER_WEIGHTS, json_table, open_weights, prefixed, todays_name
 from mpitrain.models.published.settings import Settings

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.models.published.family import Head, dropout
 from mpitrain.models.published.names import Names, Stored, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings

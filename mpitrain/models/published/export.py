@@ -12,6 +12,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import decoded, write_at_once
+from mpitrain.base.files.output_checks import is_run
+from mpitrain.base.files.tensor_files import DamagedTensors, map_safetensors, safetensors
+from mpitrain.base.messages.log import logger
 from mpitrain.data.editions import rules_of
 from mpitrain.data.samples.preprocessing import (
     PROCESSOR,
@@ -24,10 +28,6 @@ from mpitrain.data.samples.tokenizer_files import FIXED_CLASSES, USUAL_CLASSES
 from mpitrain.data.text.prompts import Prompting
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_of
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, write_at_once
-from mpitrain.files.output_checks import is_run
-from mpitrain.files.tensor_files import DamagedTensors, map_safetensors, safetensors
-from mpitrain.messages.log import logger
 from mpitrain.models.published.adapter import OWN_CONFIG, PREFIX, unmerged
 from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import decoded, parsing, read, read_json, size, write_at_once
+from mpitrain.base.files.tensor_files import open_safetensors
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read, read_json, size, write_at_once
-from mpitrain.files.tensor_files import open_safetensors
 
 CONFIG, WEIGHTS, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 

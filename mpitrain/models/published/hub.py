@@ -16,11 +16,11 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files import write_at_once
+from mpitrain.base.messages.escaping import one_line
+from mpitrain.base.messages.log import logger
 from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
-from mpitrain.files import write_at_once
-from mpitrain.messages.escaping import one_line
-from mpitrain.messages.log import logger
 from mpitrain.models.published.files import (
     ADAPTER,
     ADAPTER_WEIGHTS,

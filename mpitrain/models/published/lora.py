@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.errors import UsageError
-from mpitrain.messages.escaping import one_line
 from mpitrain.models.published.adapter import Factors, Training
 from mpitrain.models.published.names import look_up
 from mpitrain.models.published.reference import is_reference

@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.escaping import one_line
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
-from mpitrain.messages.escaping import one_line
-from mpitrain.messages.log import logger
 from mpitrain.models.published.adapter import unmerged
 from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.nn.container import Sequential, with_layers
 from mpitrain.nn.layer import Call, Layer

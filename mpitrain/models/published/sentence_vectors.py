@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.files import parsing
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.data.samples.settings import Settings, is_number, text_of
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
-from mpitrain.messages.escaping import one_line
 from mpitrain.models.published.encoder import FirstPosition, Layers
 from mpitrain.models.published.files import MODULES, POOLING, SENTENCE_CONFIG, SENTENCE_MODEL
 from mpitrain.nn.layers.pooling import GlobalAveragePool

@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import read
 from mpitrain.data.samples.preprocessing import PROCESSOR, WHOLE_PROCESSOR, Preprocessing, letters_of, preprocessing_of
 from mpitrain.data.text.tokenizer import Tokenizer
 from mpitrain.errors import UsageError
-from mpitrain.files import read
 from mpitrain.models.published.adapter import PeftAdapter, Training, unmerged
 from mpitrain.models.published.families import family_of
 from mpitrain.models.published.family import Head

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.models.published.settings import Settings
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layers.convolution import Conv2d

@@ -3,9 +3,9 @@
 import json
 from typing import TYPE_CHECKING, Any
 
+from mpitrain.base.files import decoded
 from mpitrain.data.samples.preprocessing import BLANK, PROCESSOR, SPACE, UNKNOWN
 from mpitrain.data.samples.schema import Schema
-from mpitrain.files import decoded
 from mpitrain.models.published.files import SENTENCE_FILES, TOKENIZER_CONFIG, as_json
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.models.published.encoder import Encoder, block_names, usual_sizes
 from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import Names, conv2d, linear, same

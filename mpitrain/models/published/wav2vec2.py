@@ -10,7 +10,7 @@ branch, and the large ones ("stable layer norm") before it.
 from dataclasses import replace
 from typing import Any
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.models.published.encoder import Encoder, Layers, block_names, usual_sizes
 from mpitrain.models.published.family import Family, Head, dropout
 from mpitrain.models.published.names import Names, conv1d, linear, same

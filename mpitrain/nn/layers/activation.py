@@ -10,17 +10,17 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, activation_backward, bias_activation, keeps_slope, leaky
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
-from mpitrain.tape.functions import sigmoid
-from mpitrain.tape.primitive import copied, primitive
-from mpitrain.tape.rules.elementwise import relu
+from mpitrain.ops.tape.functions import sigmoid
+from mpitrain.ops.tape.primitive import copied, primitive
+from mpitrain.ops.tape.rules.elementwise import relu
 
 
 class Activation(Layer):

@@ -12,14 +12,14 @@ too, and the gradients of each of the three are the other two:
 from copy import copy
 from typing import Any, NamedTuple
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.process.capturing import one_call
 from mpitrain.nn.layer import INFERENCE, Paused
 from mpitrain.nn.notes import ShapeOnly
-from mpitrain.process.capturing import one_call
-from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.primitive import Function, fitted, primitive
-from mpitrain.tape.traced import Distributed
+from mpitrain.ops.tape.counting import LISTENER
+from mpitrain.ops.tape.primitive import Function, fitted, primitive
+from mpitrain.ops.tape.traced import Distributed
 
 
 class ConvolutionCall(NamedTuple):

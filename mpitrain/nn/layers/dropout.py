@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.positions import spans

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
@@ -13,7 +13,7 @@ from mpitrain.nn.positions import spans
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import converted
 from mpitrain.ops.embedding import gather, scatter_add
-from mpitrain.tape.rules.indexing import getitem
+from mpitrain.ops.tape.rules.indexing import getitem
 
 # Learned positions: each place of a sequence has a vector of its own, which is added to what stands there.
 

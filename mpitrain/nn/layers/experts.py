@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, SampleBytes, Scope
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, Transfer, take_product, take_row_sum
@@ -32,7 +32,7 @@ from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import gather, scatter_add
 from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
-from mpitrain.tape.functions import softmax
+from mpitrain.ops.tape.functions import softmax
 
 
 class Dispatch:

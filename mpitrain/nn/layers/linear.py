@@ -6,8 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
+from mpitrain.base.process.capturing import tracked
 from mpitrain.nn.declaration import Declaration, SampleBytes, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
@@ -16,9 +17,8 @@ from mpitrain.nn.layers.lora import A, Adapter, B
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
-from mpitrain.process.capturing import tracked
-from mpitrain.tape.rules.products import affine
-from mpitrain.tape.traced import Distributed
+from mpitrain.ops.tape.rules.products import affine
+from mpitrain.ops.tape.traced import Distributed
 
 
 class Linear(Layer):

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.initialise import uniform, zeros
 from mpitrain.nn.layer import Cut, Layer, Parameter

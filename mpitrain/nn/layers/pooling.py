@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple

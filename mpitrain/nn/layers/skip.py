@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import Container, put_off
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Finished, Later, Layer

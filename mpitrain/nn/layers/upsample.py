@@ -4,7 +4,7 @@ from typing import Any, Literal, Self
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.shape import AxisWindow, Windowed

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
 from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, named
 from mpitrain.nn.modules.direction import (
@@ -29,9 +29,9 @@ from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
 from mpitrain.nn.recurrent_padding import MASK_IS_STATED, moves_padding, warn_of_reversal
-from mpitrain.tape.primitive import fitted, tapes_in
-from mpitrain.tape.tape import OPEN
-from mpitrain.tape.traced import BACKWARD, Operand, constant, flattened, is_array, mapped, plain, resolved
+from mpitrain.ops.tape.primitive import fitted, tapes_in
+from mpitrain.ops.tape.tape import OPEN
+from mpitrain.ops.tape.traced import BACKWARD, Operand, constant, flattened, is_array, mapped, plain, resolved
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
@@ -15,7 +15,7 @@ from mpitrain.nn.layers.attention import attended
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.modules.module import Module
 from mpitrain.ops.attention import attention, attention_backward
-from mpitrain.tape.refusals import refusal
+from mpitrain.ops.tape.refusals import refusal
 
 
 class CrossAttention(Module):

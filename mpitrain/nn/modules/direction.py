@@ -1,9 +1,9 @@
 """Finds the recurrent layers of a module whose input is certainly reversed, so that they get the mask reversed, too.
 
 A traced array may have a `direction` along the padding mask: FORWARD or BACKWARD. The module's input has one, if only
-built-in layers come before it; so has an input whose mask is stated. `x[:, ::-1]` turns it (tape/rules/indexing.py),
-and built-in layers pass it on. Any other operation may move positions, so its result has none; recurrent_padding.py
-warns of those.
+built-in layers come before it; so has an input whose mask is stated. `x[:, ::-1]` turns it
+(ops/tape/rules/indexing.py), and built-in layers pass it on. Any other operation may move positions, so its result has
+none; recurrent_padding.py warns of those.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.recurrent_padding import is_reversed
-from mpitrain.tape.traced import BACKWARD, FORWARD, Traced, flattened
+from mpitrain.ops.tape.traced import BACKWARD, FORWARD, Traced, flattened
 
 Code = Callable[[Any], Any]
 

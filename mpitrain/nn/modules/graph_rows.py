@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.graph import FEATURES, Graph, as_graph, map_arrays, number_rows, row_counts
 from mpitrain.errors import UsageError
-from mpitrain.graph import FEATURES, Graph, as_graph, map_arrays, number_rows, row_counts
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.outline import Inlined, with_conditions
-from mpitrain.tape.refusals import users_line
+from mpitrain.ops.tape.refusals import users_line
 
 RowKinds = dict[Hashable, set[str]]
 """For each draw of a forward: the `FEATURES` that have had its number of rows in every batch so far."""

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.process.capturing import CAPTURE, one_call
 from mpitrain.errors import UsageError
 from mpitrain.nn.captured import for_capture
 from mpitrain.nn.declaration import overridden_passes
@@ -21,11 +22,10 @@ from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
 from mpitrain.nn.notes import is_built_in
-from mpitrain.process.capturing import CAPTURE, one_call
-from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.primitive import fitted, record_first_order, record_step, tapes_in
-from mpitrain.tape.refusals import refusal, users_line
-from mpitrain.tape.traced import (
+from mpitrain.ops.tape.counting import LISTENER
+from mpitrain.ops.tape.primitive import fitted, record_first_order, record_step, tapes_in
+from mpitrain.ops.tape.refusals import refusal, users_line
+from mpitrain.ops.tape.traced import (
     Distributed,
     Operand,
     Traced,

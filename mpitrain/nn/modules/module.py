@@ -19,7 +19,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.declaration import Declaration, TorchName
@@ -30,8 +30,8 @@ from mpitrain.nn.modules.module_backward import run_backward
 from mpitrain.nn.modules.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.modules.recording import Recording, check_thread, present_recording
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import Operand, constant, plain
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.traced import Operand, constant, plain
 
 LONG = 256
 """Items. A longer list or dict that begins with a number or a text is data, and is not searched for layers."""

@@ -19,7 +19,8 @@ from itertools import repeat
 from operator import is_
 from typing import Any
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.process.capturing import tracked
 from mpitrain.nn.captured import for_capture
 from mpitrain.nn.container import SPENT, joined, own_lists
 from mpitrain.nn.layer import Finished, Later, Layer
@@ -27,9 +28,8 @@ from mpitrain.nn.modules.outline import Holder, Member, Outline
 from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
 from mpitrain.ops.cast import add
-from mpitrain.process.capturing import tracked
-from mpitrain.tape.primitive import copied, zeros
-from mpitrain.tape.traced import flattened
+from mpitrain.ops.tape.primitive import copied, zeros
+from mpitrain.ops.tape.traced import flattened
 
 Gradients = dict[int, Array]
 """Gradients of parameters by the address of their arrays, which tied parameters have in common."""

@@ -11,12 +11,12 @@ from contextlib import AbstractContextManager
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, Sequential, descendants, joined, leaves, put_off, with_layers
 from mpitrain.nn.declaration import Scope, declaration_of
 from mpitrain.nn.layer import Layer
-from mpitrain.tape.tape import Parts
+from mpitrain.ops.tape.tape import Parts
 
 
 class Lockstep(Protocol):

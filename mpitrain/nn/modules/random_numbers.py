@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.process.capturing import CAPTURE, one_call
 from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.nn.modules.graph_rows import NO_KIND, GraphRows
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import philox_key, random_words
-from mpitrain.process.capturing import CAPTURE, one_call
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.rules.shapes import as_shape
-from mpitrain.tape.traced import constant
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.rules.shapes import as_shape
+from mpitrain.ops.tape.traced import constant
 
 
 class RandomNumbers:

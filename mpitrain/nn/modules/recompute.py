@@ -8,17 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.process.capturing import CAPTURE
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.outline import Inlined, blocks_of, divided_modules, with_conditions
 from mpitrain.nn.modules.recording import Recording
-from mpitrain.process.capturing import CAPTURE
-from mpitrain.tape.primitive import record_step, snapshot
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.tape import Tape
-from mpitrain.tape.traced import Operand, Overwritten, Traced, constant, flattened, is_array, plain, resolved
+from mpitrain.ops.tape.primitive import record_step, snapshot
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.tape import Tape
+from mpitrain.ops.tape.traced import Operand, Overwritten, Traced, constant, flattened, is_array, plain, resolved
 
 RETURN_IT = "expected all that it makes among its results; return those arrays, or train without recompute"
 

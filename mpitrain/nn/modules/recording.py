@@ -13,9 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.graph import Graph, arrays_of, map_arrays
+from mpitrain.base.process.capturing import tracked, with_effects
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, arrays_of, map_arrays
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import INFERENCE, RECORDING, UNBOUND, Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import Exchanges
@@ -24,14 +25,13 @@ from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.ops.cast import wide_type
-from mpitrain.process.capturing import tracked, with_effects
-from mpitrain.tape.backward import Backward
-from mpitrain.tape.primitive import copied, fitted, record_step, tapes_in
-from mpitrain.tape.refusals import refusal, users_line
-from mpitrain.tape.rows import ORDERS, RowOrders
-from mpitrain.tape.rules.shapes import as_operand
-from mpitrain.tape.tape import OPEN, Tape
-from mpitrain.tape.traced import (
+from mpitrain.ops.tape.backward import Backward
+from mpitrain.ops.tape.primitive import copied, fitted, record_step, tapes_in
+from mpitrain.ops.tape.refusals import refusal, users_line
+from mpitrain.ops.tape.rows import ORDERS, RowOrders
+from mpitrain.ops.tape.rules.shapes import as_operand
+from mpitrain.ops.tape.tape import OPEN, Tape
+from mpitrain.ops.tape.traced import (
     Distributed,
     Operand,
     Overwritten,

@@ -10,20 +10,3 @@ Parameters are the same on all slabs, and the strategy sums their gradients with
 An array that is not split, such as a mean over the field, is the same on all slabs. Its gradient is not: each rank has
 a part of it, and the parts add up.
 """
-
-from typing import TYPE_CHECKING
-
-from mpitrain.process.lazy_names import offer_lazily
-
-if TYPE_CHECKING:
-    from mpitrain.parallel.space.array import Split as Split
-    from mpitrain.parallel.space.layers import on_slabs as on_slabs
-    from mpitrain.parallel.space.layers import split_fields as split_fields
-
-offer_lazily(
-    __name__,
-    {
-        "parallel.space.array": "Split",
-        "parallel.space.layers": "on_slabs split_fields",
-    },
-)

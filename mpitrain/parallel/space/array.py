@@ -6,21 +6,20 @@ It takes part in NumPy as a traced array does. Each call is looked up in `RULES`
 import math
 from collections.abc import Callable
 from functools import partial
-from importlib import import_module
 from typing import Any, NoReturn
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
+from mpitrain.ops.tape.primitive import Function
+from mpitrain.ops.tape.refusals import users_line
+from mpitrain.ops.tape.rules.indexing import _getitem
+from mpitrain.ops.tape.rules.shapes import as_operand
+from mpitrain.ops.tape.tape import OPEN, Parts
+from mpitrain.ops.tape.traced import Distributed, any_traced
 from mpitrain.parallel.collectives import AgreedCall, _allgather, _allreduce, _alltoall
 from mpitrain.parallel.space.slabs import Segment, Slabs, along, with_length
-from mpitrain.tape.primitive import Function
-from mpitrain.tape.refusals import users_line
-from mpitrain.tape.rules.indexing import _getitem
-from mpitrain.tape.rules.shapes import as_operand
-from mpitrain.tape.tape import OPEN, Parts
-from mpitrain.tape.traced import Distributed, any_traced
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """For a function of NumPy or of the tape: what is called instead, with that function first. rules/ fills it."""
@@ -168,6 +167,3 @@ def summed(slabs: Slabs, x: Array) -> Array:
 def parts_of(slabs: Slabs) -> Parts:
     """Return how the ranks of the `slabs` share the gradient of an array that is not split."""
     return Parts(slabs.rank == 0, partial(summed, slabs))
-
-
-import_module("mpitrain.parallel.space.rules")  # which fills `RULES`

@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.ops.tape.primitive import zeros
 from mpitrain.parallel.space.slabs import Route, Slabs, padded
 from mpitrain.parallel.space.windows import MODES
-from mpitrain.tape.primitive import zeros
 
 THICK = 16
 """A slab with so many rows for each row of a halo is thick. In thinner ones a copy costs less than the strips."""

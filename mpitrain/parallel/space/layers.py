@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.nn.container import Container, Wrapper, descendants, with_layers
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.declaration import declaration_of, says_positionwise
@@ -26,13 +26,14 @@ from mpitrain.nn.modules.outline import Inlined, with_conditions
 from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
+from mpitrain.ops.tape.primitive import copied, zeros
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.traced import flattened, is_array, local_part, mapped
+from mpitrain.parallel.space import rules as rules  # fills the table of split arrays
 from mpitrain.parallel.space.array import RULES, Split, SplitError, parts_of
 from mpitrain.parallel.space.edges import EdgeConvolution, has_thick_slabs
 from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined, with_length
 from mpitrain.parallel.space.windows import SlidingWindow, geometry_of
-from mpitrain.tape.primitive import copied, zeros
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import flattened, is_array, local_part, mapped
 
 Backward = Callable[[Layer, Any, Array], Any]
 """Runs the backward of a layer with a context and a gradient. It returns the gradient of the input, or None."""

@@ -4,11 +4,10 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.batch import Batch
-from mpitrain.parallel import space
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.slabs import Slabs, with_length
-from mpitrain.process.ownership import is_ours
 
 
 class SlabSamples(NamedTuple):
@@ -40,7 +39,9 @@ class SlabSamples(NamedTuple):
 
     def marked(self, batch: Batch) -> Batch:
         """Return one of its batches with inputs that know that they are split."""
-        return batch._replace(inputs=space.Split(batch.inputs, 1, self.length, self.slabs))
+        from mpitrain.parallel.space.array import Split
+
+        return batch._replace(inputs=Split(batch.inputs, 1, self.length, self.slabs))
 
     def outline(self, batch: Batch) -> Batch:
         """Return a batch with the shapes that one of its batches has on one rank, and zeros that take no memory."""

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import empty
 from mpitrain.data import share
-from mpitrain.memory import empty
-from mpitrain.tape.primitive import primitive
-from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import any_traced, constant, plain
+from mpitrain.ops.tape.primitive import primitive
+from mpitrain.ops.tape.tape import Pull
+from mpitrain.ops.tape.traced import any_traced, constant, plain
 from mpitrain.world import Work, World
 
 HALO = 2

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy, wide

@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from mpitrain.base.process.lazy_names import LazyTable
 from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
 from mpitrain.parallel.compressors import COMPRESSORS, Compressor
 from mpitrain.parallel.strategies.strategy import Strategy
-from mpitrain.process.lazy_names import LazyTable
 
 STRATEGIES = LazyTable[type[Strategy]](
     sync="parallel.strategies.data_parallel:DataParallel",

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.buckets import BucketedStrategy, cut_buckets

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data import share
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import drop_tiny

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, assign
+from mpitrain.base.array import Array, assign
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued, gossip_named
 from mpitrain.errors import UsageError

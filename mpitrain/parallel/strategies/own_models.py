@@ -17,14 +17,14 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, assign, namespace
+from mpitrain.base.array import Array, assign, namespace
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.collectives.source_lines import begins
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
-from mpitrain.process.ownership import is_ours
 from mpitrain.world import Event, World
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data import share
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.own_models import OwnModels

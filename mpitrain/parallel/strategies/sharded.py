@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer

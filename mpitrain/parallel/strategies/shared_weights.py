@@ -19,8 +19,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
-from mpitrain.memory import empty
+from mpitrain.base.array import Array
+from mpitrain.base.memory import empty
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
 from mpitrain.ops.cast import converted

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import LIBRARY

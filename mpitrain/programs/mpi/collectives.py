@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.communicator.arguments import in_place, typed
-from mpitrain.communicator.describe import COLLECTIVES, Describe, begun
-from mpitrain.communicator.memory import Action, Region
-from mpitrain.communicator.methods import without_hints
+from mpitrain.engines.communicator.arguments import in_place, typed
+from mpitrain.engines.communicator.describe import COLLECTIVES, Describe, begun
+from mpitrain.engines.communicator.memory import Action, Region
+from mpitrain.engines.communicator.methods import without_hints
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Own
 from mpitrain.engines.virtual.rank import Request

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from mpitrain.communicator.calls import Calls
+from mpitrain.engines.communicator.calls import Calls
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.world import VirtualWorld
 from mpitrain.programs.mpi.collectives import Collectives

@@ -13,9 +13,9 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpitrain.communicator.arguments import simple
-from mpitrain.communicator.datatypes import convert, packed
-from mpitrain.communicator.methods import KNOWN, NUMBERS
+from mpitrain.engines.communicator.arguments import simple
+from mpitrain.engines.communicator.datatypes import convert, packed
+from mpitrain.engines.communicator.methods import KNOWN, NUMBERS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Message as Found
 from mpitrain.engines.virtual.fabric import unlike

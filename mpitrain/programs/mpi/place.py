@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.communicator.calls import Calls
+from mpitrain.engines.communicator.calls import Calls
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Fabric, Own
 from mpitrain.engines.virtual.job import Job

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
-from mpitrain.communicator.memory import Action
+from mpitrain.engines.communicator.memory import Action
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import OtherType, TooLong
 from mpitrain.engines.virtual.rank import Request as Message

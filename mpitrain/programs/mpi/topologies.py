@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.communicator.arguments import simple, typed, vector
-from mpitrain.communicator.memory import Region
+from mpitrain.engines.communicator.arguments import simple, typed, vector
+from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.programs.mpi.collectives import exchanged, exchanged_objects, kept_exchange
 from mpitrain.programs.mpi.communicators import Intracomm, made

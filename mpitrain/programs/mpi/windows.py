@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpitrain.communicator.arguments import simple
+from mpitrain.engines.communicator.arguments import simple
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.errors import UsageError
 from mpitrain.programs.mpi.groups import Group

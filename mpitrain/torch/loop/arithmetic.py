@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import torch
 
-from mpitrain.measure.alternating import cpu_model
+from mpitrain.base.process.resource_limits import cpu_model
 
 
 class Arithmetic(NamedTuple):

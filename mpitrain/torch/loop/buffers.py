@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpitrain.base.messages.log import logger
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import Section, array_of, crc_of
 from mpitrain.world import World

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping
 
 import torch
 
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import first_text
 from mpitrain.errors import Diverged, UsageError
-from mpitrain.messages.log import logger
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import differing

@@ -14,13 +14,13 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Parameter
 from mpitrain.nn.layout import Layout, Slot
 from mpitrain.parallel import DataParallel, Strategy
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import NOTHING
-from mpitrain.process.ownership import is_ours
 from mpitrain.torch.loop.values import as_real
 from mpitrain.training.loop.summary import count_bytes
 from mpitrain.training.trainer.hardware import hash_of

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 import numpy as np
 import torch
 
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import agreed, first_text, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.settings import Settings

@@ -20,10 +20,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import first_rank
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.strategy import Exchanged

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpitrain.process.global_generators import seed_all
+from mpitrain.base.process.global_generators import seed_all
 
 SETTERS: dict[str, Callable[[Any], None]] = {
     "random": random.setstate,

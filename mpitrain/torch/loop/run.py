@@ -16,13 +16,13 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
+from mpitrain.base.messages.log import logger, notes_hidden
 from mpitrain.engines.agreement import agreed, first_rank, first_text, from_rank_0
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
 from mpitrain.engines.watch.loops import WatchedLoop
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.messages.log import logger, notes_hidden
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.checks import StateChecks

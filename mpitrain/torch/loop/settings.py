@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from mpitrain.process.assignments import constructor_parameters
+from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.torch.loop.contents import contents, is_loader
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import array_of, crc_of, is_storable

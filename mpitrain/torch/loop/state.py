@@ -17,14 +17,13 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.engines.watch.endings import report_errors_briefly
 from mpitrain.errors import UsageError
-from mpitrain.torch import _STARTER
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.assembly import assemble, check_whole
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
 from mpitrain.torch.loop.workers import shield_workers
-from mpitrain.torch.outside import BEFORE_MEETING
+from mpitrain.torch.outside import BEFORE_MEETING, STARTER
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -278,7 +277,7 @@ def _world_of_job() -> World:
     """Return all ranks, in a world whose messages never meet those of torch.distributed. Collective."""
     size = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
     world: World | None = SoloWorld()
-    if _STARTER is None:
+    if STARTER is None:
         from mpitrain.torch.engine import WORLD
 
         for prepare in BEFORE_MEETING:
@@ -287,7 +286,7 @@ def _world_of_job() -> World:
     report_errors_briefly()
     if world is None or size > world.size:
         raise UsageError(
-            f"State: {_STARTER or 'the program'} has started {size} processes, which MPI cannot connect; expected "
+            f"State: {STARTER or 'the program'} has started {size} processes, which MPI cannot connect; expected "
             f"mpitrain run -n {size} exec --torch script.py"
         )
     return world

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 import torch
 
+from mpitrain.base.files.tensor_files import KINDS
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import KINDS
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Piece
 from mpitrain.torch.tensors import flat, numbers_of

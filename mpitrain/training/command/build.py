@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
@@ -18,10 +18,10 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
 from mpitrain.models.forecast import rollout_of
+from mpitrain.models.published import is_pretrained
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
-from mpitrain.parts import planning, pretrained
-from mpitrain.training.command.config import Config
+from mpitrain.training.command.config import Config, is_fetched
 from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO
 from mpitrain.training.description.run import TaskTraits
@@ -44,7 +44,9 @@ def build(
     """
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     if config.mesh == AUTO:
-        config = planning.with_arrangement(world, config, samples, device)
+        from mpitrain.training.command.auto_mesh import with_arrangement
+
+        config = with_arrangement(world, config, samples, device)
     agreed(world, lambda: check_suited(config, samples))
     agreed(world, lambda: config.check(ranks_of(world)))
     recipe = config.recipe
@@ -54,7 +56,7 @@ def build(
         task = task.with_class_weights(agreed(world, lambda: balanced_weights(samples)))
     task = task if config.loss is None else task.with_loss(config.loss)
     share_adapters(model, initial or {})
-    if initial is None and config.takes_weights and pretrained.is_model(model):
+    if initial is None and config.takes_weights and is_pretrained(model):
         agreed(world, partial(model.take_weights, schema_in(samples)))
     fresh = (config.reinitialise or ()) if initial is None else ()
     global_batch = config.global_batch_on(world.size, samples.count)
@@ -110,7 +112,7 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: DescribedSamples) -> Task:
     """Return the model's task, without class weights. A classifier learns numbers where the data have those."""
     task, schema = config.entry.task, schema_in(samples)
-    if pretrained.is_fetched(config):
+    if is_fetched(config):
         task = config.task_for(samples).objective(*((schema.classes, schema.samples_in_row) if schema else ((), 0)))
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:
         return NEXT_TOKEN
@@ -138,6 +140,6 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
         has_classes=task._loss.takes_labels and task.score is CLASSES.score,
         has_numbers=task.score is NUMBERS.score,
         rollout=rollout_of(schema),
-        has_reference=pretrained.is_fetched(config) and config.task_for(samples).has_reference,
+        has_reference=is_fetched(config) and config.task_for(samples).has_reference,
     )
     rules.check(replace(config.described(), task=traits))

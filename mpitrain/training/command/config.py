@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeGuard
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
@@ -30,13 +30,20 @@ from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.gossip import Gossip
-from mpitrain.parts import pretrained
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
 from mpitrain.training.description.options import AUTO, RECIPE_OPTIONS, Options, unused_options
 from mpitrain.training.description.run import Description, Exchange, Ranks
 from mpitrain.training.store.checkpoint import needs_published
+
+if TYPE_CHECKING:
+    from mpitrain.training.pretrained.config import PublishedConfig
+
+
+def is_fetched(config: "Config") -> TypeGuard["PublishedConfig"]:
+    """Return whether the options of a run have the pretrained model that they name."""
+    return config.has_fetched_model
 
 
 def as_typed(config: "Config", name: str) -> str:
@@ -47,10 +54,13 @@ def as_typed(config: "Config", name: str) -> str:
 def _check_model(config: "Config") -> None:
     """Raise `UsageError` if the options name no model, or no data for it."""
     if config.is_published and "/" not in config.model:
+        from mpitrain.models.published.hub import meant
+
         near = "".join(f"; did you mean {one}?" for one in get_close_matches(config.model, MODELS, 1))
         others = "a folder, or owner/name on the Hugging Face hub"
-        meant = pretrained.meant(config.model) or near
-        raise UsageError(f"--model {config.model}: expected auto, {', '.join(MODELS)}, {others}{meant}")
+        raise UsageError(
+            f"--model {config.model}: expected auto, {', '.join(MODELS)}, {others}{meant(config.model) or near}"
+        )
     if config.data == "":
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from mpitrain.base.files import Unreadable, toml
 from mpitrain.errors import UsageError
-from mpitrain.files import Unreadable, toml
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.record import kept_options
 from mpitrain.training.command.config import Config

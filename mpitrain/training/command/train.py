@@ -7,17 +7,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.messages.log import logger
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.record import JobRecord
-from mpitrain.messages.log import logger
+from mpitrain.models.published import is_pretrained
 from mpitrain.optim import SCALINGS
-from mpitrain.parts import planning, pretrained
 from mpitrain.training.command.build import build, check_suited, on_device
-from mpitrain.training.command.config import Config
+from mpitrain.training.command.config import Config, is_fetched
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.changes import changes
@@ -147,7 +147,9 @@ def _build_trainer(
         found = changes(saved.origin.description, replace(config, global_batch=least).described())
         agreed(world, lambda: folder.allowed(found))
     if config.is_published:
-        config = pretrained.with_model(world, config, None if saved is None else run, signals)
+        from mpitrain.training.pretrained.config import with_model
+
+        config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
     edition = 1 if saved is not None and schema is None else EDITION
     samples = samples_for(world, config, run, schema, edition=edition, signals=signals)
@@ -158,7 +160,9 @@ def _build_trainer(
         config = replace(config, global_batch=config.global_batch_on(first_ranks, samples.count))
     if config.mesh == AUTO:
         agreed(world, lambda: check_suited(config, samples))
-        config = planning.with_choice(world, config, samples, device)
+        from mpitrain.training.command.auto_mesh import with_choice
+
+        config = with_choice(world, config, samples, device)
     trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
     return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
 
@@ -178,7 +182,7 @@ class Announcer(Callback):
             if self._new:
                 ranks = ranks_as(run.world.size, str(trainer.mesh))
                 logger.info("%s on %s, ranks: %s, in %s", config.model, trainer.batches.name, ranks, run.folder)
-                if pretrained.is_model(trainer.model):
+                if is_pretrained(trainer.model):
                     for note in trainer.model.notes:
                         logger.info("%s", note)
                 if config.is_published and trainer.frozen:
@@ -192,7 +196,7 @@ class Announcer(Callback):
         files.write_config(config)
         if os.path.abspath(files.config) in (record := JobRecord.current()).options:
             record.keep_options(files.config)
-        if self._new and pretrained.is_fetched(config):
+        if self._new and is_fetched(config):
             try:
                 config.published.copy_into(files.pretrained, config.takes_weights, config.lora is not None)
             except OSError as error:

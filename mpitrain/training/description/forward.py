@@ -14,7 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import namespace, to_host
+from mpitrain.base.array import namespace, to_host
+from mpitrain.base.process.bytecode import VERSION, plain_code
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.data.wording import listed
 from mpitrain.nn.container import descendants
@@ -23,7 +24,6 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.process.bytecode import VERSION, plain_code
 from mpitrain.training.description.reach import Reach
 from mpitrain.world import World
 

@@ -7,13 +7,13 @@ its stored runs still know it.
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
+from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import SyncBatchNorm
 from mpitrain.nn.modules.module import Module
 from mpitrain.parallel.expert import mixtures, unevenly_frozen
-from mpitrain.process.assignments import constructor_parameters
 from mpitrain.world import World
 
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
+from mpitrain.base.messages.sizes import parse_size
 from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
-from mpitrain.messages.sizes import parse_size
 from mpitrain.models import MODELS, Recipe
 from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES

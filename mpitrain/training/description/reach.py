@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import namespace
-from mpitrain.process.bytecode import Key, Name, all_names_in, assigned_by, function_of
-from mpitrain.process.ownership import Owner, owner_of, package_of
+from mpitrain.base.array import namespace
+from mpitrain.base.process.bytecode import Key, Name, all_names_in, assigned_by, function_of
+from mpitrain.base.process.ownership import Owner, owner_of, package_of
 from mpitrain.world import World
 
 MOST_ITEMS, MOST_THINGS, DEPTH = 64, 20_000, 24

@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.models.forecast import rollout_of
+from mpitrain.models.published import is_pretrained
 from mpitrain.models.task import Task
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel.footprint import unwrapped
-from mpitrain.parts import pretrained
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import Options
@@ -125,7 +125,7 @@ class TaskTraits(NamedTuple):
     def of(cls, task: Task, model: Layer, samples: Any, global_batch: int) -> "TaskTraits":
         """Describe the task that a model learns from some samples."""
         loss, schema = task._loss, schema_in(samples)
-        name, built_for = schema.task if schema else "", model.task_name if pretrained.is_model(model) else ""
+        name, built_for = schema.task if schema else "", model.task_name if is_pretrained(model) else ""
         return cls(
             name,
             has_reference=any(part.constant_layers for _, part in descendants(model)),

@@ -11,15 +11,15 @@ from typing import NoReturn
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import differs, first_rank, first_text, from_rank_0, text_of
 from mpitrain.errors import WrongBits
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.parallel.mesh import REPLICAS
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.base import BaseTrainer

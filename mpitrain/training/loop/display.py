@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
+from mpitrain.base.messages.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.messages.escaping import one_line
 from mpitrain.models.task import Score
 from mpitrain.training.bar import whole_lines
 from mpitrain.training.loop.notebook import LossCurve, is_in_notebook
@@ -19,7 +19,7 @@ from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
 
 if TYPE_CHECKING:
-    from mpitrain.messages.console import Console
+    from mpitrain.base.messages.console import Console
 
 REFRESH_SECONDS = 0.1
 LONGEST_SILENCE = 60.0
@@ -218,7 +218,7 @@ def display(world: World, progress: str, epochs: int, steps: int, score: Score, 
 
 def terminal(progress: str) -> "Console":
     """Where rank 0 writes: as wide as the terminal that its output ends on."""
-    from mpitrain.messages.console import Console
+    from mpitrain.base.messages.console import Console
 
     size = stdout_terminal(os.environ)
     live = size is not None or progress == "live"
@@ -230,7 +230,7 @@ def print_listing(console: "Console", listing: Listing) -> None:
     """Print a table of results under its title."""
     from rich.table import Table
 
-    from mpitrain.messages.console import styled
+    from mpitrain.base.messages.console import styled
 
     title, head, rows = listing
     lines = [[one_line(cell) for cell in line] for line in (head, *rows)]

@@ -12,17 +12,17 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.tape.refusals import is_users
+from mpitrain.ops.tape.refusals import is_users
 
 CATEGORIES = {"divide": "divide by zero", "over": "overflow", "under": "underflow", "invalid": "invalid value"}
 """The names in `np.seterr`, and the words in NumPy's messages."""
 
 ON_BEHALF = (
     "numpy.",
-    "mpitrain.tape.traced",
-    "mpitrain.tape.primitive",
-    "mpitrain.tape.methods",
-    "mpitrain.tape.rules",
+    "mpitrain.ops.tape.traced",
+    "mpitrain.ops.tape.primitive",
+    "mpitrain.ops.tape.methods",
+    "mpitrain.ops.tape.rules",
     "mpitrain.parallel.space.array",
     "mpitrain.parallel.space.rules",
     "mpitrain.nn.modules.module",

@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.nn.layer import described
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import YIELDING, is_built_in

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.native import compiled
+from mpitrain.base.native import compiled
 from mpitrain.ops.product_precision import LEAST_SIDE, lack_of_integers
 from mpitrain.training.description.rules import INT16, broken
 from mpitrain.training.trainer.base import BaseTrainer

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
@@ -24,8 +25,6 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
-from mpitrain.messages.log import logger
-from mpitrain.parts import survive
 from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Signals
 from mpitrain.training.loop.start import OpenFolder
@@ -125,8 +124,11 @@ class RunLife:
         self._written = 0.0  # by so many ranks
         self._waiting = False  # for the save that this rank has asked for
         self.attempt = current_attempt() if folder.network is None else None
-        self._recovery = self.attempt and survive.Recovery(run, self.attempt, self.writer.manifests)
-        if self._recovery is not None:
+        self._recovery = None
+        if self.attempt is not None:
+            from mpitrain.training.survive.recovery import Recovery
+
+            self._recovery = Recovery(run, self.attempt, self.writer.manifests)
             self.writer.sealed = self._recovery.note_kept
             self.writer.before = lambda: run.files.write_backlog(run.files.backlog)
             self.writer.failed = self._note_failed_save

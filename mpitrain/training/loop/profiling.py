@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from mpitrain.base.messages.sizes import format_size
 from mpitrain.engines.agreement import gathered_values
-from mpitrain.messages.sizes import format_size
 from mpitrain.nn.hooks import replaced
 from mpitrain.nn.profile import COUNTING, LOSS, LayerProfile, LayerTimes
 from mpitrain.training.loop.results import Listing

@@ -10,9 +10,9 @@ import numpy as np
 
 from mpitrain.engines.agreement import from_rank_0, gathered_values
 from mpitrain.nn.modules.module import Module
+from mpitrain.ops.tape.grad import grad
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.pipeline_timeline import Costs, timeline
-from mpitrain.tape.grad import grad
 from mpitrain.training.description.rules import broken
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.replay import allows_graphs, has_users_code, layers_in

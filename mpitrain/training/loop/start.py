@@ -17,15 +17,14 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files import read_json
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import agreed, first_rank, from_rank_0, text_of
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
-from mpitrain.messages.log import logger
-from mpitrain.parts import survive
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.loop.notebook import is_in_notebook
@@ -155,7 +154,9 @@ def newest_state(world: World, run: RunFolder) -> Checkpoint | None:
     attempt = current_attempt()
     if attempt is None or attempt.number == 1:
         return newest(world, run)
-    return survive.newest_snapshot(world, run, attempt)
+    from mpitrain.training.survive.snapshots import newest_snapshot
+
+    return newest_snapshot(world, run, attempt)
 
 
 def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None = None) -> OpenFolder:

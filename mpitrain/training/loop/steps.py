@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files import parsing
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
-from mpitrain.files import parsing
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import learners_of, stored, stored_network

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
+from mpitrain.base.native import LOSS, kernel_path, kernel_threads
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import TREE, different_texts, differs, first_rank, from_rank_0, rows, text_of
 from mpitrain.models.task import Score, Task
-from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.ops.product_precision import lack_of_integers
 from mpitrain.parallel.mesh import REPLICAS, sides_of
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
@@ -31,7 +31,7 @@ from mpitrain.training.trainer.hardware import hash_of
 from mpitrain.world import World
 
 if TYPE_CHECKING:
-    from mpitrain.messages.console import Console
+    from mpitrain.base.messages.console import Console
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
@@ -256,7 +256,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     """Print the table at the end of a run: first the result, then the lines about the system."""
     from rich.table import Table
 
-    from mpitrain.messages.console import styled
+    from mpitrain.base.messages.console import styled
 
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 

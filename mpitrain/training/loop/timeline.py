@@ -15,10 +15,10 @@ from pathlib import Path
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.trainer.base import StepDone
 from mpitrain.world import Activity, Event, World

@@ -23,17 +23,17 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.global_generators import put_back
 from mpitrain.engines.agreement import first_rank, from_rank_0
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.record import JobRecord
-from mpitrain.messages.log import logger
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.replay.guards import Settings
 from mpitrain.ops.changes import checksum
-from mpitrain.process.global_generators import put_back
-from mpitrain.replay.guards import Settings
-from mpitrain.tape.refusals import users_frame
+from mpitrain.ops.tape.refusals import users_frame
 from mpitrain.training.description.changes import changes
 from mpitrain.training.description.forward import differing, sketch_of
 from mpitrain.training.description.options import Options

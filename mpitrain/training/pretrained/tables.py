@@ -14,9 +14,9 @@ from mpitrain.models.published.source import Published
 from mpitrain.models.published.vocabulary import GrownTable
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
-from mpitrain.tape.traced import flattened
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches import name_of
-from mpitrain.training.trainer.initial import Start, loaded_weights
+from mpitrain.training.trainer.start import Start, loaded_weights
 from mpitrain.world import World
 
 AT_ONCE = 256

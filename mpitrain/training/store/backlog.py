@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from mpitrain.files import write_at_once
+from mpitrain.base.files import write_at_once
 from mpitrain.training.store.damage import MISSING
 
 LARGEST = 32 << 20

@@ -33,14 +33,14 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from mpitrain.base.files import FAULTS, parsing
+from mpitrain.base.files.tensor_files import map_safetensors, open_safetensors, safetensors
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, text_of, vector_from
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing
-from mpitrain.files.tensor_files import map_safetensors, open_safetensors, safetensors
-from mpitrain.messages.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.marks import MARK, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of

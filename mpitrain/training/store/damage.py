@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from mpitrain.base.files import FAULTS, Unreadable, parsing
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, Unreadable, parsing
 
 MISSING = FileNotFoundError, NotADirectoryError, IsADirectoryError
 """The only errors of the system that say something about a run's files: there is no such file."""

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import read_json
 from mpitrain.errors import UsageError
-from mpitrain.files import read_json
 from mpitrain.training.description.changes import Change, StoredRun, learners_of
 from mpitrain.training.store.damage import checking
 from mpitrain.training.store.run_folder import RunFolder, is_there

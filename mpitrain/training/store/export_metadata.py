@@ -7,10 +7,10 @@ import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from mpitrain.base.files import parsing
+from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
-from mpitrain.files import parsing
-from mpitrain.files.tensor_files import map_safetensors
 from mpitrain.training.store.damage import reading
 
 FIELDS = (

@@ -15,8 +15,8 @@ from typing import Any, BinaryIO, Self
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import mapped, tensors_in
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import mapped, tensors_in
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Piece
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading

@@ -18,7 +18,7 @@
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
 Files appear whole or not at all: they are written under another name and then renamed. A new kind of file needs
-an entry in `FILE_OF_A_RUN` of mpitrain/files/output_checks.py, so that no command's output replaces it.
+an entry in `FILE_OF_A_RUN` of mpitrain/base/files/output_checks.py, so that no command's output replaces it.
 """
 
 import errno
@@ -36,13 +36,12 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any, TextIO
 
+from mpitrain.base.files import FAULTS, parsing, private_name, read, write_at_once
+from mpitrain.base.files.tensor_files import map_safetensors
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing, private_name, read, write_at_once
-from mpitrain.files.tensor_files import map_safetensors
 from mpitrain.launch.machine_faults import is_failure
-from mpitrain.messages.log import logger
-from mpitrain.parts import pretrained
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.backlog import LARGEST, Backlog
 from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES, Damaged, checking, reading
@@ -246,7 +245,10 @@ class RunFolder:
             )
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not (self.metrics.exists() and about_best(self.best)) else []
-        found += pretrained.foreign_files(self.pretrained) if self.pretrained.exists() else []
+        if self.pretrained.exists():
+            from mpitrain.models.published.files import foreign_files
+
+            found += foreign_files(self.pretrained)
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
         found += [path for path in sorted(self.calls.glob("*")) if not re.fullmatch(r".+\.calls|\.nfs.+", path.name)]

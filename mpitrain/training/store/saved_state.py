@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import dtype_named
 from mpitrain.engines.agreement import TREE, agreed
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import dtype_named
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Joined, LazyArray, Piece, held_before, overlap

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from mpitrain.files import read_json
+from mpitrain.base.files import read_json
 from mpitrain.training.upgrade.migrations import migrate_summary
 
 ADDED = "mpitrain.callbacks"

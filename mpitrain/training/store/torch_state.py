@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import safetensors
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import safetensors
 from mpitrain.ops.cast import is_half
 from mpitrain.training.store.checkpoint import Checkpoint, read, run_notes
 from mpitrain.training.store.run_folder import RunFolder

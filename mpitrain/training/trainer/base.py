@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
 from mpitrain.training.trainer.cleanup import Resources

@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
@@ -21,14 +22,13 @@ from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gather_range
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
-from mpitrain.training.trainer.initial import Start
 from mpitrain.training.trainer.model_checks import compare_ranks
+from mpitrain.training.trainer.start import Start
 from mpitrain.training.trainer.write_watch import WriteWatch
 from mpitrain.world import World
 

@@ -17,15 +17,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.process.resource_limits import Limit, memory_limits
 from mpitrain.device import Device
 from mpitrain.engines.agreement import first_rank, from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
-from mpitrain.messages.sizes import format_size
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.footprint import footprint, snapshot_bytes, snapshots_on_a_node, state_numbers, unwrapped
@@ -36,8 +38,6 @@ from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.hybrid import Hybrid
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.parallel.survey import survey
-from mpitrain.process.resource_limits import Limit, memory_limits
-from mpitrain.tape.traced import flattened
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import Exchange

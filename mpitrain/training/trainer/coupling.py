@@ -14,16 +14,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.graph_targets import is_named
 from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import pack_arrays, unpack_arrays
-from mpitrain.messages.log import logger
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
-from mpitrain.tape.traced import flattened, is_inexact, mapped
+from mpitrain.ops.tape.traced import flattened, is_inexact, mapped
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 

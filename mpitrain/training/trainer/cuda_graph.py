@@ -18,18 +18,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.batch import Batch, count_targets
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
+from mpitrain.nn.replay.guards import Settings
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
-from mpitrain.process.ownership import is_ours
-from mpitrain.replay.guards import Settings
-from mpitrain.tape.traced import flattened, mapped
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.replay import MOST_RENEWALS, roots_of

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import Batch
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, is_plain
+from mpitrain.ops.tape.traced import flattened, is_array, mapped
 from mpitrain.parallel.strategies.strategy import Exchanged
-from mpitrain.tape.traced import flattened, is_array, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes, wait_for_passes
 

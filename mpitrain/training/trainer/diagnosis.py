@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch, counted_targets, unpacked_targets
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import first_rank, first_text

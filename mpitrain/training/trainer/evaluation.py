@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.graph import Graph, number_rows, row_counts
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import share
 from mpitrain.data.samples.batch import IGNORED, Batch, counted_targets, has_target_rows, unpacked_targets
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, first_rank
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, number_rows, row_counts
 from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
@@ -26,11 +27,10 @@ from mpitrain.nn.predict import pixels_in, samples_at_once, widened_copy
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products, enough_samples
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.process.ownership import is_ours
-from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.coupling import Pieces, joined
 from mpitrain.training.trainer.details import Details, details_of, with_forecast

@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.nn.container import Sequential, Wrapper
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.observer import Observed, PassObserver, float_arrays
-from mpitrain.parallel import space
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.mesh import OWN_SAMPLES
-from mpitrain.tape.traced import flattened
+from mpitrain.parallel.space.array import Split
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.diagnosis import observing
 
@@ -53,7 +53,7 @@ class StepRecord(PassObserver):
         self._earlier[kind] += 1
         for number, one in enumerate(flattened(results.gradient if observed.method == "loss" else results, False)[0]):
             axis, places = 0, None
-            if isinstance(one, space.Split):
+            if isinstance(one, Split):
                 axis, places = one.axis - 1, list(one.slabs.own(one.length))
             elif back and self._has_slabs:  # each slab has only a part of such a gradient
                 continue

@@ -25,22 +25,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.messages.rank_names import numbered
+from mpitrain.base.process.global_generators import put_back
 from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.engines.agreement import differs, first_rank, from_rank_0, gathered_values, vector_from
 from mpitrain.engines.cores import blas_threads, instruction_set
 from mpitrain.launch.environment import environment_rank
-from mpitrain.messages.rank_names import numbered
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import rows_of
 from mpitrain.ops.product_precision import Products
+from mpitrain.ops.tape.traced import flattened, is_array
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, SIDES
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.process.global_generators import put_back
-from mpitrain.tape.traced import flattened, is_array
 from mpitrain.world import World
 
 if TYPE_CHECKING:

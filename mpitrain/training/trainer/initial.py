@@ -4,27 +4,28 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
+from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes
-from mpitrain.nn.marks import marks_of, take_marks
+from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
-from mpitrain.parts import pretrained
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.matching import Matching, scaled_as
+from mpitrain.training.trainer.start import Start, loaded_weights
 from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
 from mpitrain.world import World
 
@@ -34,18 +35,6 @@ OTHER_NORMALISATION = (
     "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
     "are; if the model takes them, give the samples that run's normalisation"
 )
-
-
-class Start(NamedTuple):
-    """What a trainer starts from: some or all parameters and buffers by name, and its samples, normalised for them.
-
-    `notes` and `warnings` are for the user; see `describe_start`.
-    """
-
-    weights: Mapping[str, Array]
-    samples: Any
-    notes: Sequence[str] = ()
-    warnings: Sequence[str] = ()
 
 
 class Without(Mapping[str, Array]):
@@ -87,12 +76,14 @@ def start_of(
     """
     if isinstance(initial, Start):
         return initial
-    parts = [(path, part) for path, part in descendants(model) if pretrained.is_model(part)]
+    parts = [(path, part) for path, part in descendants(model) if is_pretrained(part)]
     for _, part in parts:
         part._shrink_tables()
     start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
     for path, part in parts:
-        start = pretrained.with_grown_tables(world, start, samples, model, path, part)
+        from mpitrain.training.pretrained.tables import with_grown_tables
+
+        start = with_grown_tables(world, start, samples, model, path, part)
     take_marks(model, start.weights)
     return start
 
@@ -160,18 +151,6 @@ def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
     if schema is None:
         return Schema(kind="features") if form is None else Schema.of_form(form)
     return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema
-
-
-def loaded_weights(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
-    """Return the weights that `load` or a published model has given to layers, and the schema of the first's run."""
-    weights, schema = dict[str, Array](), None
-    for path, layer in leaves(model):
-        notes = notes_on(layer)
-        own = notes.stored or {}
-        if notes.schema is not None and layer.values:
-            own, schema = {**layer.values, **layer.running, **marks_of(layer)}, schema if weights else notes.schema
-        weights |= {joined(path, name): array for name, array in own.items()}
-    return weights, schema
 
 
 def _with_notes_on_loaded(model: Layer, start: Start, drawn: Collection[str]) -> Start:

@@ -6,13 +6,13 @@ from dataclasses import fields
 from difflib import get_close_matches
 from typing import Any, Protocol
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.modules.recording import present_recording
+from mpitrain.ops.tape.refusals import refusal
 from mpitrain.optim import Optimiser
-from mpitrain.tape.refusals import refusal
 from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import Optimisation, refuse_torch_module
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.process.assignments import CheckedAttributes
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Guarded
 from mpitrain.ops.changes import checksum
-from mpitrain.process.assignments import CheckedAttributes
 from mpitrain.training.trainer.keywords import KEYWORDS
 from mpitrain.training.trainer.replica import Replaced
 

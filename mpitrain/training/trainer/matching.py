@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
 from mpitrain.data.samples.axes import FieldAxes

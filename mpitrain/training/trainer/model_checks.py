@@ -11,18 +11,18 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
+from mpitrain.base.process.assignments import constructor_parameters
+from mpitrain.base.process.bytecode import all_names_in
+from mpitrain.base.process.global_generators import global_states
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import first_rank, first_text, text_of
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.outline import Group, Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
-from mpitrain.process.assignments import constructor_parameters
-from mpitrain.process.bytecode import all_names_in
-from mpitrain.process.global_generators import global_states
 from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
 from mpitrain.training.description.network import Network
 from mpitrain.training.description.reach import Reach

@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
 from mpitrain.errors import UsageError
-from mpitrain.tape.traced import is_array, plain
+from mpitrain.ops.tape.traced import is_array, plain
 from mpitrain.training.store.metric_fields import is_built_in
 from mpitrain.training.trainer.terms import Summands, sums_by_name
 from mpitrain.world import World

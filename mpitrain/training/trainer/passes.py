@@ -17,17 +17,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
+from mpitrain.ops.tape.traced import mapped
 from mpitrain.parallel.gradients import GradientAccumulator, UnsummedGradients
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
-from mpitrain.tape.traced import mapped
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss

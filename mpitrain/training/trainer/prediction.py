@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import release_pages
+from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.errors import UsageError
-from mpitrain.files.tensor_files import release_pages
-from mpitrain.graph import Graph, arrays_of
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import (
@@ -32,8 +32,8 @@ from mpitrain.nn.predict import (
 )
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
-from mpitrain.tape.traced import flattened
 from mpitrain.training.bar import Bar
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.turns import Consume, Results, in_order

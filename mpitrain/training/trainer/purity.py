@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.process.bytecode import all_names_in, assigned_by
 from mpitrain.nn.layer import is_plain
-from mpitrain.process.bytecode import all_names_in, assigned_by
 
 LIBRARIES = frozenset(("cupy", "math", "mpitrain", "numpy", "scipy"))
 WITH_EFFECTS = frozenset(("init", "input", "open", "print", "random"))

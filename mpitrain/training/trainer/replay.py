@@ -16,21 +16,22 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.process.capturing import with_effects
+from mpitrain.base.process.ownership import package_of
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
-from mpitrain.messages.sizes import format_size
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
 from mpitrain.nn.container import all_layers
 from mpitrain.nn.layer import Call, Finished, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.replay.capture import Capture
+from mpitrain.nn.replay.guards import Settings, Used
+from mpitrain.nn.replay.lines import Uses, watching_lines
+from mpitrain.nn.replay.record import SHARED_BYTES, Record
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.pipeline import LossSums, Microbatch
-from mpitrain.process.capturing import with_effects
-from mpitrain.replay.capture import Capture
-from mpitrain.replay.guards import Settings, Used
-from mpitrain.replay.lines import Uses, watching_lines
-from mpitrain.replay.record import SHARED_BYTES, Record
-from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.replica import Replica
@@ -359,4 +360,4 @@ def _is_writeable(array: np.ndarray) -> bool:
 
 
 def _is_world(thing: Any) -> bool:
-    return isinstance(thing, World) or str(type(thing).__module__).startswith(("mpi4py", "mpitrain.communicator"))
+    return isinstance(thing, World) or any(package_of(kind) == "mpi4py" for kind in type(thing).__mro__)

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.graph import Graph, map_arrays
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.graph_targets import is_named, weights_of
 from mpitrain.data.samples.protocols import Inputs
@@ -17,7 +18,6 @@ from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import Device
 from mpitrain.engines.agreement import rows as rows_of_ranks
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, map_arrays
 from mpitrain.models.graph_loss import sum_of_terms
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
@@ -38,6 +38,7 @@ from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import widened_copy
 from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
@@ -45,7 +46,6 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
-from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.trainer.terms import Terms
 
 Replaced = Sequence[tuple[Mapping[str, Array], Mapping[str, Array]]]

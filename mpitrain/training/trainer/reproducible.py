@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.engines.agreement import different_texts, text_of
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel import Strategy

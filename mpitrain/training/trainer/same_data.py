@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.graph import Graph, arrays_of, as_graph
+from mpitrain.base.messages.rank_names import numbered
+from mpitrain.base.process.global_generators import seeded
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_targets, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
-from mpitrain.graph import Graph, arrays_of, as_graph
-from mpitrain.messages.rank_names import numbered
+from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.reading import SlabSamples
-from mpitrain.process.global_generators import seeded
-from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import HELD_OUT, name_of
 from mpitrain.training.description.options import Options
 from mpitrain.world import World

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.errors import UsageError
@@ -16,10 +16,10 @@ from mpitrain.nn.cost import Cost, cost
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions
+from mpitrain.ops.tape.traced import local_part, mapped
 from mpitrain.parallel.space.array import Split
 from mpitrain.parallel.space.layers import SlabPositions, has_split, on_slabs, split_fields
 from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.tape.traced import local_part, mapped
 from mpitrain.training.trainer.replica import Replica, placed
 
 

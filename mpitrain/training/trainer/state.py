@@ -26,7 +26,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
@@ -35,7 +36,6 @@ from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 from mpitrain.training.trainer.base import BaseTrainer

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from mpitrain.array import namespace
+from mpitrain.base.array import namespace
 from mpitrain.ops.launch import noting_idle_device
 from mpitrain.parallel.pipeline import PipelineStage
 from mpitrain.parallel.strategies.strategy import Strategy

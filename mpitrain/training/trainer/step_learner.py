@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import Diverged, UsageError
-from mpitrain.messages.log import logger
 from mpitrain.models.task import Task
 from mpitrain.nn.container import joined
 from mpitrain.nn.first_nan import NanSearch
@@ -24,21 +24,22 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.marks import copy_marks
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.selection import frozen_parameters, select
+from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.traced import is_array, is_inexact, mapped, plain
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
-from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import is_array, is_inexact, mapped, plain
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
 from mpitrain.training.trainer.assembly import Ingredients, checked_group
 from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
-from mpitrain.training.trainer.initial import Initial, Start, start_of
+from mpitrain.training.trainer.initial import Initial, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
 from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.passes import wait_for_passes
+from mpitrain.training.trainer.start import Start
 from mpitrain.training.trainer.write_watch import adopt_values
 from mpitrain.world import World
 

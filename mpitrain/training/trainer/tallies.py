@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.files.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Call
 from mpitrain.nn.predict import widened_copy

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from mpitrain.array import Array, to_host
+from mpitrain.base.array import Array, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import owners_of
 from mpitrain.training.trainer.step_learner import StepLearner

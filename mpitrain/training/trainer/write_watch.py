@@ -11,16 +11,16 @@ import zlib
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import differs, first_rank
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.ops.cast import cast
 from mpitrain.ops.changes import checksum, take_changes
+from mpitrain.ops.tape.traced import is_array
 from mpitrain.parallel.mesh import REPLICAS, Mesh
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy
-from mpitrain.tape.traced import is_array
 from mpitrain.training.trainer.replica import Replica
 
 SAME_WRITE = "expected the same write on all ranks"

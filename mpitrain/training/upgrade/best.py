@@ -6,9 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files import FAULTS
 from mpitrain.data.samples.batch import numbers_in_prediction
 from mpitrain.engines.agreement import text_of
-from mpitrain.files import FAULTS
 from mpitrain.training.trainer.assembly import task_for
 from mpitrain.training.trainer.base import BaseTrainer
 

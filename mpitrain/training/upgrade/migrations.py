@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.data import NAMES, Form, load
-from mpitrain.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.marks import READS_PADDING, UNREVERSED_MASK

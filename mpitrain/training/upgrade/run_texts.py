@@ -17,10 +17,10 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations, islice
 from typing import Any, NamedTuple
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import Layer, described, is_plain
 from mpitrain.nn.layers.attention import Attention
-from mpitrain.process.ownership import is_ours
 from mpitrain.training.description.changes import Change
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description

@@ -10,11 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from mpitrain.base.messages.log import logger
 from mpitrain.data.catalogue import notes_of, reader_of
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.messages.log import logger
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
@@ -23,9 +23,10 @@ from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
-from mpitrain.training.trainer.initial import Start, schema_of_run
+from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.trainer.matching import scaled_as
 from mpitrain.training.trainer.same_data import data_differ, fingerprint, known_by
+from mpitrain.training.trainer.start import Start
 from mpitrain.training.upgrade.run_texts import Built, text_changes
 from mpitrain.training.upgrade.tables import has_same_options, resize
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.files.tensor_files import map_safetensors
+from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.lora import shared_adapters

@@ -4,10 +4,10 @@ import gc
 
 import pytest
 
-import mpitrain.emulated as xp
-from mpitrain.emulated.nccl import Nccl, NcclError
-from mpitrain.emulated.ndarray import bytes_at
+import mpitrain.ops.emulated as xp
 from mpitrain.engines.solo import SoloWorld
+from mpitrain.ops.emulated.nccl import Nccl, NcclError
+from mpitrain.ops.emulated.ndarray import bytes_at
 
 
 @pytest.fixture

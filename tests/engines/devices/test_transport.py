@@ -6,7 +6,7 @@ import pytest
 from cases import check_calls
 from refusals import refused
 
-import mpitrain.emulated as xp
+import mpitrain.ops.emulated as xp
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
 from mpitrain.device import Device, find
 from mpitrain.engines.devices import pinned, transport

@@ -8,7 +8,7 @@ from cases import EVERY
 from kernel_paths import forced
 from one_node import BUFFER_BYTES, WAYS, channels, parts
 
-from mpitrain import native
+from mpitrain.base import native
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.call import Call
 from mpitrain.engines.executor.channel import Run, announcement_of

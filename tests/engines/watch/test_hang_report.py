@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
+from mpitrain.base.messages.rank_names import numbered
 from mpitrain.engines.watch.hang_report import State, report
 from mpitrain.engines.watch.signature import Signature, mismatch_of
 from mpitrain.engines.watch.whereabouts import Waiting
-from mpitrain.messages.rank_names import numbered
 
 IN_STEP = "; expected the same calls in the same order on every rank\n"
 

@@ -7,8 +7,8 @@ import sys
 import pytest
 from deadlines import LIMIT
 
+from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.engines.watch.stacks import variables_of
-from mpitrain.process.garbage_collection import collector_paused
 
 WATCHED = """
 import gc, queue, threading

@@ -14,10 +14,10 @@ from tape_cases import CASES, Case, arrays_of, evaluated, summed
 
 import mpitrain
 from mpitrain import UsageError, nn, parallel
-from mpitrain.array import to_host
+from mpitrain.base.array import to_host
+from mpitrain.ops.tape.traced import constant, flattened, plain
 from mpitrain.parallel.space.array import Split, SplitError
 from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.tape.traced import constant, flattened, plain
 from mpitrain.virtual import run
 
 thorough = pytest.mark.thorough

@@ -34,7 +34,7 @@ from mock_cuda.runtime import Runtime
 DEFAULTS = {"computes": 1, "profiles": 0, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
 
 # Without importing mpitrain, which is left to the program, and may be another version.
-BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/emulated/_limits.py"))["BY_CAPABILITY"]
+BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/ops/emulated/_limits.py"))["BY_CAPABILITY"]
 
 RUNTIME = "libmock_runtime.so"
 

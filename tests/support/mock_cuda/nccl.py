@@ -1,6 +1,6 @@
 """NCCL between the processes of one machine: a message is a file. Methods have NVIDIA's names.
 
-A send never waits for its receiver. mpitrain/emulated/nccl.py is strict about that instead.
+A send never waits for its receiver. mpitrain/ops/emulated/nccl.py is strict about that instead.
 """
 
 import ctypes

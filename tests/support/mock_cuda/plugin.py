@@ -1,7 +1,7 @@
 """Run tests of the emulated device on the real CuPy: `python -m mock_cuda -m pytest -p mock_cuda.plugin FILE`.
 
-CuPy takes the name `mpitrain.emulated`, and `find("emulated")` gives a GPU. Tests with the marker `emulated_only` are
-left out. The summary names the kernels that were launched.
+CuPy takes the name `mpitrain.ops.emulated`, and `find("emulated")` gives a GPU. Tests with the marker `emulated_only`
+are left out. The summary names the kernels that were launched.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ import pytest
 
 import mock_cuda
 import mpitrain.device
-import mpitrain.emulated
+import mpitrain.ops.emulated
 
 LAUNCHED = "launched: "
 
@@ -23,8 +23,8 @@ GPUS, find = mock_cuda.gpus, mpitrain.device.find
 cupy.thread_order = lambda seed: contextlib.nullcontext()  # the interpreter finds races in any order
 cupy.synchronisations = lambda: sum(what == "host waits" for what, _ in groupby(what for what, _ in GPUS.log))
 # Files import these for their tests of the emulated device.
-cupy.module, cupy._limits = mpitrain.emulated.module, mpitrain.emulated._limits
-mpitrain.emulated = sys.modules["mpitrain.emulated"] = cupy
+cupy.module, cupy._limits = mpitrain.ops.emulated.module, mpitrain.ops.emulated._limits
+mpitrain.ops.emulated = sys.modules["mpitrain.ops.emulated"] = cupy
 mpitrain.device.find = lambda name, local_rank=0: find("cuda" if name == "emulated" else name, local_rank)
 os.environ["MPITRAIN_SHARE_GPU"] = "1"  # those tests ask for GPU 0 on all ranks
 

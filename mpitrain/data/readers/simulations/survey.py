@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.request import Request
@@ -26,7 +27,6 @@ from mpitrain.data.readers.simulations.file_sets import (
     values_of,
 )
 from mpitrain.data.wording import folded
-from mpitrain.files.unpack_limit import check_room
 
 DURATIONS = "timedelta64[ns]"
 FILES_IN_TASK = 128

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import COLUMN, check_room
 from mpitrain.data.loading.extras import install_command
 from mpitrain.data.loading.request import Options, Request
 from mpitrain.data.readers.tables.cells import Cells, Coded, number, plain_numbers
@@ -25,7 +26,6 @@ from mpitrain.data.readers.tables.stray_lines import MANY_LINES, UsualCells, nam
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import COLUMN, check_room
 
 WHOLE = 1 << 19
 """A file of up to so many bytes is its own sample, and is parsed sooner than pyarrow is imported."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import CELL, COLUMN, Budget, check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import BLOCK, decoded_blocks, encoding_of, head_of, unpacked_blocks, wide_encoding
@@ -22,7 +23,6 @@ from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, Table
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import CELL, COLUMN, Budget, check_room
 
 CELLS_AT_ONCE = 1 << 22
 NESTED: dict[type, str] = {list: "list", dict: "object"}

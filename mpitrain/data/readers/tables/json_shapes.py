@@ -18,11 +18,11 @@ from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files.unpack_limit import COLUMN, Budget
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.json_values import JsonValues
 from mpitrain.data.wording import counted, folded, listed, resolved, shortened
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import COLUMN, Budget
 
 LOOKED_AT = 200  # rows
 DEEPEST = 4  # keys above the rows

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import Budget
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _DECODER = json.JSONDecoder(strict=False)  # tabs and line ends may stand in strings

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
+from mpitrain.base.files import size
+from mpitrain.base.files.unpack_limit import PARSED_BYTE, Budget
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import (
@@ -19,8 +21,6 @@ from mpitrain.data.parsing.text_files import (
     wide_encoding,
 )
 from mpitrain.errors import UsageError
-from mpitrain.files import size
-from mpitrain.files.unpack_limit import PARSED_BYTE, Budget
 
 PIECE = 1 << 21  # bytes
 

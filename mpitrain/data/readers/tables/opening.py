@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from mpitrain.base.files import size
 from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
@@ -16,7 +17,6 @@ from mpitrain.data.readers.tables.partitions import without_spark_files
 from mpitrain.data.readers.tables.source import TableFile
 from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.errors import UsageError
-from mpitrain.files import size
 
 JSON_ENDINGS = frozenset((".jsonl", ".ndjson", ".json"))
 ENDINGS = frozenset((".csv", ".tsv", ".tab", ".psv", ".parquet", ".pq", ".xlsx", ".xlsm", *JSON_ENDINGS))

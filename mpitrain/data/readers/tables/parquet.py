@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import parsing
+from mpitrain.base.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.cf_conventions import NAT
@@ -20,8 +22,6 @@ from mpitrain.data.readers.tables.parquet_pages import page_sizes
 from mpitrain.data.readers.tables.periods import FREQUENCY, beginnings
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
-from mpitrain.files import parsing
-from mpitrain.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 
 CELLS_AT_ONCE = 1 << 18
 BYTES_AT_ONCE = 1 << 25

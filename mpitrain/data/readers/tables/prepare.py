@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables import cells, dates
@@ -27,7 +28,6 @@ from mpitrain.data.text.corpus import identity_of, join_scratch
 from mpitrain.data.text.tokenizer import Bytes
 from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
-from mpitrain.files.unpack_limit import check_room
 
 LARGEST = float(np.finfo(np.float32).max)
 AT_ONCE = 1 << 18  # cells

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
+from mpitrain.base.files import size
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
@@ -34,7 +35,6 @@ from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
-from mpitrain.files import size
 
 SHORT_YEAR = r"(?!.*\d{4}).*\d.*"  # a date without four digits in a row
 SAMPLED = 8  # files of a folder

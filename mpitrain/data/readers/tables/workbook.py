@@ -12,6 +12,8 @@ from typing import IO, Any
 
 import numpy as np
 
+from mpitrain.base.files import parsing
+from mpitrain.base.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
@@ -22,8 +24,6 @@ from mpitrain.data.readers.tables.source import Batch
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, resolved
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
-from mpitrain.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
 
 NEWLINE, RETURN = "\v", "\f"
 """What stands for line ends in the CSV file. They count as spaces, and XML cannot hold them."""

@@ -13,11 +13,11 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
+from mpitrain.ops.tape import functions, traced
+from mpitrain.ops.tape import rules as tape
+from mpitrain.ops.tape.primitive import Function
 from mpitrain.parallel.space.array import RULES, Split, SplitError
 from mpitrain.parallel.space.rules import indexing, matching, reductions, shapes
-from mpitrain.tape import functions, traced
-from mpitrain.tape import rules as tape
-from mpitrain.tape.primitive import Function
 
 
 def _numpy(names: str) -> list[Any]:

@@ -7,14 +7,14 @@ from weakref import ref
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
+from mpitrain.ops.tape.primitive import Function
+from mpitrain.ops.tape.rules.indexing import _axes_taken, allow_write_back
+from mpitrain.ops.tape.rules.shapes import as_operand
+from mpitrain.ops.tape.traced import Traced, as_view, constant, is_array, local_part, plain
 from mpitrain.parallel.space.array import Split, SplitError, rows_of
 from mpitrain.parallel.space.rules.matching import from_end, matched, split_like
 from mpitrain.parallel.space.slabs import Segment, Slabs, along
-from mpitrain.tape.primitive import Function
-from mpitrain.tape.rules.indexing import _axes_taken, allow_write_back
-from mpitrain.tape.rules.shapes import as_operand
-from mpitrain.tape.traced import Traced, as_view, constant, is_array, local_part, plain
 
 NO_ARRAYS = (
     "has a mask or an array of integers on the split axis, expected a slice or one integer there; for a mask use "

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.base.array import Array
 from mpitrain.ops.cast import is_half
+from mpitrain.ops.tape.primitive import Function
+from mpitrain.ops.tape.rules.shapes import as_operand, broadcast_to
+from mpitrain.ops.tape.traced import first_distributed, is_array, mapped
 from mpitrain.parallel.space.array import Split, SplitError, summed
-from mpitrain.tape.primitive import Function
-from mpitrain.tape.rules.shapes import as_operand, broadcast_to
-from mpitrain.tape.traced import first_distributed, is_array, mapped
 
 Labels = Sequence[Hashable]
 

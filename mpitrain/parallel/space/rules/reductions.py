@@ -5,19 +5,19 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.ops.cast import is_half, widened
+from mpitrain.ops.tape import functions
+from mpitrain.ops.tape.primitive import Function, primitive
+from mpitrain.ops.tape.rules import reductions
+from mpitrain.ops.tape.rules.elementwise import astype, where
+from mpitrain.ops.tape.rules.reductions import Axes, axes_of, kept_shape
+from mpitrain.ops.tape.rules.shapes import reshape
+from mpitrain.ops.tape.tape import Pull
+from mpitrain.ops.tape.traced import FUNCTIONS, is_inexact, plain
 from mpitrain.parallel.collectives import _allreduce, _compute_allreduce
 from mpitrain.parallel.space.array import Split, SplitError, collectively, summed
 from mpitrain.parallel.space.slabs import with_length
-from mpitrain.tape import functions
-from mpitrain.tape.primitive import Function, primitive
-from mpitrain.tape.rules import reductions
-from mpitrain.tape.rules.elementwise import astype, where
-from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape
-from mpitrain.tape.rules.shapes import reshape
-from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import FUNCTIONS, is_inexact, plain
 from mpitrain.world import World
 
 

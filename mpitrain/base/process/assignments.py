@@ -1,0 +1,70 @@
+"""An assignment such as `dropout.p = 0` takes effect, or gets a warning.
+
+Most arguments of a constructor are kept under their own names, and read in each pass. Others are used up, as the
+`stride` of a convolution is by its window. To set one of those would only change what the object prints.
+"""
+
+import inspect
+import sys
+import warnings
+from functools import cache
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from mpitrain.base.process.ownership import is_ours
+
+
+@cache
+def constructor_parameters(kind: type) -> tuple[tuple[str, bool], ...]:
+    """Return the parameters of a class's constructor and those of its bases, each with whether mpitrain defines it."""
+    found = []
+    for base in kind.__mro__:
+        if inspect.isfunction(constructor := vars(base).get("__init__")):
+            for one in list(inspect.signature(constructor).parameters.values())[1:]:
+                if not (is_ours(base) and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)):
+                    found.append((one.name, is_ours(base)))
+    return tuple(found)
+
+
+@cache
+def _our_arguments(kind: type) -> frozenset[str]:
+    return frozenset(name for name, is_built_in in constructor_parameters(kind) if is_built_in)
+
+
+class CheckedAttributes:
+    """A base class that warns if a program sets an argument of one of our constructors in vain."""
+
+    _fixed_arguments: ClassVar[tuple[str, ...]] = ()  # they are attributes, but others were derived from them
+    _reads_records: ClassVar[bool] = True  # in each pass, such as a layer's `window`: so they may be replaced
+
+    def _takes_argument(self, name: str) -> bool:
+        """Return whether one of our constructors of this object has an argument of this name."""
+        return name in _our_arguments(type(self))  # type: ignore[arg-type]
+
+    def _why_in_vain(self, name: str) -> str:
+        """Return why it has no effect to set an argument, and the remedy; "" if it has."""
+        if name in self._fixed_arguments or not hasattr(self, name):
+            return f"only the constructor reads it; make a new {type(self).__name__} with that argument"
+        return ""
+
+    def _set_argument(self, name: str, value: Any) -> None:
+        """Set an argument, and all that follows from it."""
+        super().__setattr__(name, value)
+
+    if not TYPE_CHECKING:  # mypy would allow any attribute
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if not self._takes_argument(name):
+                return super().__setattr__(name, value)
+            caller, level = sys._getframe(1), 2
+            while caller.f_code.co_name == "__setattr__" and caller.f_back is not None:
+                caller, level = caller.f_back, level + 1
+            is_record = hasattr(value, "_fields") and type(value) is type(getattr(self, name, None))
+            if is_ours(caller) or (is_record and self._reads_records):
+                return super().__setattr__(name, value)
+            # The methods of a subclass may keep an attribute of that name for themselves.
+            if (why := self._why_in_vain(name)) and caller.f_locals.get("self") is not self:
+                if not (type(value) is int and type(old := getattr(self, name, None)) is int and value == old):
+                    warnings.warn(f"{type(self).__name__}.{name} = ... has no effect: {why}", stacklevel=level)
+                if name in self._fixed_arguments:
+                    return None
+            return self._set_argument(name, value)

@@ -1,0 +1,95 @@
+"""Options from files: `--config run.toml`, and the configuration of a run that is continued or used."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from cyclopts import App, Argument, ArgumentCollection
+from cyclopts.config import Dict
+
+from mpitrain.data import NAMES
+from mpitrain.errors import UsageError
+from mpitrain.training.command.config_file import check_format, options_of, read_options
+from mpitrain.training.description.fields import OnResume, flag
+from mpitrain.training.description.options import AUTO, OPTIONS, Options
+from mpitrain.training.description.run import Description
+from mpitrain.training.store.run_folder import RunFolder
+
+ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
+"""What a resumed run does not take from its file: where it stopped, and which file to write over."""
+
+NOT_WITH_RESUME = {"--config", "--run-dir", "--name"} | {
+    flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED and not one.interchangeable
+}
+"""The flags that would make it another run, or put it into another folder."""
+
+
+def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
+    """Give options that the command line leaves open the values of a file, as if they had been typed: of the one that
+    `--config` names, and of the run that is continued."""
+    config, resume, folder = (_given(arguments, name) for name in ("--config", "--resume", "--folder"))
+    if resume is not None:
+        for argument in arguments:
+            moved = argument.name == "--data" and _given(arguments, "--data") not in NAMES
+            if argument.tokens and not moved and argument.name in NOT_WITH_RESUME:
+                values = _stored_and_typed(argument, Path(resume))
+                raise UsageError(
+                    f"{argument.name} cannot change when a run is resumed: {values}; omit it, or start a new run"
+                )
+    if config is not None:
+        _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
+    begun = run_with_options(*(None if one is None else Path(one) for one in (resume, folder)))
+    if begun is not None:
+        check_format(begun)
+    if begun is not None and ((path := RunFolder(begun).config).exists() or resume is not None):
+        asked = "--folder" if resume is None else "--resume"
+        _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
+
+
+def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
+    """Return the run whose stored options a training takes: a branch has those of --resume until it has its own.
+
+    Raise `UsageError` if the run would be written into a checkpoint.
+    """
+    if (written := folder or resume) is not None:
+        RunFolder(written).check_is_run()
+    has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).saved
+    return folder if resume is None or has_begun else resume
+
+
+def _stored_and_typed(argument: Argument, run: Path) -> str:
+    """Say which value a run has for an option, and which one is typed."""
+    name = argument.name[2:].replace("-", "_")
+    if name not in OPTIONS or OPTIONS[name].resume is not OnResume.FIXED:
+        return "it continues as its config.toml says"
+    value = options_of(run).get(argument.name[2:])
+    was = Description(caller="command", options=Options()).spelled(name, tuple(value) if type(value) is list else value)
+    typed = [argument.tokens[0].keyword or argument.name, *(token.value for token in argument.tokens if token.value)]
+    return f"it was saved with {was}, found {' '.join(typed)}"
+
+
+def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: Sequence[str] = ()) -> None:
+    """The values of one file, `but` for these options."""
+    content = {name: value for name, value in read_options(path, what).items() if name not in but}
+    if but and _given(arguments, "--mesh") == AUTO != content.get("mesh"):  # a run had these for its earlier mesh
+        content = {name: value for name, value in content.items() if name not in ("microbatches", "pipeline")}
+    if _given(arguments, "--batch") is not None:
+        content.pop("global-batch", None)
+    if isinstance(content.get("target"), list):
+        content["target"] = ",".join(content["target"])
+    Dict(content, source=str(path))(_WithoutCommands(app), (), arguments)  # type: ignore[arg-type]
+
+
+class _WithoutCommands:
+    """An application of which no option in a file is taken for a command of the same name."""
+
+    def __init__(self, app: App):
+        self.app_stack = app.app_stack
+
+    def __contains__(self, name: str) -> bool:
+        return False
+
+
+def _given(arguments: ArgumentCollection, name: str) -> str | None:
+    argument = next((argument for argument in arguments if argument.name == name), None)
+    return argument.tokens[0].value if argument is not None and argument.tokens else None

@@ -1,0 +1,313 @@
+"""The calls of a communicator of real ranks: each kind is described once, given to an engine or to the MPI library, and
+remembered in the cache. The ranks compare the library's calls first."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+
+from mpitrain.collectives.catalogue import LIBRARY
+from mpitrain.engines.buffers import address
+from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
+from mpitrain.engines.communicator.calls import Calls
+from mpitrain.engines.communicator.choice import AUTO, BY_LIBRARY
+from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Description, begun
+from mpitrain.engines.communicator.memory import Region
+from mpitrain.engines.communicator.operations import name_of
+from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
+from mpitrain.engines.executor.routines import Announcer, Collective, Routine
+from mpitrain.engines.mpi.progress_thread import WORKS
+from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.progress import NONE
+from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.errors import CollectiveFailed, CollectiveMismatch
+from mpitrain.world import AlgorithmLike
+
+BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
+"""By the names of the nonblocking methods."""
+
+CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each, MPI.Op | MPI.Datatype))
+"""The identities of MPI's own operations and datatypes. Others may be freed."""
+
+ANNOUNCE = "announce"
+"""In the place of a method's name: only compare the name, root and operation that follow."""
+
+_LEFT: list[MPIWorld] = []
+"""The worlds of revoked communicators, whose memory other ranks may still read."""
+
+Arguments = tuple[Any, ...]
+
+
+class Dispatch(Calls):
+    """`call(name, *args, **named)` makes the call of mpi4py's method of that name."""
+
+    world: MPIWorld
+
+    def __init__(self, world: MPIWorld, comm: MPI.Intracomm, algorithms: dict[str, AlgorithmLike]):
+        super().__init__(world, comm, algorithms)
+        self.notes = Notes(world.progress.tally)
+        self.cache = CallCache(self._first_call, world.progress)
+        self.call = self.cache.call
+        self._library_starts = world.progress.mode == NONE or WORKS.mover is None  # nobody would move ours on
+        self._library_in_step, self._revoked = True, False
+        world.executor.in_long_waits = world.wire.in_long_waits = self._raise_if_revoked
+
+    def note_revocation(self) -> bool:
+        """Return True if a rank has revoked the communicator. Then the library gets all calls, to refuse them."""
+        with suppress(NotImplementedError):  # a library without ULFM
+            if not self._revoked and self._place.comm.Is_revoked():
+                self._revoked = True
+                self.cache.clear()
+        return self._revoked
+
+    def _raise_if_revoked(self) -> None:
+        if self.note_revocation():
+            raise MPI.Exception(MPI.ERR_REVOKED)
+
+    def close(self) -> None:
+        self.cache.clear()
+        if self.world.closed:
+            return None
+        self.world.executor.in_long_waits = self.world.wire.in_long_waits = None  # the communicator may be freed
+        with suppress(CollectiveFailed):  # another rank has left, for it knew of a revocation
+            if not self._revoked:
+                return super().close()
+        self.world.executor.channel.leave(failed=True)
+        if not self.world.leave():
+            _LEFT.append(self.world)
+        return None
+
+    def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
+        """Return True if mpi4py's own method is to make this call. Alike on all ranks."""
+        if started and not self._library_in_step:
+            return False
+        nobody_moves = started and self._library_starts and description.library
+        return nobody_moves or self._way(description, kept, started) is BY_LIBRARY
+
+    def compare_plan(self, description: Description) -> None:
+        """Compare a persistent call of the library. Collective."""
+        if self.world.check is not None:
+            self.world.check.agree(self._signature(description, "plan of "))
+
+    def announce(self, name: str, root: Any = None, op: Any = None) -> None:
+        """Compare the name, root and operation of a call of the library. On one node this waits for no other rank."""
+        if self.world.check is not None and not self._revoked:
+            root = root if root is None or type(root) is int else str(root)
+            self.call(ANNOUNCE, name, root, None if op is None else name_of(op))
+
+    def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
+        name, args = cast(str, given[0]), given[1:]
+        if name == ANNOUNCE:
+            return self._remembered(key, self._announcing(*args))(arrays, args, named)
+        if self._revoked:
+            return self._by_library(name, args, named)
+        started = name in BLOCKING_NAMES
+        description = self.described(name, COLLECTIVES[BLOCKING_NAMES.get(name, name)], args, named)
+        if not _key_tells_all(description, arrays, (*args, *named.values())):
+            key = None
+        if self.by_library(description, started=started):
+            entry = self._starting(name, description) if started else self._blocking(name, description)
+            return self._remembered(key, entry)(arrays, given, named)
+        if started:
+            return self.start(description)
+        bound = description.bind()
+        arguments = self._arguments(description, self._way(description), bound, self._told(description))
+        routine = self.world.routine(*arguments)
+        if routine is None:
+            return self._run(bound, arguments)
+        if (places := _places(description, routine)) is None:
+            return self._with_copies(name, description, bound, routine, (args, named))
+        (source, target), shifts = places
+        routine = routine.variant(description.element, shifts, self._reported_as(name, description))
+        if key is not None and description.nbytes is not None:
+            outcome = Outcome(_number_of(source, arrays), _number_of(target, arrays))
+            self.cache.remember(key, Entry(outcome.again(routine.run), routine.shortcut(outcome)))
+        routine.run(source, target)
+        return routine.engine.linger()
+
+    def _told(self, description: Description) -> list[int] | None:
+        world = self.world
+        if description.exchanged and description.received_counts is None and world.check:
+            world.check.agree(self._signature(description))  # before the root's counts go through the library
+        return super()._told(description)
+
+    def _reported_as(self, name: str, description: Description) -> str | None:
+        """Return the method's name for reports of hangs; None if they should show the algorithm that was asked for."""
+        return None if description.collective in self.choices.algorithms else name
+
+    def _remembered(self, key: Any, entry: Entry) -> Again:
+        self.cache.remember(key, entry)
+        return entry.again
+
+    def _with_copies(
+        self, name: str, description: Description, bound: Bound, routine: Collective,
+        given: tuple[Arguments, Mapping[str, Any]],
+    ) -> None:  # fmt: skip
+        """Make a call whose data must be packed or fetched from a device. If all ranks' must, the library does it."""
+        routine = routine.variant(description.element, (0, 0), self._reported_as(name, description))
+        arrays = bound.buffer, bound.buffer if bound.received is None else bound.received
+        prepare = partial(_do, bound.before)
+        if description.library and self._way(description).algorithm == AUTO and not description.overwritten:
+            noted = self.notes[name].begin()
+            try:
+                if not routine.run_unless_all_decline(*arrays, RECORDER.site_of(noted), prepare):
+                    return self._by_library(name, *given)
+            finally:
+                self.notes[name].end(noted)
+        else:
+            prepare()
+            routine.run(*arrays)
+        _do(bound.after)
+        return routine.engine.linger()
+
+    def _by_library(self, name: str, args: Arguments, named: Mapping[str, Any]) -> Any:
+        method = getattr(self._place.comm, name)
+        if not WORKS.under_way:
+            return method(*args, **named)
+        with WORKS.blocked():
+            return method(*args, **named)
+
+    def _signature(self, description: Description, verb: str = "") -> Signature:
+        combination, counts = description.combination, description.counts
+        arguments = {
+            "nbytes": description.nbytes,
+            "counts": counts if description.nbytes is not None and len(set(counts or ())) > 1 else None,
+            "dtype": None if combination is None else combination.dtype,
+            "op": None if combination is None else getattr(combination.op, "name", combination.op),
+            "algorithm": LIBRARY,
+            "root": description.root,
+        }
+        signature = Signature.of(verb + description.collective, arguments)
+        return replace(signature, exchanged=description.exchanged, rank=self._place.rank, element=description.element)
+
+    def _blocking(self, name: str, description: Description) -> Entry:
+        """Return how the library makes a blocking call, once the ranks have compared it."""
+        world, note, signature = self.world, self.notes[name], self._signature(description)
+        routine = Routine(world.executor, signature, note, name)
+
+        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> None:
+            noted = note.begin()
+            try:
+                routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+                self._by_library(name, args[1:], named)
+            finally:
+                note.end(noted)
+            routine.engine.channel.raise_earlier()
+
+        return Entry(again, routine.shortcut(Outcome(then=getattr(self._place.comm, name))))
+
+    def _starting(self, name: str, description: Description) -> Entry:
+        """Return how the library starts a nonblocking call, unless a rank is known to make another."""
+        shared, note, method = self.world.shared, self.notes[name], getattr(self._place.comm, name)
+        signature = self._signature(description, "start_")
+        check = self.world.check
+        if shared is None and check is not None and (check.every or not self._library_starts):
+            return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, signature))
+        routine = _Starter(self.world.executor, signature, note, self._out_of_step)
+
+        def library(*args: Any, **named: Any) -> Any:
+            request = method(*args, **named)
+            if shared is None or shared.channel.is_settled():
+                return request
+            return AnnouncedRequest(request, shared.channel, self._out_of_step)
+
+        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> Any:
+            note.end(noted := note.begin())
+            routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+            return library(*args[1:], **named)
+
+        return Entry(again, routine.shortcut(Outcome(then=library)))
+
+    def _start_once_compared(
+        self, name: str, args: Arguments, named: Mapping[str, Any], signature: Signature
+    ) -> CollectiveRequest:
+        """Compare a nonblocking call by messages in the background, and then let the library start it."""
+        plan = self.world.plan_of_method(name, args, named, signature)
+        return CollectiveRequest(Run(plan.start(), (), self.world.progress))
+
+    def _out_of_step(self) -> None:
+        """Some rank may have started a call of the library that others have not: it would meet their next one."""
+        self._library_in_step = False
+        self.cache.clear()
+
+    def _announcing(self, name: str, root: Any, op: str | None) -> Entry:
+        kind = Routine if self.world.shared is None else Announcer  # by messages, nobody sees a call that has left
+        signature = Signature.of(name, {"op": op, "root": root})
+        routine = kind(self.world.executor, signature, Note.silent(self.world.progress.tally))
+
+        def again(*_: object) -> None:
+            routine.finish(routine.staged_run(None, None, RECORDER.caller()))
+            routine.engine.channel.raise_earlier()
+
+        return Entry(again, routine.shortcut(Outcome()))
+
+
+class _Starter(Announcer):
+    """Announces a nonblocking call of the library, and calls `refused` if it may not be made."""
+
+    def __init__(self, engine: Any, signature: Signature, note: Note, refused: Any):
+        super().__init__(engine, signature, note)
+        self._refused = refused
+
+    def finish(self, run: Any) -> None:
+        try:
+            super().finish(run)
+        except CollectiveMismatch:
+            self._refused()
+            raise
+
+
+def _do(actions: Any) -> None:
+    for action in actions:
+        action()
+
+
+def _key_tells_all(description: Description, arrays: list[np.ndarray], arguments: Arguments) -> bool:
+    """Return True if every call with the same key is this call, on the `arrays` in the same places."""
+    if not description.repeatable or isinstance(description.root, np.ndarray):  # a key has only its size
+        return False
+    known = {(address(array), array.nbytes) for array in arrays}
+    memories = (region.memory.bytes for region in description.regions if region is not None and region.nbytes)
+    in_arrays = all(memory is not None and (address(memory), memory.nbytes) in known for memory in memories)
+    return in_arrays and all(map(_is_constant, arguments))
+
+
+def _is_constant(value: Any) -> bool:
+    """Return True if what stands for this argument in a key will always mean the same."""
+    if type(value) in (list, tuple):
+        return all(map(_is_constant, value))
+    if isinstance(value, MPI.Op | MPI.Datatype):
+        return id(value) in CONSTANTS
+    return (
+        value is None or value is MPI.IN_PLACE or type(value) in (np.ndarray, int, str) or isinstance(value, np.integer)
+    )
+
+
+def _places(description: Description, routine: Collective) -> tuple[list[Any], tuple[int, int]] | None:
+    """Return the caller's memory for input and output, and the shifts in it; None unless the data can stay there."""
+    combination = description.combination
+    blocks_coincide = len(set(description.counts or ())) <= 1 and description.nbytes is not None
+    if description.overwritten and not (blocks_coincide and routine.reads_all_first()):
+        return None
+    memories: list[Any] = [None, None]
+    shifts = [0, 0]
+    for at, region in enumerate(description.regions):
+        if isinstance(region, Region):
+            if (flat := region.flat(None if combination is None else combination.dtype)) is None:
+                return None
+            if flat.size:
+                memories[at] = region.memory.bytes
+                shifts[at] = address(flat) - address(memories[at]) - description.starts[at]
+    return memories, (shifts[0], shifts[1])
+
+
+def _number_of(memory: np.ndarray | None, arrays: list[np.ndarray]) -> int:
+    """Return which of a call's arrays has this memory."""
+    if memory is None:
+        return -1
+    return [(address(array), array.nbytes) for array in arrays].index((address(memory), memory.nbytes))

@@ -1,0 +1,79 @@
+"""mpi4py's methods of one collective. Persistent ones make a plan; the others go to the cache of calls.
+
+Where the MPI library makes a call, mpi4py's own method gets the caller's own arguments, so that nothing is lost.
+"""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import numpy as np
+
+from mpitrain.engines.communicator.describe import Describe
+from mpitrain.engines.mpi.start import MPI
+
+Method = Callable[..., Any]
+
+KNOWN = frozenset("?bBhHiIlLqQfdgFDG")
+"""Characters of NumPy's types that every MPI library takes."""
+
+NUMBERS = frozenset(map(id, (MPI.DOUBLE, MPI.FLOAT, MPI.INT, MPI.LONG, MPI.INT32_T, MPI.INT64_T, MPI.BYTE, MPI.C_BOOL)))
+"""Datatypes whose elements lie close together, by identity: they are constants."""
+
+
+def size_of(spec: Any) -> int:
+    """Bytes of the most usual message specifications, an array and [array, type]; -1 for others."""
+    if type(spec) is np.ndarray:
+        return spec.nbytes if spec.dtype.char in KNOWN else -1
+    if type(spec) in (list, tuple) and len(spec) == 2 and type(spec[0]) is np.ndarray and id(spec[1]) in NUMBERS:
+        return spec[0].nbytes
+    return -1
+
+
+def cached(name: str) -> Method:
+    """Return a blocking or a nonblocking method."""
+    library = getattr(MPI.Intracomm, name)
+
+    @wraps(library)
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        calls = self.calls
+        if calls is None:  # it is freed, or null: the library knows the error
+            return library(self, *args, **named)
+        return calls.call(name, *args, **named)
+
+    return method
+
+
+def announced(name: str) -> Method:
+    """Return a blocking method that is always the library's. The ranks compare its name."""
+    library = getattr(MPI.Intracomm, name)
+
+    @wraps(library)
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        if self.calls is not None:
+            self.calls.announce(name)
+        return library(self, *args, **named)
+
+    return method
+
+
+def without_hints(args: tuple[Any, ...], named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """The arguments of a persistent call but for its `info`, the last one."""
+    given = isinstance(args[-1], MPI.Info) if args else False
+    return args[:-1] if given else args, {name: value for name, value in named.items() if name != "info"}
+
+
+def persistent(name: str, described: Describe) -> Method:
+    library = getattr(MPI.Intracomm, name)
+
+    @wraps(library)
+    def method(self: Any, *args: Any, **named: Any) -> MPI.Prequest:
+        calls = self.calls
+        if calls is not None:
+            description = calls.described(name, described, *without_hints(args, named))
+            if not calls.by_library(description, kept=True):
+                return calls.keep(description)
+            calls.compare_plan(description)
+        return library(self, *args, **named)
+
+    return method

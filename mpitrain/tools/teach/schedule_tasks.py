@@ -1,0 +1,145 @@
+"""Tasks that ask for a schedule. The proof marks it, and its rounds and bytes are compared with what is possible."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from mpitrain.analysis.card import bytes_sent, evaluate
+from mpitrain.analysis.consensus import mixed
+from mpitrain.analysis.prove import prove
+from mpitrain.analysis.replay import rounds
+from mpitrain.collectives.algorithm import KINDS, Algorithm
+from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.steps import Step
+from mpitrain.errors import ScheduleError
+from mpitrain.tools.teach.marking import RIGHT, Mark, counted, hinted, with_hint
+from mpitrain.tools.teach.submission import Answer, decoded
+
+NODE = 4
+"""Ranks that share a node, in exercises about nodes."""
+
+
+@dataclass(frozen=True)
+class Steps:
+    """An algorithm for a collective. `rounds` and `bytes` are formulas of cards: what is possible, and what to say to
+    those who need more. `far`: the same for the messages into a node. `hints` by a pattern."""
+
+    name: str
+    collective: str
+    points: int
+    rounds: tuple[str, str] | None = None
+    bytes: tuple[str, str] | None = None
+    far: tuple[str, str] | None = None
+    peers: tuple[str, str] | None = None
+    """The same for the ranks that one rank sends to."""
+    weights: Callable[[int], np.ndarray] | None = None
+    """Of a gossip, for so many ranks: row r says how much of each rank's value is in what rank r ends with."""
+    hints: Mapping[str, str] = field(default_factory=dict)
+    sizes: Sequence[int] = (1, 2, 3, 4, 5, 7, 8, 16)
+
+    def question(self) -> Mapping[str, Any]:
+        cases = [(size, root) for size in self.sizes for root in self._roots(size)]
+        return {"kind": "schedules", "function": self.name, "collective": self.collective, "cases": cases}
+
+    def _roots(self, size: int) -> list[int]:
+        return sorted({0, size // 2, size - 1}) if KINDS[self.collective].rooted else [0]
+
+    def mark(self, answer: Answer) -> Mark:
+        cases = [tuple(case) for case in self.question()["cases"]]
+        programs = {
+            case: [[(decoded(step), line) for step, line in program] for program in made["programs"]]
+            for case, made in zip(cases, answer["schedules"], strict=True)
+        }
+        chunks = {case[0]: made["chunks"] for case, made in zip(cases, answer["schedules"], strict=True)}
+        steps = Written(answer["file"], self.name, answer["line"], programs)
+        algorithm = Algorithm(self.collective, self.name, steps, lambda size, **_: chunks[size])
+        made = [algorithm.schedule(size, **({"root": root} if algorithm.rooted else {})) for size, root in cases]
+        printed = [one["printed"] for one in answer["schedules"]]
+        for schedule, said in zip(made, printed, strict=True):
+            try:
+                prove(schedule)
+                if self.weights is not None:
+                    _compare(mixed(schedule), self.weights(schedule.size))
+            except ScheduleError as error:
+                return Mark(self.name, 0, self.points, hinted(str(error), self.hints), schedule, said)
+        for schedule, said in zip(made, printed, strict=True):
+            sent = max(bytes_sent(schedule, rank) for rank in range(schedule.size))
+            for costs, limit, unit in (
+                (rounds(schedule), self.rounds, "rounds"),
+                (_at_one_rank(schedule), None if self.weights else self.rounds, "messages at one rank"),
+                (sent, self.bytes, "times the data from one rank"),
+                (_into_nodes(schedule), self.far, f"messages into a node of {NODE} ranks"),
+                (_receivers(schedule), self.peers, "receivers for one rank"),
+            ):
+                if limit is not None and costs > (least := evaluate(limit[0], schedule)):
+                    enough = f"{float(least):.3g} {'is' if least == 1 else 'are'} enough"
+                    text = f"right, but it takes {float(costs):.3g} {unit}, with {schedule.size} ranks: {enough}"
+                    points = round(RIGHT * self.points, 1)
+                    return Mark(self.name, points, self.points, with_hint(text, limit[1]), schedule, said)
+        told = f"right: {counted(rounds(made[-1]), 'round')} on {made[-1].size} ranks"
+        return Mark(self.name, self.points, self.points, told)
+
+
+def _compare(found: np.ndarray, wanted: np.ndarray) -> None:
+    """`ScheduleError` for the first rank that ends with another mixture."""
+    for rank, (own, expected) in enumerate(zip(found, wanted, strict=True)):
+        if not np.allclose(own, expected):
+            shares = [", ".join(str(Fraction(w).limit_denominator(1000)) for w in row) for row in (own, expected)]
+            raise ScheduleError(
+                f"{len(found)} ranks: of the values of all, rank {rank} ends with {shares[0]}: expected {shares[1]}"
+            )
+
+
+def _at_one_rank(schedule: Schedule) -> int:
+    """The most that a rank sends, or receives: one after the other, even in one step."""
+    return max(
+        sum(len(getattr(step, part)) for step in program)
+        for program in schedule.programs
+        for part in ("outgoing", "incoming")
+    )
+
+
+def _receivers(schedule: Schedule) -> int:
+    """The most ranks that one sends to."""
+    return max(len({send.peer for step in program for send in step.send}) for program in schedule.programs)
+
+
+def _into_nodes(schedule: Schedule) -> int:
+    """The most messages that come into a node from others."""
+    into = [0] * (1 + (schedule.size - 1) // NODE)
+    for rank, program in enumerate(schedule.programs):
+        for step in program:
+            for send, *_ in step.outgoing:
+                into[send.peer // NODE] += send.peer // NODE != rank // NODE
+    return max(into)
+
+
+Line = tuple[Step, int | None]
+"""A step, and the line that yields it."""
+
+
+class Written:
+    """In the place of the function that yielded steps in another process. `made_of`: by size and root, each rank's."""
+
+    def __init__(self, file: str, name: str, line: int, made_of: Mapping[tuple[int, int], Sequence[Sequence[Line]]]):
+        self.__code__ = SimpleNamespace(co_filename=file, co_firstlineno=line, co_name=name)
+        self.__name__, self.__doc__, self.made_of = name, None, made_of
+
+    def __call__(self, rank: int, size: int, root: int = 0, **parameters: object) -> Iterator[Step]:
+        return _Read(self.made_of[size, root][rank])
+
+
+class _Read(Iterator[Step]):
+    """One rank's steps; `line`: that of the last one."""
+
+    def __init__(self, steps: Sequence[Line]):
+        self._steps = iter(steps)
+        self.line: int | None = None
+
+    def __next__(self) -> Step:
+        step, self.line = next(self._steps)
+        return step
