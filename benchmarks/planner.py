@@ -23,15 +23,16 @@ import numpy as np
 import mpitrain
 from mpitrain import virtual
 from mpitrain.base.memory import give_back
+from mpitrain.cli.mesh import planner_for
 from mpitrain.data import Form
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import read
 from mpitrain.parallel.planning.job import Arrangement
 from mpitrain.parallel.planning.machine import Machine
 from mpitrain.parallel.planning.search import Planner
-from mpitrain.training.command.auto_mesh import applied, planner_for
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
+from mpitrain.training.trainer.auto_mesh import applied
 from mpitrain.world import World
 
 

@@ -21,7 +21,7 @@ from mpitrain.data.samples.protocols import Samples
 from mpitrain.models.task import CLASSES, Task
 from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer
-from mpitrain.optim import SGD, Optimiser
+from mpitrain.optim import Optimiser
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.first_difference import StepRecord, explain_difference
@@ -39,7 +39,7 @@ def assert_equals_serial(
     task: Task = CLASSES,
     *,
     mesh: str,
-    optimiser: Callable[..., Optimiser] = SGD,
+    optimiser: Callable[..., Optimiser] | str = "sgd",
     steps: int = 5,
     tolerance: float = 1e-10,
     **options: Any,
@@ -53,7 +53,7 @@ def assert_equals_serial(
         samples: The data set.
         task: The loss and the score. By default, classification.
         mesh: The sizes of the mesh, such as "data=2,tensor=2". Their product is the number of ranks.
-        optimiser: The optimiser's class, or a function that makes one.
+        optimiser: The optimiser's name or class.
         steps: How many steps to train.
         tolerance: The largest difference that passes, relative to the array's largest element, or to 1 if that is
             smaller.

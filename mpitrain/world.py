@@ -286,6 +286,7 @@ class World:
     engines: tuple[str, ...]  # that a plan may ask for, the best first
     crowded: bool  # more ranks than cores on some host; alike on all ranks
     tuning: Any  # by which `auto` chooses: a `tuning.Tuning`
+    _node_rank_in_job: int | None = None  # of a world that was split off: the `node_rank` in the first one
 
     # Collectives, in place where MPI allows it.
 

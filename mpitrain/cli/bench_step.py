@@ -80,7 +80,8 @@ def measure(world: World, options: Config, steps: int) -> dict[str, Any]:
     dataset = load(options.recipe.data)
     together = build(world, options, dataset)
     alone = build(SoloWorld(), replace(options, algorithm="auto"), dataset)
-    seconds = in_turns(world, steps, {"exchange": together.step, "alone": alone.step})
+    with together._driven_by_fit(), alone._driven_by_fit():
+        seconds = in_turns(world, steps, {"exchange": together.step, "alone": alone.step})
     together.close()
     return {
         "model": options.model,

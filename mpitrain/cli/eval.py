@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from mpitrain.base.messages.spelling import as_flags
 from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.data.editions import EDITION
@@ -24,6 +25,7 @@ CHANGED_DATA = (
 )
 
 
+@as_flags()
 def eval(
     run: Path,
     *,
@@ -65,10 +67,11 @@ def eval(
     from mpitrain.models.task import with_digits
     from mpitrain.nn.predict import check_precision
     from mpitrain.parallel.mesh import shown as shown_mesh
-    from mpitrain.training.command.build import build, on_device
+    from mpitrain.training.command.build import build
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.pretrained.config import with_model
     from mpitrain.training.store.checkpoint import newest
+    from mpitrain.training.trainer.devices import on_device
     from mpitrain.training.trainer.same_data import data_differ
 
     check_precision(precision, on_host=device == "cpu")

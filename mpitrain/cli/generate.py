@@ -24,8 +24,8 @@ from mpitrain.errors import UsageError
 from mpitrain.inference.generation import Answered, LanguageModel, check_drawing, check_memory
 from mpitrain.inference.trained import saved_network
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.training.command.build import on_device
 from mpitrain.training.command.flags import DeviceName, Whole
+from mpitrain.training.trainer.devices import on_device
 
 
 def generate(

@@ -16,6 +16,7 @@ from rich.table import Table
 
 from mpitrain.base.messages.console import Console
 from mpitrain.base.messages.sizes import format_size, parse_size
+from mpitrain.base.messages.spelling import as_flags, flag
 from mpitrain.cli.arguments import check_ranks
 from mpitrain.data import Form
 from mpitrain.data.readers.sounds import LONGEST as LONGEST_SOUND
@@ -29,18 +30,19 @@ from mpitrain.models.published.hub import config_folder
 from mpitrain.models.published.source import Published
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.planning.job import Arrangement, Sides
+from mpitrain.parallel.planning.machine import Machine
 from mpitrain.parallel.planning.search import Forecast, Planner
 from mpitrain.parallel.planning.wording import MOST_RANKS, time_of
-from mpitrain.training.command.auto_mesh import choices, machine_of, planner_for
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.flags import GROUPS, Whole, with_flags
-from mpitrain.training.description.fields import flag
-from mpitrain.training.description.options import AUTO, FIRST, OPTIONS, Options
+from mpitrain.training.description.options import ARRANGED, AUTO, FIRST, OPTIONS, Options
 from mpitrain.training.pretrained.config import PublishedConfig
+from mpitrain.training.trainer.auto_mesh import Planning, choices, machine_of
 
 IMAGE_SIDE = 224
 """Pixels of a published model's images, unless its files say otherwise."""
@@ -48,7 +50,7 @@ IMAGE_SIDE = 224
 NO_DATA = "PATH"
 """What stands for the data of a published model, if none are named."""
 
-ARRANGING = ("mesh", "shard", "microbatches", "recompute", "pipeline", "network", "memory")
+ARRANGING = (*ARRANGED, "network", "memory")
 """The options that a choice replaces."""
 
 
@@ -87,6 +89,7 @@ class Planned(Options):
 DEFAULTS = Planned()
 
 
+@as_flags()
 def mesh(
     *,
     ranks: Annotated[Whole | None, Parameter(name=["-n", "--ranks"], alias="-np", group=GROUPS[FIRST])] = None,
@@ -132,7 +135,7 @@ def mesh(
         allows = planner.freedom.allows
         planner.freedom = replace(planner.freedom, allows=lambda other: other == sides and allows(other))
     limit = math.inf if memory is None else parse_size(memory) or 0
-    found = choices(config, planner, ranks, limit, top, f"--memory {memory}")
+    found = choices(planner, ranks, limit, top, f"--memory {memory}")
     for line in (
         *heading(title, config, planner, ranks),
         "",
@@ -141,6 +144,15 @@ def mesh(
         *first_choice(typed, found[0], batch, survive),
     ):
         console.print(line, soft_wrap=True)
+
+
+@as_flags()
+def planner_for(
+    config: Config, network: Layer, inputs: Any, global_batch: int, machine: Machine, survives: str = ""
+) -> Planner:
+    """Return the planner of a training with the completed options `config`, whose mesh is auto; see also `Job`."""
+    planning = Planning(config.described(), config.making, OPTIMISERS[config.recipe.optimiser], config.takes_weights)
+    return planning.planner(network, inputs, global_batch, machine, survives)
 
 
 def described(typed: Config) -> tuple[Config, Layer, Any, float]:

@@ -6,10 +6,10 @@ from typing import Any
 from rich.table import Table
 
 from mpitrain.base.messages.console import Console
+from mpitrain.base.messages.spelling import flag
 from mpitrain.models.catalogue import A_PRETRAINED_MODEL
 from mpitrain.models.published.families import FAMILIES
 from mpitrain.models.recipe import Recipe
-from mpitrain.training.description.fields import flag
 
 INNER = ("data", "base_batch", "scaling", "decays")
 """Parts of a recipe that its column does not list: the data have another column, the others scale the learning rate."""

@@ -7,12 +7,12 @@ from pathlib import Path
 from cyclopts import App, Argument, ArgumentCollection
 from cyclopts.config import Dict
 
+from mpitrain.base.messages.spelling import as_flag, flag
 from mpitrain.data import NAMES
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import check_format, options_of, read_options
-from mpitrain.training.description.fields import OnResume, flag
-from mpitrain.training.description.options import AUTO, OPTIONS, Options
-from mpitrain.training.description.run import Description
+from mpitrain.training.description.fields import OnResume
+from mpitrain.training.description.options import AUTO, OPTIONS
 from mpitrain.training.store.run_folder import RunFolder
 
 ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
@@ -63,7 +63,7 @@ def _stored_and_typed(argument: Argument, run: Path) -> str:
     if name not in OPTIONS or OPTIONS[name].resume is not OnResume.FIXED:
         return "it continues as its config.toml says"
     value = options_of(run).get(argument.name[2:])
-    was = Description(caller="command", options=Options()).spelled(name, tuple(value) if type(value) is list else value)
+    was = as_flag(name, tuple(value) if type(value) is list else value)
     typed = [argument.tokens[0].keyword or argument.name, *(token.value for token in argument.tokens if token.value)]
     return f"it was saved with {was}, found {' '.join(typed)}"
 

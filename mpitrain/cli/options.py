@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.spelling import flag
 from mpitrain.cli.option_files import run_with_options
 from mpitrain.cli.parser import parser
 from mpitrain.data import Form
@@ -26,7 +27,6 @@ from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed, is_fetched
 from mpitrain.training.command.config_file import options_of
 from mpitrain.training.command.resuming import without_obsolete
-from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import DataOptions, FileOptions, unused_options
 from mpitrain.training.description.rules import MISSING_RANKS, OTHER_RANKS, Conflict
 from mpitrain.training.description.run import Ranks

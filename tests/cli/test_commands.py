@@ -9,10 +9,10 @@ from dataclasses import fields
 import numpy as np
 import pytest
 
+from mpitrain.base.messages.spelling import flag as option
 from mpitrain.cli import main
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.training.command.config import Config
-from mpitrain.training.description.fields import flag as option
 
 
 @pytest.mark.thorough(except_for=["epoch = 3"])

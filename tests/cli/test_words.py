@@ -1,6 +1,5 @@
 """The short names tree and gossip; and words in the wrong place, whose errors give a line that works."""
 
-import functools
 import json
 import re
 import shlex
@@ -17,7 +16,6 @@ from mpitrain.data import from_dataset
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES
 from mpitrain.optim import SGD
-from mpitrain.parallel import DataParallel
 
 TINY = ("--virtual", 3, "--hidden", 4, "--steps", 1)
 SAMPLES = from_dataset([(np.float32([n, 1]), n % 2) for n in range(20)])
@@ -147,11 +145,8 @@ def trainer(world, **options):
 @pytest.mark.parametrize(
     ("given", "error", "algorithms"),
     [
-        ({"algorithm": "ring"}, TypeError, "ring"),
-        ({"algorithm": "tree"}, TypeError, "binomial_tree"),
-        ({"algorithm": "gossip"}, TypeError, "ring(round=0)"),
+        ({"algorithm": "gossip"}, UsageError, "ring(round=0)"),
         ({"collective": "ring"}, TypeError, "ring"),
-        ({"compress": "topk(share=0.5)"}, TypeError, "compressed gradients"),
         ({"strategy": "gossip", "graph": "direct"}, TypeError, "direct(round=0)"),
         ({"strategy": "tree"}, UsageError, "binomial_tree"),
         ({"precision": "ring"}, UsageError, "ring"),
@@ -162,18 +157,19 @@ def test_a_wrong_keyword_gets_one_that_works(given, error, algorithms):
     with pytest.raises(error) as raised:
         trainer(mpitrain.init("solo"), **given)
     remedy = str(raised.value).partition("; use ")[2]
-    right = eval(f"dict({remedy})", {"mpitrain": mpitrain, "functools": functools})
+    right = eval(f"dict({remedy})")
     assert virtual.run(lambda world: trainer(world, **right).strategy.algorithms, 3).results == [algorithms] * 3
 
 
 @pytest.mark.parametrize(
     ("given", "ending"),
     [
-        ({"strategy": "local", "algorithm": "ring"}, "(mpitrain.parallel.strategy_named('local'), algorithm='ring')"),
-        ({"strategy": "gossip", "compress": "topk"}, "strategy_named('gossip', compress='topk')"),
+        ({"eval_every": 5}, "; give it to mpitrain.fit"),
+        ({"optimizer": "adam"}, "; did you mean 'optimiser'?"),
+        ({"batch_size": 2}, "; did you mean 'batch'?"),
         ({"strategy": "gossip", "topology": "ring"}, "argument 'topology'"),
         ({"precison": "bf16"}, "; did you mean 'precision'?"),
-        ({"lr_schedule": "linear"}, "argument 'lr_schedule'"),
+        ({"lr_schedule": "linear"}, "; did you mean 'schedule'?"),
     ],
     ids=str,
 )
@@ -184,13 +180,13 @@ def test_a_remedy_does_not_lead_to_another_training(given, ending):
 
 def test_a_step_trainer_says_the_same():
     learners = {"one": mpitrain.Learner(nn.Linear(2, 2), SGD, lr=0.1)}
-    with pytest.raises(TypeError, match=r"'algorithm'; use strategy=functools.partial\(.*, algorithm='ring'\)$"):
-        mpitrain.StepTrainer(mpitrain.init("solo"), learners, print, SAMPLES, global_batch=6, algorithm="ring")
+    with pytest.raises(TypeError, match=r"'collective'; use algorithm='ring'$"):
+        mpitrain.StepTrainer(mpitrain.init("solo"), learners, print, SAMPLES, global_batch=6, collective="ring")
 
 
 def test_a_program_stores_the_full_name(tmp_path):
     def program(world):
-        mpitrain.fit(trainer(world, strategy=functools.partial(DataParallel, algorithm="tree")), tmp_path / "run")
+        mpitrain.fit(trainer(world, algorithm="tree"), tmp_path / "run")
 
     virtual.run(program, 2)
     assert json.loads((tmp_path / "run/summary.json").read_text())["algorithm"] == "binomial_tree"

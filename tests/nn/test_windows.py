@@ -156,11 +156,3 @@ def test_the_unpadded_copy_gives_the_same_on_an_input_with_its_halo(bench, layer
         how = {"constant_values": -np.inf} if expected.mode == "lowest" else {"mode": IN_NUMPY[expected.mode]}
         found = unpadded.forward(np.pad(x, widths, **how), nn.Call(True))[0]
     whole.close(found, y, 1e-12)
-
-
-def test_a_convolution_of_volumes_as_0_4_0_has_pickled_it():
-    layer = nn.Conv3d(1, 1, 3, padding=1, bias=False, initialise=nn.initialise.ones)
-    nn.init_weights(layer)
-    for name in ("_deep", "_padding_mode"):
-        vars(layer).pop(name, None)
-    assert (layer.predict(np.ones((1, 2, 2, 2, 1), np.float32)) == 8).all()

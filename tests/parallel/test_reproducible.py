@@ -197,7 +197,7 @@ def test_algorithms_by_name(algorithm):
         ),
         ("tensor=2", {}, "mesh='tensor=2': expected only data, shard and pipeline ranks with reproducible=True"),
         ("sequence=2", {}, "mesh='sequence=2': expected only data, shard and pipeline ranks"),
-        ("data=2", {"strategy": "adpsgd"}, "strategy=ADPSGD: expected sync with reproducible=True"),
+        ("data=2", {"strategy": "adpsgd"}, "strategy='adpsgd': expected sync with reproducible=True"),
         ("data=5", {"reproducible_parts": 4}, "reproducible=True: .* 5 ranks for 4 parts; .* reproducible_parts=8"),
         ("data=1", {"reproducible_parts": 0}, "reproducible_parts=0: expected 1 to"),
     ],

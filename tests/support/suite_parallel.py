@@ -23,7 +23,7 @@ from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.sharded import ShardedGradients, ShardedOptimiser, ShardedParameters
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.update import Update
-from mpitrain.training.command.build import fitting
+from mpitrain.training.description.words import fitting
 from mpitrain.training.loop.summary import replicas_alike
 from mpitrain.training.trainer import Trainer
 

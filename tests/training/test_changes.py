@@ -16,7 +16,7 @@ from mpitrain.models import CLASSES
 from mpitrain.nn.container import descendants
 from mpitrain.optim import SGD, AdamW, linear_decay
 from mpitrain.parallel import ShardedOptimiser
-from mpitrain.training.description.changes import changes, network_changes, stored_network
+from mpitrain.training.description.changes import changes, network_changes, stored, stored_network
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description
@@ -147,8 +147,8 @@ def test_a_batch_beyond_all_samples_may_be_typed_again(resumed):
 def test_no_clipping_of_format_7_is_that_of_today():
     manifest = migrate({"format": 7, "configuration": 'data = "fashion"\nclip = inf\n'})
     for clip in (np.inf, 0):
-        run = Description(caller="command", options=Options(data="fashion", clip=clip))
-        assert not list(changes(manifest["description"], run))
+        options = Options(data="fashion", clip=clip)
+        assert not list(changes(manifest["description"], stored(Description(options=options), options)))
 
 
 # Programs.

@@ -11,7 +11,7 @@ from mpitrain import Trainer, UsageError, init, virtual
 from mpitrain.data import IGNORED, Batch, Stream, from_dataset
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task
 from mpitrain.nn import Embedding, Linear, Sequential, initialise, mean_squared_error, softmax_cross_entropy
-from mpitrain.parallel import Mesh, strategy_named
+from mpitrain.parallel import Mesh
 from mpitrain.testing import assert_equals_serial
 
 
@@ -157,8 +157,8 @@ def test_a_stream_that_cannot_work_is_refused():
 
     with pytest.raises(UsageError, match=r"^stream: the stages of a pipeline have different batches in step 1"):
         virtual.run(partial(program, stages=2), 2)
-    with pytest.raises(UsageError, match=r"^strategy=ParameterServer: expected a synchronous strategy for a Stream"):
-        virtual.run(partial(program, stages=1, strategy=strategy_named("server")), 2)
+    with pytest.raises(UsageError, match=r"^strategy='server': expected a synchronous strategy for a Stream"):
+        virtual.run(partial(program, stages=1, strategy="server"), 2)
 
 
 def regression(batch):

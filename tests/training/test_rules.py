@@ -6,7 +6,6 @@ A new rule needs one line in `EXAMPLES`.
 import json
 import math
 import re
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,21 +17,18 @@ from published import write_model
 from task_data import write_task_data
 
 from mpitrain import Learner, Network, StepTrainer, Trainer, fit, nn, virtual
+from mpitrain.base.messages.spelling import flag
 from mpitrain.cli.options import train_options
 from mpitrain.data import Features, Graph, Stream, from_dataset, load
-from mpitrain.device import find
-from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, Task, embedding, pretrained
+from mpitrain.models import CLASSES, NUMBERS, Task, embedding, pretrained
 from mpitrain.optim import LBFGS, SGD, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.command.train import run_training
 from mpitrain.training.description import rules
-from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
-from mpitrain.training.description.run import OF_THE_STRATEGY
 
 POINTS = np.random.default_rng(0).uniform(-1, 1, (40, 2)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 0).astype(np.int64)
@@ -66,6 +62,7 @@ STAGES = {"mesh": "pipeline=2", "ranks": 2}
 ALL_SHARDED = {"strategy": SHARDED["parameters"]}
 RING_OF_3 = {"strategy": partial(DataParallel, algorithm="ring"), "ranks": 3}
 FUNCTION = Task.from_function(lambda logits, labels: (logits**2).sum(axis=1))
+BALANCED = {"class_weights": "balanced", "task": NUMBERS}
 COUPLED = {"task": OWN_LOSS.with_whole_batch()}
 
 
@@ -122,19 +119,19 @@ EXAMPLES = [
     example("PUBLISHED SIZE", f"{LLAMA} --size small"),
     example("CNN MANY_CHANNELS", "--model cnn --channels 2 2 2"),
     example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
-    example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
-    example("CLASS_WEIGHTS NO_CLASSES", "--data plane.npz --class-weights balanced"),
-    example("LOSS NO_NUMBERS", "--data signs.npz --loss absolute"),
+    example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0", nesterov=True, momentum=0),
+    example("CLASS_WEIGHTS NO_CLASSES", "--data plane.npz --class-weights balanced", BALANCED),
+    example("LOSS NO_NUMBERS", "--data signs.npz --loss absolute", loss="absolute"),
     example("ROLLOUT CUT_NETWORK", "", STAGES, samples=Drifting()),
-    example("BUILT_FOR OTHER_TASK", published=("bert", "masked words", "tags.conll")),
     example("ROWS CUT_ROWS", "--model bert --data pairs.csv --global-batch 8", published=PAIRS),
     example("REFERENCE FROM_SCRATCH", f"{PREFERRING} --from-scratch"),
     example("REFERENCE INIT_WEIGHTS", f"{PREFERRING} --init-weights llama/model.safetensors"),
     example("REFERENCE GRAPHS", f"{PREFERRING} {ON_GPU}", GRAPHED, published=PREFERENCES),
     example("REFERENCE LAYER_SIDES", f"{PREFERRING} --virtual 2 --mesh pipeline=2", STAGES, published=PREFERENCES),
     example("REFERENCE EXPERT_SIDE", f"{PREFERRING} --virtual 2 --mesh expert=2"),
-    example("REFERENCE PLANNED", f"{PREFERRING} --mesh auto"),
+    example("REFERENCE PLANNED", f"{PREFERRING} --mesh auto", mesh="auto", published=PREFERENCES),
     example("OWN_STEP MODEL_SIDES", "", STAGES, own_step=True),
+    example("OWN_STEP PLANNED", mesh="auto", own_step=True),
     example("OWN_STEP SHARDED_PARAMETERS", "", ALL_SHARDED, own_step=True),
     example("OWN_STEP OWN_MODELS", strategy="local", own_step=True),
     example("OWN_STEP MICROBATCHES", microbatches=2, own_step=True),
@@ -153,6 +150,8 @@ EXAMPLES = [
     example("LINE_SEARCH EXPERTS", f"{SEARCH} --model gpt --experts 2", SEARCHING, layer=MIXTURE),
     example("LINE_SEARCH PARAMETER_SIDES", f"{SEARCH} --mesh pipeline=2", SEARCHING, STAGES),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
+    example("STREAM PLANNED", "", STREAM, mesh="auto"),
+    example("GRAPH_SAMPLES PLANNED", "", OF_GRAPHS, mesh="auto"),
     example("GRAPH_SAMPLES CUT_PASSES", "", OF_GRAPHS, STAGES),
     example("GRAPH_SAMPLES GRAPHS", "", OF_GRAPHS, GRAPHED),
     example("GRAPH_SAMPLES WHOLE_BATCH", "", OF_GRAPHS, COUPLED),
@@ -165,27 +164,27 @@ EXAMPLES = [
     example("CUDA_GRAPHS FUNCTION_LOSS", "", GRAPHED, task=FUNCTION),
     example("GRAPHS WHOLE_BATCH", "", GRAPHED, COUPLED),
     example("GRAPHS CUT_PASSES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
-    example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto"),
+    example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto", GRAPHED, mesh="auto"),
     example("GRAPHS SHARDED_GRADIENTS", f"{ON_GPU} --shard gradients", GRAPHED, strategy=SHARDED["gradients"]),
     example("GRAPHS SUMMED_STATISTICS", f"-n 2 {ON_GPU} --model wav --channels 2 2", GRAPHED, layer=SUMMED, ranks=2),
     example("SHARED GPU", "--weights shared --device emulated", GPU, strategy=SharedWeights),
     example("SHARED_BY_ALL ALGORITHM", "--weights shared --algorithm ring", strategy=with_ring(SharedWeights)),
-    example("SHARED SHARD", "--weights shared --shard optimiser"),
+    example("SHARED SHARD", "--weights shared --shard optimiser", weights="shared", shard="optimiser"),
     example("SHARED_BY_ALL SEVERAL_NODES", f"--weights shared {TINY} --virtual 9 --network cluster", SHARING, ranks=8),
-    example("COMPRESS SHARED_BY_ALL", "--compress bf16 --weights shared"),
-    example("COMPRESS SHARD_OVER_ALL", "--compress bf16 --shard optimiser"),
+    example("COMPRESS SHARED_BY_ALL", "--compress bf16 --weights shared", compress="bf16", weights="shared"),
+    example("COMPRESS SHARD_OVER_ALL", "--compress bf16 --shard optimiser", compress="bf16", shard="optimiser"),
     example("COMPRESS UNUSED_ALGORITHM", "--compress topk --algorithm ring", strategy=with_ring(TOP_K)),
     example("TOP_K FP64", "--compress topk --precision fp64", strategy=TOP_K, precision="fp64"),
-    example("STRATEGY SHARED_BY_ALL", "--strategy local --weights shared"),
-    example("STRATEGY SHARD_OVER_ALL", "--strategy local --shard optimiser"),
-    example("HYBRID UNSHARDED", "--mesh shard=2 --shard none"),
+    example("STRATEGY SHARED_BY_ALL", "--strategy local --weights shared", strategy="local", weights="shared"),
+    example("STRATEGY SHARD_OVER_ALL", "--strategy local --shard optimiser", strategy="local", shard="optimiser"),
+    example("HYBRID UNSHARDED", "--mesh shard=2 --shard none", GROUP, shard="none"),
     example("HYBRID POWER_SGD", "--mesh shard=2 --compress powersgd", GROUP, strategy=LOW_RANK),
     example("HYBRID WHOLE_VECTORS", "", GROUP, strategy=type("Mine", (DataParallel,), {})),
-    example("STRATEGY UNUSED_ALGORITHM", "--strategy sgp --algorithm ring"),
+    example("STRATEGY UNUSED_ALGORITHM", "--strategy sgp --algorithm ring", strategy="sgp", algorithm="ring"),
     example("OWN_PACE GPU", "--strategy adpsgd --device emulated", GPU, strategy="adpsgd"),
     example("OWN_PACE MODEL_SIDES", "--strategy server --mesh tensor=2", strategy="server", mesh="tensor=2", ranks=2),
     example("OWN_PACE STREAM", "", STREAM, strategy="adpsgd", ranks=3),
-    example("MEMORY NOT_PLANNED", "--memory 1G"),
+    example("MEMORY NOT_PLANNED", "--memory 1G", memory="1G"),
     example("INTERLEAVED ODD_MICROBATCHES", "--mesh pipeline=2 --pipeline interleaved --microbatches 3", STAGES,
             pipeline="interleaved", microbatches=3),
     example("EXPERT_SIDE SOME_EXPERTS_FROZEN", "", layer=MIXTURE, freeze="*.expert1.*", mesh="expert=2", ranks=2),
@@ -216,8 +215,8 @@ EXAMPLES = [
     example("BALANCE OWN_MODELS", "--balance --strategy local", strategy="local", balance=True),
     example("BALANCE STREAM", "", STREAM, balance=True),
     example("PARTS NOT_REPRODUCIBLE", "--reproducible-parts 4", reproducible_parts=4),
-    example("SLOW MISSING_RANKS", f"{TINY} --slow 3:2 --virtual 3"),
-    example("NETWORK UNPLANNED_REAL", "--network cluster"),
+    example("SLOW MISSING_RANKS", f"{TINY} --slow 3:2 --virtual 3", slow="3:2", ranks=3),
+    example("NETWORK UNPLANNED_REAL", "--network cluster", network="cluster"),
     example("TRACE REAL", "--trace trace.json"),
     example("VIRTUAL ENGINE", "--virtual 2 --engine mpi"),
     example("VIRTUAL GPU", "--virtual 2 --device emulated"),
@@ -259,9 +258,8 @@ def trained(
     ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, own_step=False, published=(), **options
 ):
     """Train a small network with a `layer` in its middle, or one `with_task`, for 3 steps. Return its parameters."""
-    found = device and find(device)
 
-    def program(host):
+    def program(world):
         model, own_task, own_samples = (
             nn.Sequential(fc1=nn.Linear(2, 4), middle=layer(), fc2=nn.Linear(4, 2)),
             task,
@@ -269,11 +267,8 @@ def trained(
         )
         if published:
             model, own_task, own_samples = with_task(*published)
-        keywords = {"lr": 0.5, "global_batch": 8, "device": found} | options
-        with (
-            reach_devices(host, found) if found else nullcontext(host) as world,
-            (with_own_step if own_step else Trainer)(world, model, own_task, own_samples, **keywords) as trainer,
-        ):
+        keywords = {"lr": 0.5, "global_batch": 8, "device": device} | options
+        with (with_own_step if own_step else Trainer)(world, model, own_task, own_samples, **keywords) as trainer:
             for _ in range(3):
                 trainer.step()
             return b"".join(array.tobytes() for _, array in trainer.weights())
@@ -327,7 +322,11 @@ def test_every_rule_has_an_example():
 @pytest.mark.gate
 @pytest.mark.thorough
 @pytest.mark.parametrize("one", examples("command"))
-def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
+def test_the_command_line_refuses_or_warns(command, said, task_files, tmp_path, one):
+    if rule_of(one).harmless:
+        code, _, err = command(f"{one.command} {TINY} --steps 1")
+        assert code == 0 and [rule for text, rule in said.items() if text in err] == [rule_of(one)]
+        return
     code, _, err = command(one.command)
     message, rule = err.removeprefix("mpitrain: ").removesuffix("\n"), rule_of(one)
     assert code == 2 and said.get(message) is rule, err
@@ -341,7 +340,7 @@ def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
 @pytest.mark.parametrize("one", examples("program"))
 def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
     rule = rule_of(one)
-    if rule.tolerated:
+    if rule.harmless:
         assert np.isfinite(np.frombuffer(trained(**one.program), np.float32)).all()
         (warning,) = (line for line in caplog.messages if "tokenizer.json" not in line)
         message = warning.removesuffix("; the training goes on")
@@ -352,7 +351,7 @@ def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
     assert said.get(message) is rule, message
     assert not re.search(r"--\w|[`{}]|= ", message)
     if rule.blamed.words is None:
-        assert message.startswith("strategy=" if rule.blamed.option in OF_THE_STRATEGY else f"{rule.blamed.option}=")
+        assert message.startswith(f"{rule.blamed.option}=")
 
 
 @pytest.mark.parametrize(
@@ -361,7 +360,7 @@ def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
         (
             "GRAPHS SHARDED_GRADIENTS",
             "--shard gradients: expected none or optimiser with --graphs",
-            "strategy=ShardedGradients: expected DataParallel or ShardedOptimiser with graphs=True",
+            "shard='gradients': expected none or optimiser with graphs=True",
         ),
         (
             "PARTS NOT_REPRODUCIBLE",
@@ -440,7 +439,7 @@ def test_a_clip_of_0_is_no_limit(command, tmp_path):
     assert hashes["zero"] == hashes["none"] != hashes["small"]
 
 
-# What 0.3.0 has trained correctly.
+# Values of other types.
 
 
 def passing_on(*arguments, **options):

@@ -204,6 +204,7 @@ class MPIWorld(ScheduledWorld):
             return None
         world = MPIWorld(MPI.Intracomm(part), self._clock_offset, self._engine_asked, self.tuning.tables)
         part.Free()
+        world._node_rank_in_job = self.node_rank if self._node_rank_in_job is None else self._node_rank_in_job
         return world
 
     def close(self) -> None:

@@ -85,6 +85,7 @@ class OnVolumes(Windowed):
         self.padding, self.dilation = triple("padding", padding, 0), triple("dilation", dilation, 1)
         first, *modes = padding_modes(padding_mode, self.padding)
         self.window = Window.of(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:], modes)
+        self._padding_mode = (first, *modes)  # a setting that runs store
         sizes = (self.kernel[0], 1), (self.stride[0], 1), (self.padding[0], 0), (self.dilation[0], 1)
         self._deep = Window.of(*sizes, first)  # the window along the depth
 

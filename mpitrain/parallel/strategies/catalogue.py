@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.lazy_names import LazyTable
 from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.source_lines import in_words, line_raised
@@ -56,22 +57,27 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
     Raises:
         UsageError: If a name, a parameter or the file is wrong, or the strategy cannot compress.
     """
-    name, given = _parts("--strategy", full_strategy_name(text))
+    name, given = _parts("strategy", full_strategy_name(text))
     kinds: Mapping[str, type[Strategy]] = STRATEGIES
     compressor = None if compress is None else compressor_named(compress)
     if ".py" in name:
         kinds = {name: _own(name)}
         if compressor is not None and "compress" not in inspect.signature(kinds[name]).parameters:
-            raise UsageError(f"--compress {compress}: expected none with {name}, which does not take `compress`")
+            raise UsageError(
+                f"{spelled('compress', compress)}: expected none with {name}, which does not take `compress`"
+            )
     elif compressor is not None:
         if name in STRATEGIES and name not in COMPRESSED:
-            raise UsageError(f"--compress {compress}: expected none with --strategy {name}; {_several(COMPRESSED)} can")
+            raise UsageError(
+                f"{spelled('compress', compress)}: expected none with {spelled('strategy', name)}; "
+                f"{_several(COMPRESSED)} can"
+            )
         kinds = COMPRESSED
         if name == "sync" and compressor.func.of_updates:  # type: ignore[attr-defined]
             name = "local"
             given |= {"every": "1"}
-    kind = _kind("--strategy", name, kinds)
-    options = _options("--strategy", text, kind, given)
+    kind = _kind("strategy", name, kinds)
+    options = _options("strategy", text, kind, given)
     return partial(kind, **options, **({} if compressor is None else {"compress": compressor}))
 
 
@@ -83,9 +89,9 @@ def full_strategy_name(text: str) -> str:
 
 def compressor_named(text: str) -> partial[Compressor]:
     """Look up a compressor by the text that --compress takes. Raise `UsageError` if the text is wrong."""
-    name, given = _parts("--compress", text)
-    kind = _kind("--compress", name, COMPRESSORS)
-    return partial(kind, **_options("--compress", text, kind, given))
+    name, given = _parts("compress", text)
+    kind = _kind("compress", name, COMPRESSORS)
+    return partial(kind, **_options("compress", text, kind, given))
 
 
 def _parts(option: str, text: str) -> tuple[str, dict[str, str]]:
@@ -93,13 +99,13 @@ def _parts(option: str, text: str) -> tuple[str, dict[str, str]]:
     written = re.fullmatch(r"([^()]+)(?:\((.*)\))?", text.strip())
     pairs = [part.partition("=") for part in listed(written[2])] if written and written[2] else []
     if written is None or not all(name and number for name, _, number in pairs):
-        raise UsageError(f"{option} {text}: expected a name, or a name and parameters such as local(every=8)")
+        raise UsageError(f"{spelled(option, text)}: expected a name, or a name and parameters such as local(every=8)")
     return written[1], {name.strip(): value.strip() for name, _, value in pairs}
 
 
 def _kind(option: str, name: str, kinds: Mapping[str, Any]) -> Any:
     if name not in kinds:
-        raise UsageError(f"{option} {name}: expected {_several(kinds)}")
+        raise UsageError(f"{spelled(option, name)}: expected {_several(kinds)}")
     return kinds[name]
 
 
@@ -118,19 +124,19 @@ def _options(option: str, text: str, maker: Callable[..., Any], given: Mapping[s
     for name, value in given.items():
         if name not in known:
             has = f"it has {', '.join(known)}" if known else "it has no parameters"
-            raise UsageError(f"{option} {text}: unknown parameter {name!r}: {has}")
+            raise UsageError(f"{spelled(option, text)}: unknown parameter {name!r}: {has}")
         default: Any = known[name]
         kind = type(default)
         try:
             number = found[name] = kind(value)
         except ValueError:
-            raise UsageError(f"{option} {text}: {name}={value}: expected a number such as {default}") from None
+            raise UsageError(f"{spelled(option, text)}: {name}={value}: expected a number such as {default}") from None
         if kind is str:
             continue
         least, most = (1 if kind is int and default else 0), (1 if kind is float and default < 1 else math.inf)
         if not least <= number <= most:
             expected = f"{least} or more" if math.isinf(most) else f"{least} to {most}"
-            raise UsageError(f"{option} {text}: {name}={value}: expected {expected}")
+            raise UsageError(f"{spelled(option, text)}: {name}={value}: expected {expected}")
     return found
 
 
@@ -140,10 +146,10 @@ def _own(name: str) -> type[Strategy]:
     try:
         content = runpy.run_path(path, run_name="own_strategy")
     except OSError as error:
-        raise UsageError(f"--strategy {path}: cannot be read: {error.strerror}") from None
+        raise UsageError(f"{spelled('strategy', path)}: cannot be read: {error.strerror}") from None
     except Exception as error:
         where = line_raised(error.__traceback__, path) or path
-        raise UsageError(f"--strategy {where}: {in_words(error)}") from error
+        raise UsageError(f"{spelled('strategy', where)}: {in_words(error)}") from error
     found = {
         key: kind for key, kind in content.items()
         if isinstance(kind, type) and issubclass(kind, Strategy) and kind.__module__ == "own_strategy"
@@ -152,7 +158,7 @@ def _own(name: str) -> type[Strategy]:
         return _made_as_ours(path, found[wanted])
     if len(found) != 1 or wanted:
         names = _several({f"{path}:{key}": 0 for key in found}) if found else "a subclass of mpitrain.parallel.Strategy"
-        raise UsageError(f"--strategy {name}: expected {names}")
+        raise UsageError(f"{spelled('strategy', name)}: expected {names}")
     return _made_as_ours(path, next(iter(found.values())))
 
 
@@ -162,7 +168,7 @@ def _made_as_ours(path: str, kind: type[Strategy]) -> type[Strategy]:
         inspect.signature(kind).bind("world", "layout", "updating", seed=0, dtype="float32")
     except TypeError as error:
         raise UsageError(
-            f"--strategy {path}: {kind.__name__}.__init__: {error}: expected the arguments (world, layout, updating, "
-            f"*, seed, dtype); parameters of its own have names and defaults, as in examples/own_strategy.py"
+            f"{spelled('strategy', path)}: {kind.__name__}.__init__: {error}: expected the arguments (world, layout, "
+            f"updating, *, seed, dtype); parameters of its own have names and defaults, as in examples/own_strategy.py"
         ) from None
     return kind

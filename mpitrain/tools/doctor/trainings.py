@@ -26,8 +26,8 @@ from mpitrain.tools.doctor.checks import FAIL, NOTE, OK, Judgement
 from mpitrain.tools.doctor.part import Occasion
 from mpitrain.tools.measure.alternating import take_turns
 from mpitrain.tools.measure.records import Record
-from mpitrain.training.command.build import on_device
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.devices import on_device
 from mpitrain.world import World
 
 TINY, BYTES = Size(layers=2, width=16, heads=2, sequence=8), 16
@@ -239,7 +239,7 @@ def gpus(occasion: Occasion) -> Iterator[Record]:
     with occasion.among(0 if own and first_holder == world.rank else None) as holders:
         if holders is None:
             return
-        with on_device(holders, "cuda", world.node_rank) as (reaching, device):
+        with on_device(holders, "cuda") as (reaching, device):
             batch, workload = BATCH * holders.size, COMPARED["data"]
             found = _outcome(reaching, workload, batch, device=device)
             difference = _finite(found.difference(_outcome(holders, workload, batch)))

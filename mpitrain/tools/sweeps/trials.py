@@ -147,7 +147,7 @@ class Groups:
             return ""
         for trial in trials:
             try:
-                check_start(self.own, trial.config, self.signals, trial.folder, self.world.node_rank)
+                check_start(self.own, trial.config, self.signals, trial.folder)
             except UsageError as error:
                 if not self._is_known_to_group(error):
                     raise UsageError(f"{trial.name}: {error}") from None
@@ -159,7 +159,7 @@ class Groups:
         assert group is not None
         result: Result | None
         try:
-            result = run_training(group, trial.config, None, self.signals, trial.folder, self.world.node_rank)
+            result = run_training(group, trial.config, None, self.signals, trial.folder)
         except (Diverged, UsageError) as error:
             if report_machine_fault(error):
                 raise

@@ -20,13 +20,13 @@ from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
 from mpitrain.torch.loop.values import is_distributed
-from mpitrain.training.command.build import fitting
-from mpitrain.training.command.config import check_algorithm
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
-from mpitrain.training.trainer.assembly import drifting_algorithm, ranks_of
+from mpitrain.training.description.words import check_algorithm, fitting
+from mpitrain.training.trainer.assembly import drifting_algorithm
+from mpitrain.training.trainer.ingredients import ranks_of
 from mpitrain.world import World
 
 FEW_FOR_STATISTICS = 4
@@ -109,8 +109,8 @@ def _checked_strategy(
     is_plain = (options.strategy, options.compress) == ("sync", None)
     named: Any = partial(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
     making = fitting(named, algorithm=options.algorithm)
-    run = Description(caller="torch", options=options, exchange=Exchange.of(making), ranks=ranks_of(world))
-    rules.check_ranges(run)
+    run = Description(options=options, torch_loop=True, exchange=Exchange.of(making), ranks=ranks_of(world))
+    rules.check_ranges(options)
     check_algorithm(options.algorithm, named.func.collectives, run.ranks)
     rules.check(run)
     _check_objects(objects, options)

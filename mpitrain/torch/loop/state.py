@@ -26,7 +26,6 @@ from mpitrain.torch.loop.workers import shield_workers
 from mpitrain.torch.outside import BEFORE_MEETING, STARTER
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.rules import check_ranges
-from mpitrain.training.description.run import Description
 from mpitrain.world import World
 
 USED_UP = "state.steps: this State is used up, expected one loop; give it epochs=, or make a new State"
@@ -146,7 +145,7 @@ class State:
         if (earlier := _LATEST.pop(key, None)) is not None:
             earlier._close()
         with randomness.put_back():
-            agreed(world, lambda: check_ranges(Description(caller="torch", options=output)))
+            agreed(world, lambda: check_ranges(output))
             kept = agreed(world, lambda: Objects({name: one for name, one in objects.items() if one is not None}))
             self._run = TorchRun(world, Path(path), kept, output, None if start is None else Path(start), settings)
         _LATEST[key] = self

@@ -1,35 +1,31 @@
-"""From a configuration to the trainer that it describes: names become networks, data, optimisers and schedules."""
+"""From a configuration to its trainer: it builds the model, and calls `Trainer` as a program does."""
 
-import inspect
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from mpitrain.base.array import Array
+from mpitrain.base.messages.spelling import as_flags
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.device import Device, find
+from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task, balanced_weights
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
 from mpitrain.models.catalogue import check_positions
-from mpitrain.models.forecast import rollout_of
 from mpitrain.models.published import is_pretrained
 from mpitrain.nn.layers.lora import share_adapters
-from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
+from mpitrain.optim import SCALINGS
 from mpitrain.training.command.config import Config, is_fetched
 from mpitrain.training.description import rules
-from mpitrain.training.description.options import AUTO
+from mpitrain.training.description.options import AUTO, OPTIONS
 from mpitrain.training.description.run import TaskTraits
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.assembly import Ingredients, ranks_of
 from mpitrain.world import World
 
 
+@as_flags()
 def build(
     world: World,
     config: Config,
@@ -40,73 +36,40 @@ def build(
 ) -> Trainer:
     """Make the trainer. Raise `UsageError` on all ranks if its parts do not fit together. Collective.
 
-    `initial` are the weights of a run that goes on. Unless it `learns`, all of them are frozen.
+    `initial` are the weights of a run that goes on. Unless it `learns`, the trainer only evaluates.
     """
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
-    if config.mesh == AUTO:
-        from mpitrain.training.command.auto_mesh import with_arrangement
-
-        config = with_arrangement(world, config, samples, device)
-    agreed(world, lambda: check_suited(config, samples))
-    agreed(world, lambda: config.check(ranks_of(world)))
-    recipe = config.recipe
+    agreed(world, lambda: _check_kind(config, samples))
     model = agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples)))
     task = agreed(world, lambda: _task(config, samples))
-    if config.class_weights == "balanced":
-        task = task.with_class_weights(agreed(world, lambda: balanced_weights(samples)))
-    task = task if config.loss is None else task.with_loss(config.loss)
     share_adapters(model, initial or {})
     if initial is None and config.takes_weights and is_pretrained(model):
         agreed(world, partial(model.take_weights, schema_in(samples)))
-    fresh = (config.reinitialise or ()) if initial is None else ()
-    global_batch = config.global_batch_on(world.size, samples.count)
-    highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
-    schedule = SCHEDULES[recipe.schedule]
-
-    def lr(step: int, steps: int) -> float:
-        return schedule(highest, step, steps, min(recipe.warmup_steps, steps // 2))
-
-    given = Ingredients(
-        model,
-        task,
-        samples,
-        _optimiser(config),
-        fitting(config.making, algorithm=config.algorithm, bucket_bytes=config.bucket_bytes),
-        lr,
-        device=device,
-        initial=config.init_weights if initial is None else initial,
-        reinitialise=fresh,
-        decays=recipe.decays,
-        slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
-        frozen=None if learns else frozenset(one.name for one in model.parameters()),
-    )
-    return Trainer._of(world, replace(config, global_batch=global_batch).described(), given)
+    keywords = _keywords(config, config.global_batch_on(world.size, samples.count))
+    if initial is not None:
+        keywords |= {"initial": initial, "init_weights": None, "reinitialise": ()}
+    if not learns:
+        keywords |= {"optimiser": None, "momentum": None, "weight_decay": None}
+    if device is not None:
+        keywords["device"] = device
+    trainer = Trainer(world, model, task, samples, **keywords)
+    if config.virtual is not None:
+        trainer.slowdown = 1.0  # their interconnect has the slow ranks
+    return trainer
 
 
-@contextmanager
-def on_device(world: World, name: str, node_rank: int | None = None) -> Iterator[tuple[World, Device]]:
-    """Yield a world that takes the arrays of this rank's device of this `name`, and the device. Collective."""
-    with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
-        if name == "cpu":
-            yield world, find("cpu")
-            return
-        from mpitrain.engines.devices.transport import reach_devices
-
-        index = world.node_rank if node_rank is None else node_rank
-        device = agreed(world, lambda: find("cuda" if name == "gpu" else name, index))
-        with reach_devices(world, device) as reaching:
-            yield reaching, device
-
-
-def fitting(kind: Callable[..., Any], **options: Any) -> Callable[..., Any]:
-    """With those of the options that it has."""
-    known = inspect.signature(kind).parameters
-    return partial(kind, **{name: value for name, value in options.items() if name in known and value is not None})
-
-
-def _optimiser(config: Config) -> Callable[..., Optimiser]:
-    kind, recipe = OPTIMISERS[config.recipe.optimiser], config.recipe
-    return fitting(kind, momentum=config.momentum, nesterov=config.nesterov, weight_decay=recipe.weight_decay)
+def _keywords(config: Config, global_batch: int) -> dict[str, Any]:
+    """Return the keywords of `Trainer`: the options of the same names, with the recipe's rate scaled to the batch."""
+    recipe = config.recipe
+    keywords = {name: getattr(config, name) for name, declaration in OPTIONS.items() if declaration.keyword}
+    keywords |= {name: getattr(recipe, name) for name in ("optimiser", "weight_decay", "schedule", "warmup_steps")}
+    return keywords | {
+        "lr": SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch),
+        "decays": recipe.decays,
+        "global_batch": global_batch,
+        "batch": None,
+        "network": config.network if config.mesh == AUTO else None,
+    }
 
 
 def _task(config: Config, samples: DescribedSamples) -> Task:
@@ -119,8 +82,15 @@ def _task(config: Config, samples: DescribedSamples) -> Task:
     return NUMBERS if task is CLASSES and samples.classes is None else task
 
 
+@as_flags()
 def check_suited(config: Config, samples: DescribedSamples) -> None:
-    """Raise `UsageError` if the data are not for the model, or their task breaks a rule."""
+    """Raise `UsageError` if the data are not for the model, or their task breaks a rule. It needs no ranks."""
+    _check_kind(config, samples)
+    has_reference = is_fetched(config) and config.task_for(samples).has_reference
+    rules.check(replace(config.described(), task=TaskTraits.of(_task(config, samples), samples, 0, has_reference)))
+
+
+def _check_kind(config: Config, samples: DescribedSamples) -> None:
     model = config.entry
     if samples.kind not in model.kinds:
         fitting = ", ".join(name for name, other in MODELS.items() if samples.kind in other.kinds)
@@ -134,12 +104,3 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "
             f"`mpitrain models` lists what each model takes"
         )
-    task, schema = _task(config, samples), schema_in(samples)
-    traits = TaskTraits(
-        f"{(schema and schema.task) or ('text' if samples.kind == 'text' else 'numbers')} in {samples.name}",
-        has_classes=task._loss.takes_labels and task.score is CLASSES.score,
-        has_numbers=task.score is NUMBERS.score,
-        rollout=rollout_of(schema),
-        has_reference=is_fetched(config) and config.task_for(samples).has_reference,
-    )
-    rules.check(replace(config.described(), task=traits))

@@ -3,16 +3,14 @@
 import math
 import os
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, TypeGuard
 
-from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
+from mpitrain.base.messages.spelling import as_flag, as_flags
+from mpitrain.collectives.catalogue import own_file
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.folders import is_pattern, root_of
@@ -20,21 +18,22 @@ from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import Schema
-from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.forecast import FromPersistence
 from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS
-from mpitrain.parallel import SHARDED, SharedWeights, Strategy
+from mpitrain.parallel import Strategy
+from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.strategies.catalogue import strategy_named
-from mpitrain.parallel.strategies.gossip import Gossip
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
 from mpitrain.training.description.options import AUTO, RECIPE_OPTIONS, Options, unused_options
 from mpitrain.training.description.run import Description, Exchange, Ranks
+from mpitrain.training.description.words import check_algorithm, collectives_of, placed
 from mpitrain.training.store.checkpoint import needs_published
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ def is_fetched(config: "Config") -> TypeGuard["PublishedConfig"]:
 
 def as_typed(config: "Config", name: str) -> str:
     """Return an option with its value, as on the command line."""
-    return Description(caller="command", options=config).given(name)
+    return as_flag(name, getattr(config, name))
 
 
 def _check_model(config: "Config") -> None:
@@ -65,30 +64,6 @@ def _check_model(config: "Config") -> None:
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
 
 
-def check_algorithm(name: str, collectives: Sequence[str], ranks: Ranks | None) -> None:
-    """Raise `UsageError` unless a `name` is that of an algorithm for the `collectives`, proved on these `ranks`."""
-    names = ("auto", *CATALOGUE["allreduce"], LIBRARY)
-    if own_file(name) is None and full_name(name).partition("(")[0] not in names:
-        expected = f"{near(name, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
-        raise UsageError(f"--algorithm {name}: expected {expected}")
-    with algorithm_faults(name):
-        for collective in () if name == "auto" else collectives:
-            if isinstance(algorithm := find(collective, name), Algorithm) and ranks is not None:
-                from mpitrain.analysis.prove import proved
-
-                proved(algorithm, ranks.size)
-                algorithm.schedule(ranks.size).program(0)
-
-
-@contextmanager
-def algorithm_faults(name: str) -> Iterator[None]:
-    """What is wrong with an algorithm is the user's to mend. Of a file of one's own the fault says itself where."""
-    try:
-        yield
-    except ScheduleError as error:
-        raise UsageError(str(error) if own_file(name) else f"--algorithm {name}: {error}") from None
-
-
 @with_flags()
 @dataclass(frozen=True, kw_only=True)
 class Config(Options):
@@ -98,15 +73,18 @@ class Config(Options):
 
     def described(self) -> Description:
         """Return the description of a run with these options, as far as they tell."""
-        return Description(caller="command", options=Options(**self.values()), exchange=Exchange.of(self.making))
+        return Description(options=Options(**self.values()), exchange=Exchange.of(self.making))
 
+    @as_flags()
     def check(self, ranks: Ranks | None = None) -> None:
-        """Raise `UsageError` for the first option that is wrong, or that cannot run on these `ranks`."""
-        rules.check_ranges(Description(caller="command", options=self))
+        """Raise `UsageError` for the first option that is wrong, or that cannot run on these `ranks`.
+
+        This spares a job that would be refused: the options alone are known before ranks start and data are read.
+        """
+        rules.check_ranges(self)
         _check_model(self)
         if self.algorithm != "auto":
-            is_gossip = issubclass(self.strategy_kind, Gossip) and not Exchange.of(self.making).takes_algorithm
-            check_algorithm(self.algorithm, () if is_gossip else self.strategy_kind.collectives, ranks)
+            check_algorithm(self.algorithm, collectives_of(self.making), ranks)
         rules.check(replace(self.described(), ranks=ranks))
 
     @property
@@ -161,7 +139,7 @@ class Config(Options):
         config = replace(self, **paths)
         words = {"algorithm": self.algorithm, "strategy": self.strategy, "compress": self.compress}
         check_placed(words if os.path.exists(self.model) else words | {"model": self.model}, "command")
-        filled = config._filled()
+        filled = config._filled(checks=True)
         if not (self.has_path or self.is_published):
             return filled
         still_open = {name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}
@@ -194,7 +172,9 @@ class Config(Options):
         if self.epochs is None and batch and samples.kind not in ("text", "table"):
             wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
             config = replace(config, epochs=max(recipe.epochs, min(wanted, MOST_EPOCHS)))
-        return replace(config._filled(), data=os.path.abspath(os.path.expanduser(str(self.data))))
+        return replace(
+            config._filled(checks=self.model == "auto"), data=os.path.abspath(os.path.expanduser(str(self.data)))
+        )
 
     @property
     def is_embedded(self) -> bool:
@@ -211,7 +191,8 @@ class Config(Options):
         named = EMBEDDED.get(self.data or "") or READERS.get(self.data or "")
         return "mlp" if named is None or named.kind == "images" else SUITED[named.kind]
 
-    def _filled(self) -> "Config":
+    def _filled(self, checks: bool = False) -> "Config":
+        """Return the options with the values of their recipe. If it `checks`, raise `UsageError` for a wrong one."""
         recipe, stages = self.recipe, self.stages
         samples = recipe.global_batch or recipe.batch * stages  # of a step, at least
         config = replace(
@@ -235,23 +216,23 @@ class Config(Options):
         )
         if self.chosen is not None and self.mesh != AUTO:  # a run of --mesh auto continues on a given mesh
             config = replace(config, chosen=None, memory=None, network=config.network if self.virtual else None)
-        is_known = self.entry is not UNFETCHED  # else the model's family may have a larger batch
-        replace(config, global_batch=config.global_batch if is_known else self.global_batch).check()
+        if checks:
+            is_known = self.entry is not UNFETCHED  # else the model's family may have a larger batch
+            replace(config, global_batch=config.global_batch if is_known else self.global_batch).check()
         defaults: dict[str, Any] = {name: getattr(Config, name) for name in unused_options(recipe.optimiser)}
         if self.mesh == AUTO:  # what is not given is left to the planner
             defaults |= {"shard": self.shard, "microbatches": self.microbatches or None, "pipeline": self.pipeline}
         return replace(config, **defaults)
 
     @property
-    def making(self) -> partial[Strategy]:
+    @as_flags()
+    def making(self) -> Callable[..., Strategy]:
         """What makes the strategy; on a mesh with `shard`, the one between replicas."""
-        if (self.strategy, self.compress) != ("sync", None) or self.is_hybrid:
-            return strategy_named(self.strategy, self.compress)
-        return partial(SharedWeights if self.weights == "shared" else SHARDED[self.sharding])
+        return placed(strategy_named(self.strategy, self.compress), self)
 
     @property
     def strategy_kind(self) -> type[Strategy]:
-        kind = self.making.func
+        kind = unwrapped(self.making)[0]
         assert isinstance(kind, type)
         return kind
 

@@ -7,11 +7,11 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.base.files import Unreadable, toml
+from mpitrain.base.messages.spelling import flag
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.record import kept_options
 from mpitrain.training.command.config import Config
-from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.run_folder import RunFolder

@@ -3,10 +3,11 @@
 from dataclasses import replace
 from pathlib import Path
 
+from mpitrain.base.messages.spelling import flag
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import options_of
-from mpitrain.training.description.fields import OnResume, flag
+from mpitrain.training.description.fields import OnResume
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.description.rules import Conflict
 from mpitrain.training.description.run import Ranks

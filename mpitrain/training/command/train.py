@@ -5,9 +5,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from mpitrain.base.messages.log import logger
+from mpitrain.base.messages.spelling import as_flags
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
@@ -16,12 +17,12 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.record import JobRecord
 from mpitrain.models.published import is_pretrained
 from mpitrain.optim import SCALINGS
-from mpitrain.training.command.build import build, check_suited, on_device
+from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config, is_fetched
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.resuming import without_obsolete
-from mpitrain.training.description.changes import changes
-from mpitrain.training.description.options import AUTO
+from mpitrain.training.description.changes import changes, stored
+from mpitrain.training.description.options import ARRANGED
 from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
@@ -31,32 +32,32 @@ from mpitrain.training.loop.summary import ranks_as
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.assembly import ranks_of
 from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.devices import on_device
+from mpitrain.training.trainer.ingredients import ranks_of
 from mpitrain.world import World
 
 
+@as_flags()
 def run_training(
     world: World,
     config: Config,
     resumed: Path | None = None,
     signals: Signals | None = None,
     into: Path | None = None,
-    node_rank: int | None = None,
     first_ranks: int | None = None,
 ) -> dict[str, Any] | None:
     """Train as configured, or continue the run in the folder `resumed`; return the summary. Collective.
 
     `signals` may ask the run to save itself and end before its last step: then there is no summary, None. `into`: the
     folder of the run, which starts there or branches from `resumed`, or continues.
-    `node_rank` chooses the GPU, if `world` is a part of the job.
     `first_ranks`: those that set the global batch, if the job had more before a failure.
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
     signals = signals or Signals()
     with ExitStack() as at_the_end:
-        world, device = at_the_end.enter_context(on_device(world, config.device, node_rank))
+        world, device = at_the_end.enter_context(on_device(world, config.device))
         began = world.now()
         folder = None
         if into is not None or resumed is not None:
@@ -80,18 +81,20 @@ def run_training(
                 )
         elif saved is None or folder.is_branching:
             from_rank_0(world, folder.files.keep_given_config)
+        folder.options = replace(config, **{name: getattr(trainer.options, name) for name in ARRANGED})
         folder.signals = signals
         folder.began = began
         folder.again = f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer = Announcer(config, new=folder.saved is None)
         score = trainer.task._judged_by.key
-        stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
+        mode: Literal["min", "max"] = "max" if trainer.task.higher_is_better(score) else "min"
+        stopping = [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
         try:
             summary = fit(
                 trainer,
                 folder,
-                callbacks=[announcer, *stopping, KeepBest(score)],
+                callbacks=[announcer, *stopping, KeepBest(score, mode=mode)],
                 eval_every=config.eval_every,
                 save_every=config.save_every,
                 keep=config.keep,
@@ -106,9 +109,10 @@ def run_training(
         return summary
 
 
-def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
+@as_flags()
+def check_start(world: World, config: Config, signals: Signals, into: Path | None) -> None:
     """Raise the `UsageError` that `run_training` would raise before a new run's first step. Make no run. Collective."""
-    with on_device(world, config.device, node_rank) as (reaching, device):
+    with on_device(world, config.device) as (reaching, device):
         _, trainer = _build_trainer(reaching, device, config, into, None, signals)
         trainer.close()
         trainer.mesh.close()
@@ -144,7 +148,8 @@ def _build_trainer(
     if saved is not None and folder is not None:
         # Before a changed option could ask for anything. A larger batch may yet be cut to the number of samples.
         least = min(config.global_batch or 0, saved.origin.global_batch or 0) or config.global_batch
-        found = changes(saved.origin.description, replace(config, global_batch=least).described())
+        asked = replace(config, global_batch=least)
+        found = changes(saved.origin.description, stored(asked.described(), asked))
         agreed(world, lambda: folder.allowed(found))
     if config.is_published:
         from mpitrain.training.pretrained.config import with_model
@@ -158,13 +163,9 @@ def _build_trainer(
     config = agreed(world, lambda: config.suited(samples))
     if first_ranks is not None:
         config = replace(config, global_batch=config.global_batch_on(first_ranks, samples.count))
-    if config.mesh == AUTO:
-        agreed(world, lambda: check_suited(config, samples))
-        from mpitrain.training.command.auto_mesh import with_choice
-
-        config = with_choice(world, config, samples, device)
     trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
-    return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
+    # From now on the batch is the same on any number of ranks.
+    return replace(config, global_batch=trainer.global_batch, chosen=trainer.options.chosen), trainer
 
 
 class Announcer(Callback):
@@ -188,8 +189,6 @@ class Announcer(Callback):
                 if config.is_published and trainer.frozen:
                     _say_frozen(trainer)
             _say_rate(config, trainer.global_batch)
-        if config.explain:
-            logger.info("%s", trainer.strategy.explain())
 
     def _write(self, files: RunFolder) -> None:
         config = self._config

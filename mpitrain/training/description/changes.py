@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.training.description.fields import OnResume
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import OPTIONS, Options
@@ -18,6 +19,9 @@ StoredRun = Mapping[str, Any]
 """A description in JSON, or a part of one."""
 
 CALLERS = {"command": "the command line", "program": "a program", "torch": "a PyTorch loop"}
+
+BECOME_OBJECTS = ("optimiser", "momentum", "nesterov", "weight_decay", "class_weights", "init_weights", "batch")
+"""A program may say the same by these keywords or by objects. So what they have made is stored, and they are not."""
 
 
 class Change(NamedTuple):
@@ -37,17 +41,19 @@ class Change(NamedTuple):
         return cls(was, now)
 
 
-def stored(run: Description) -> dict[str, Any]:
-    """Return what a checkpoint stores of a run."""
+def stored(run: Description, command: Options | None = None) -> dict[str, Any]:
+    """Return what a checkpoint stores of a run. For the `command` line that has all options, not only a trainer's."""
     options = {
         name: value.absolute() if isinstance(value, Path) else value  # as config.toml has it
-        for name, value in run.options.values().items()
+        for name, value in (command or run.options).values().items()
         if value not in (None, ()) and OPTIONS[name].resume not in (OnResume.LOCAL, OnResume.ASKED_ANEW)
     }
-    if run.caller == "command" and run.options.has_path:
+    if command is None:
+        options = {name: value for name, value in options.items() if name not in BECOME_OBJECTS}
+    elif command.has_path:
         del options["data"]  # they may move
     content: dict[str, Any] = {
-        "caller": run.caller,
+        "caller": "program" if command is None else "command",
         "options": options,
         "strategy": run.exchange.kind,
         "steps": run.steps,
@@ -79,20 +85,19 @@ def learners_of(run: StoredRun) -> dict[str, StoredRun]:
     return {one.get("name", ""): one for one in run.get("learners", ())}
 
 
-def changes(old: StoredRun, run: Description) -> Iterator[Change]:
-    """Yield what differs between a stored description and a run, except for what may change without a word."""
-    new = stored(run)
+def changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
+    """Yield what differs between two stored descriptions, except for what may change without a word."""
     if old["caller"] != new["caller"]:
         yield Change.of(f"the options of {CALLERS[one['caller']]}" for one in (old, new))
         return
     if _networks(old) != _networks(new):
         yield Change.of(map(_networks, (old, new)))
         return
-    yield from _option_changes(old, new, run)
+    yield from _option_changes(old, new)
     if old.get("learners") and new["learners"]:
         for name, learner in learners_of(new).items():
             own = learners_of(old)[name]
-            found = chain(_learner_changes(own, learner), _option_changes(own, learner, run))
+            found = chain(_learner_changes(own, learner), _option_changes(own, learner))
             prefix = f"{name}: " if name else ""
             yield from (Change(prefix + was, prefix + now, allowed) for was, now, allowed in found)
 
@@ -102,16 +107,20 @@ def _networks(run: StoredRun) -> str:
     return f"the learner{'s' * (len(names) > 1)} {', '.join(names)}" if any(names) else "a Trainer of one model"
 
 
-def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterator[Change]:
+def _option_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     """Yield the options that differ between two runs, or between two of their learners."""
     defaults = _in_json(Options().values())
     for name, declaration in OPTIONS.items():
         was, now = (one.get("options", {}).get(name, defaults[name]) for one in (old, new))
         noted = declaration.resume is OnResume.NOTED
-        if name == "lr" and None in (was, now) and run.caller == "command":  # the recipe's, which was not stored
+        if name == "lr" and None in (was, now) and new.get("caller") == "command":  # the recipe's was not stored
             continue
         if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
-            yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
+            yield Change(_spelled(name, was), _spelled(name, now), allowed=noted)
+
+
+def _spelled(name: str, value: Any) -> str:
+    return "a function as lr" if (name, value) == ("lr", None) else spelled(name, _from_json(value))
 
 
 def _is_same(name: str, was: object, now: object) -> bool:

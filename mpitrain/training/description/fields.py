@@ -104,8 +104,3 @@ def option(
 def declarations(kind: type) -> Mapping[str, Declaration]:
     """Return the declaration of each option of a dataclass, by its name."""
     return {one.name: one.metadata["declaration"] for one in fields(kind) if "declaration" in one.metadata}
-
-
-def flag(name: str) -> str:
-    """Return an option's name on the command line."""
-    return "--" + name.replace("_", "-")

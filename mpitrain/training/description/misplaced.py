@@ -8,17 +8,16 @@ import shlex
 from collections.abc import Collection, Mapping
 from typing import Literal
 
+from mpitrain.base.messages.spelling import flag
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, full_name, listed, own_file
 from mpitrain.data.catalogue import NAMES
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import STRATEGIES, full_strategy_name
-from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
-from mpitrain.training.description.run import Caller
 
-FrontEnd = Caller | Literal["compare"]
+FrontEnd = Literal["command", "compare", "program", "torch"]
 """Where a word was typed. The command `compare` takes strategies and algorithms in one option."""
 
 VALUES: Mapping[str, Collection[str]] = {
@@ -44,16 +43,6 @@ DEFAULTS = ("auto", "none")
 
 GPU_LIBRARIES = ("nccl", "cupy")
 """No option takes these: the device cuda brings them."""
-
-IN_A_PROGRAM = {
-    "algorithm": "strategy=functools.partial(mpitrain.parallel.DataParallel, algorithm={!r})",
-    "compress": "strategy=mpitrain.parallel.strategy_named('sync', compress={!r})",
-    "device": "device=mpitrain.device.find({!r}, world.node_rank) with the world of reach_devices "
-    "(docs/guides/train-on-gpus.md)",
-    "engine": "the world of mpitrain.init({!r})",
-    **{name: f"{name}={{!r}}" for name in ("pipeline", "precision", "shard", "strategy", "weights")},
-}
-"""How a program gives these options to a `Trainer`."""
 
 COMPARING = {
     "command": "use mpitrain run -n 8 compare --strategies {}, which trains with each in turn",
@@ -97,7 +86,9 @@ def remedy_for(text: str, front_end: FrontEnd) -> str:
 def spell_option(option: str, value: object, front_end: FrontEnd) -> str:
     """Return an option with a value as it is written in a front end; "" if there is no way to give it there."""
     if front_end == "program":
-        return IN_A_PROGRAM.get(option, "").format(value)
+        if option == "engine":
+            return f"the world of mpitrain.init({value!r})"
+        return f"{option}={value!r}" if OPTIONS[option].keyword else ""
     if front_end == "torch":
         return f"{option}={value!r}" if option in EXCHANGING else ""
     if front_end == "compare" and option in EXCHANGING:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from mpitrain.base.messages.sizes import parse_size
+from mpitrain.base.messages.spelling import flag
 from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
@@ -38,13 +39,15 @@ from mpitrain.training.description.fields import (
     Range,
     between,
     declarations,
-    flag,
     option,
 )
 from mpitrain.training.description.precision import PRECISIONS
 
 AUTO = "auto"
 """The value of `mesh` that leaves it to the planner."""
+
+ARRANGED = ("mesh", "shard", "microbatches", "recompute", "pipeline")
+"""The options that the planner chooses."""
 
 PARTS = 8
 """The parts of a reproducible run that names no number."""
@@ -293,7 +296,9 @@ class Options(DataOptions, Subject):
     )
     data_dir: Path | None = option(DATA, None, "Folder or file, if the data are given by a name.", UTF8, resume=LOCAL)
     augment: bool | None = option(DATA, None, "Shift and mirror the images at random in training.")
-    batch: int | None = option(DATA, None, "Samples for each rank in each step.", POSITIVE, alias="--batch-size")
+    batch: int | None = option(
+        DATA, None, "Samples for each rank in each step.", POSITIVE, alias="--batch-size", keyword=True
+    )
     global_batch: int | None = option(
         DATA, None, "Samples of all ranks together in each step, instead of --batch.", POSITIVE, WHOLE, keyword=True
     )
@@ -350,7 +355,9 @@ class Options(DataOptions, Subject):
         UTF8,
         keyword=True,
     )
-    optimiser: str | None = option(OPTIMISATION, None, "Optimiser.", choices=OPTIMISERS, alias="--optimizer")
+    optimiser: str | None = option(
+        OPTIMISATION, None, "Optimiser.", choices=OPTIMISERS, alias="--optimizer", keyword=True
+    )
     lr: float | None = option(
         OPTIMISATION,
         None,
@@ -362,17 +369,25 @@ class Options(DataOptions, Subject):
         keyword=True,
         alias="--learning-rate",
     )
-    schedule: str | None = option(OPTIMISATION, None, "How the learning rate changes after the warm-up.", choices=RATES)
-    momentum: float | None = option(OPTIMISATION, None, "Momentum of SGD and LARS. Default: 0.9.", SHARE)
-    nesterov: bool = option(OPTIMISATION, False, "Nesterov's momentum, for SGD.")
+    schedule: str | None = option(
+        OPTIMISATION, None, "How the learning rate changes after the warm-up.", choices=RATES, keyword=True
+    )
+    momentum: float | None = option(OPTIMISATION, None, "Momentum of SGD and LARS. Default: 0.9.", SHARE, keyword=True)
+    nesterov: bool = option(OPTIMISATION, False, "Nesterov's momentum, for SGD.", keyword=True)
     weight_decay: float | None = option(
-        OPTIMISATION, None, "Weight decay: an L2 penalty, or decoupled (adamw, lamb, lion).", NOT_NEGATIVE, FINITE
+        OPTIMISATION,
+        None,
+        "Weight decay: an L2 penalty, or decoupled (adamw, lamb, lion).",
+        NOT_NEGATIVE,
+        FINITE,
+        keyword=True,
     )
     warmup_steps: int | None = option(
         OPTIMISATION,
         None,
         "Steps in which the learning rate rises to its full value; at most half of all steps.",
         NOT_NEGATIVE,
+        keyword=True,
     )
     clip: float | None = option(
         OPTIMISATION,
@@ -388,6 +403,7 @@ class Options(DataOptions, Subject):
         "The loss for regression targets, on normalised targets. Default: huber, which is squared up to an error of 1, "
         "and absolute beyond.",
         choices=REGRESSION_LOSSES,
+        keyword=True,
     )
     class_weights: str | None = option(
         OPTIMISATION,
@@ -395,6 +411,7 @@ class Options(DataOptions, Subject):
         "balanced: each class counts equally in the training loss, however rare it is. --patience and the best "
         "weights then go by the balanced accuracy, the mean recall of the classes.",
         choices=("balanced", "none"),
+        keyword=True,
     )
     average: float = option(
         OPTIMISATION,
@@ -408,6 +425,7 @@ class Options(DataOptions, Subject):
         None,
         "Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.",
         UTF8,
+        keyword=True,
     )
     reinitialise: tuple[str, ...] | None = option(
         NETWORK,
@@ -415,6 +433,7 @@ class Options(DataOptions, Subject):
         "Layers that start from random weights despite --init-weights or a pretrained model, such as a last layer for "
         "other classes. Patterns as for --freeze.",
         UTF8,
+        keyword=True,
     )
     seed: int = option(
         DATA,
@@ -469,12 +488,14 @@ class Options(DataOptions, Subject):
         "Memory of a rank for --mesh auto, such as 16G. Default: 85 % of what is free; no limit for virtual ranks.",
         Range("the memory of a rank, such as 512M or 16G", parse_size),
         resume=FREE,
+        keyword=True,
     )
     chosen: str | None = option(
         PARALLELISM,
         None,
         "What --mesh auto has chosen. A run stores it, and keeps it as long as it suits the ranks and the options.",
         resume=FREE,
+        keyword=True,
     )
     pipeline: str | None = option(
         PARALLELISM,
@@ -493,6 +514,7 @@ class Options(DataOptions, Subject):
         "a replica divide them, by default the parameters; on a pipeline, the optimiser. Else the default is none.",
         choices=("none", *filter(None, SHARDED)),
         resume=DROPPED,
+        keyword=True,
     )
     strategy: str = option(
         STRATEGY,
@@ -502,6 +524,7 @@ class Options(DataOptions, Subject):
         'trimmed_mean, or a file with your own. Parameters follow the name, such as "local(every=4)". '
         "docs/guides/strategies.md says when to take which.",
         resume=FREE,
+        keyword=True,
     )
     compress: str | None = option(
         STRATEGY,
@@ -509,6 +532,7 @@ class Options(DataOptions, Subject):
         "Send less: bf16, fp16, topk(share=0.01), qsgd, sign or powersgd(rank=4). With sync, local, diloco and dpsgd. "
         "Default: none.",
         resume=FREE,
+        keyword=True,
     )
     slow: str | None = option(
         STRATEGY,
@@ -516,6 +540,7 @@ class Options(DataOptions, Subject):
         "Make ranks slower, to try what the others do then: 1:4.0 makes rank 1 take four times as long.",
         SLOW,
         resume=DROPPED,
+        keyword=True,
     )
     weights: str = option(
         PARALLELISM,
@@ -524,6 +549,7 @@ class Options(DataOptions, Subject):
         "of them reach, and each updates a part of it; on several nodes, that needs a mesh with shard.",
         choices=("own", "shared"),
         resume=DROPPED,
+        keyword=True,
     )
     balance: bool | None = option(
         PARALLELISM,
@@ -562,6 +588,7 @@ class Options(DataOptions, Subject):
         "allreduce` lists; library (that of MPI, or of NCCL on GPUs); or a file with your own, such as my_ring.py or "
         "my_ring.py:my_allreduce. For gossip, see --strategy.",
         resume=DROPPED,
+        keyword=True,
     )
     engine: Engine = option(
         COMMUNICATION,
@@ -583,6 +610,7 @@ class Options(DataOptions, Subject):
         False,
         "Print first which algorithm runs for each bucket of gradients, why, and what is next best.",
         resume=FREE,
+        keyword=True,
     )
     bucket_bytes: int = option(
         COMMUNICATION,
@@ -590,6 +618,7 @@ class Options(DataOptions, Subject):
         "Exchange gradients in buckets of at least this many bytes, while the others are still computed.",
         POSITIVE,
         resume=FREE,
+        keyword=True,
     )
     virtual: int | None = option(
         VIRTUAL,
@@ -604,6 +633,7 @@ class Options(DataOptions, Subject):
         "Interconnect of the virtual ranks: a TOML file, or the name of one that is included, such as cluster or "
         "ethernet. Default: flat. For real ranks, the interconnect that --mesh auto plans for.",
         resume=DROPPED,
+        keyword=True,
     )
     trace: Path | None = option(
         VIRTUAL,

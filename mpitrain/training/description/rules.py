@@ -4,10 +4,12 @@ A `Trait` is something that a run may have, such as CUDA graphs or a pipeline. A
 values one option takes is part of its declaration, in options.py.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from math import inf, prod
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.spelling import named, spelled, worded
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
 from mpitrain.errors import UsageError
@@ -51,8 +53,9 @@ class Rule(NamedTuple):
         head: The one in whose row the docs show the rule.
         other: The one that clashes with it.
         blamed: The one of these with which the message begins, and which a resume may drop.
-        expected: The rest of the message. `{it}` stands for the trait that is not blamed, and `{--name}` for an option.
-        tolerated: A release has trained programs with both. So a program gets the message as a warning.
+        expected: The rest of the message. `{it}` stands for the trait that is not blamed, and `{--name}` or
+            `{--name value}` for an option.
+        harmless: The blamed one merely has no effect. So the message is a warning, and the run goes on.
         instead: The value that a resume takes in the place of the blamed one, if not the option's default.
     """
 
@@ -60,31 +63,20 @@ class Rule(NamedTuple):
     other: Trait
     blamed: Trait
     expected: str | Words
-    tolerated: bool = False
+    harmless: bool = False
     instead: Callable[[Description], Any] | None = None
 
     def message(self, run: Description) -> str:
-        """Return the line that tells the caller what is wrong."""
+        """Return the line that says what is wrong."""
         text = self.expected if isinstance(self.expected, str) else self.expected(run)
-        for name in OPTIONS:
-            text = text.replace(f"{{--{name}}}", run.spelled(name, True) if name in SWITCHES else run.named(name))
-        for values, classes in IN_PROGRAMS.items():
-            is_named = run.caller == "command" or (self.blamed.option in run.keywords and not values.startswith("--"))
-            text = text.replace(f"{{{values}}}", values if is_named else classes)
+        text = re.sub(r"\{--(\w+) ?([^}]*)\}", _option_in_message, text)
         cause = self.other if self.blamed is self.head else self.head
         return f"{self.blamed.named_in(run)}: expected {text.replace('{it}', cause.named_in(run))}"
 
 
-SWITCHES = ("reproducible",)
-
-IN_PROGRAMS = {
-    "own": "DataParallel",
-    "none or optimiser": "DataParallel or ShardedOptimiser",
-    "local": "BatchNorm",
-    "--mesh pipeline=2": "mesh='pipeline=2'",
-    "--mesh shard=N": "mesh='shard=N'",
-}
-"""What a program writes for the words of the command line that a message has in braces."""
+def _option_in_message(found: re.Match[str]) -> str:
+    name, value = found.groups()
+    return spelled(name, value or True) if value or name == "reproducible" else named(name)
 
 
 class Conflict(UsageError):
@@ -239,7 +231,7 @@ SUMMED_STATISTICS = Trait(
     "`--batch-norm sync` on several ranks",
     "batch_norm",
     lambda run: run.ranks and run.ranks.size > 1 and any(one.network.sums_statistics for one in run.learners),
-    _of_the_network("batch_norm", "SyncBatchNorm"),
+    lambda run: worded("--batch-norm sync", "SyncBatchNorm"),
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
@@ -260,23 +252,19 @@ WHOLE_BATCH = Trait(
 )
 FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.task.is_taped, lambda run: "Task.from_function")
 REFERENCE = Trait("preferences", None, lambda run: run.task.has_reference)
-BUILT_FOR = Trait(
-    "a pretrained model", None, lambda run: run.task.built_for, lambda run: f"a model for {run.task.built_for}"
-)
-OTHER_TASK = Trait("the samples of another task", None, lambda run: run.task.built_for, lambda run: run.task.name)
 ROWS = Trait("embeddings", None, lambda run: run.task.samples_in_row)
 CUT_ROWS = Trait(
     "a global batch that cuts a row of texts",
     "global_batch",
     lambda run: run.task.global_batch % (run.task.samples_in_row or 1),
-    lambda run: run.spelled("global_batch", run.task.global_batch),
+    lambda run: spelled("global_batch", run.task.global_batch),
 )
 CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
 NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
 LOSS = given("loss", "`--loss squared` or `absolute`", usual="huber")
 NO_NUMBERS = Trait("other targets than numbers", None, lambda run: not run.task.has_numbers)
 ROLLOUT = Trait(
-    "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: run.spelled("rollout", run.task.rollout)
+    "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: spelled("rollout", run.task.rollout)
 )
 DYNAMIC_MODULE = Trait(
     "a module that is not `static`",
@@ -298,7 +286,7 @@ WORLD_OF_SEVERAL_STAGES = Trait(
     ),
 )
 OWN_STEP = Trait("a `StepTrainer`", None, lambda run: run.own_step, lambda run: "a step of your own")
-TORCH_LOOP = Trait("`mpitrain.torch.State`", None, lambda run: run.caller == "torch", lambda run: "a PyTorch loop")
+TORCH_LOOP = Trait("`mpitrain.torch.State`", None, lambda run: run.torch_loop, lambda run: "a PyTorch loop")
 GLOBAL_BATCH = given("global_batch")
 MICROBATCHES = given("microbatches", usual=1)
 SMALLER_BATCH = Trait(
@@ -345,7 +333,7 @@ SHARDED_GRADIENTS = Trait(
     "`--shard gradients` or `parameters`",
     "shard",
     lambda run: not run.exchange.keeps_gradients or run.options.sharding in ("gradients", "parameters"),
-    lambda run: run.spelled("shard", run.options.sharding) if run.options.is_hybrid else run.given("shard"),
+    lambda run: spelled("shard", run.options.sharding) if run.options.is_hybrid else run.given("shard"),
 )
 SHARDED_PARAMETERS = Trait("`--shard parameters`", "shard", lambda run: not run.exchange.keeps_values)
 SHARED = among("weights", "`--weights shared`", "shared")
@@ -431,18 +419,11 @@ RULES = (
     excludes(PUBLISHED, SIZE, ITS_OWN_SIZES),
     excludes(CNN, MANY_CHANNELS, "one or two convolutions"),
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
-    needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
+    needs(NESTEROV, NO_MOMENTUM, lambda run: f"a {worded('--momentum', 'momentum')} above 0 with it, found 0"),
     needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
     needs(LOSS, NO_NUMBERS, "regression targets with it, found {it}; omit it"),
     excludes(
         ROLLOUT, CUT_NETWORK, "ranks that each have the whole model with {it}; sharding and recomputation save memory"
-    ),
-    needs(
-        BUILT_FOR,
-        OTHER_TASK,
-        "samples for that, but with these it now trains {it}; build it by pretrained(..., task='{it}'), or read them "
-        "as 0.3.0 did, by load(..., edition=2)",
-        tolerated=True,
     ),
     excludes(
         ROWS,
@@ -453,10 +434,11 @@ RULES = (
     excludes(REFERENCE, INIT_WEIGHTS, THE_REFERENCE),
     excludes(REFERENCE, GRAPHS, "none for {it}, whose labels the host reads within the forward"),
     excludes(REFERENCE, LAYER_SIDES, ONLY_DATA_RANKS),
-    excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS, tolerated=True),
+    excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS),
     excludes(REFERENCE, PLANNED, ONLY_DATA_RANKS),
     excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole models"),
-    excludes(OWN_STEP, SHARDED_PARAMETERS, "ShardedGradients at most with {it}, which may call any model at any time"),
+    excludes(OWN_STEP, PLANNED, "data parallel ranks alone with {it}, which calls whole models"),
+    excludes(OWN_STEP, SHARDED_PARAMETERS, "gradients at most with {it}, which may call any model at any time"),
     excludes(OWN_STEP, OWN_MODELS, "sync with {it}, whose models must be the same on all ranks"),
     excludes(OWN_STEP, MICROBATCHES, "1 with {it}, which gets a rank's whole share of the batch"),
     excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
@@ -475,12 +457,14 @@ RULES = (
     needs(LINE_SEARCH, EXPERTS, "another optimiser with {it}: their routing makes the loss jump"),
     excludes(LINE_SEARCH, PARAMETER_SIDES, "no pipeline, tensor or expert ranks with {it}; sharding saves memory"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
+    excludes(STREAM, PLANNED, "sizes such as data=2 with {it}, whose batches the planner does not know"),
+    excludes(GRAPH_SAMPLES, PLANNED, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
     excludes(GRAPH_SAMPLES, CUT_PASSES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
     excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a graph repeats one pass"),
     excludes(GRAPH_SAMPLES, WHOLE_BATCH, "a loss of each graph, node or edge alone with {it}"),
     excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
-    excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
+    excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", harmless=True),
     excludes(GPU, INT16, "tf32 or bf16 with {it}: int16 is a mode of CPUs"),
     excludes(CUDA_GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
     needs(
@@ -496,8 +480,12 @@ RULES = (
     needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
     excludes(GRAPHS, CUT_PASSES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
-    excludes(GRAPHS, SHARDED_GRADIENTS, "{none or optimiser} with {it}"),
-    excludes(GRAPHS, SUMMED_STATISTICS, "{local} with {it}: a graph cannot sum over ranks between its layers"),
+    excludes(GRAPHS, SHARDED_GRADIENTS, "none or optimiser with {it}"),
+    excludes(
+        GRAPHS,
+        SUMMED_STATISTICS,
+        lambda run: f"{worded('local', 'BatchNorm')} with {{it}}: a graph cannot sum over ranks between its layers",
+    ),
     excludes(SHARED, GPU, "cpu with {it}"),
     excludes(SHARED_BY_ALL, ALGORITHM, "auto with {it}, which sends no gradients"),
     excludes(SHARED, SHARD, "none with {it}, which divides the same"),
@@ -522,11 +510,11 @@ RULES = (
     excludes(OWN_PACE, GPU, "cpu with {it}"),
     excludes(OWN_PACE, MODEL_SIDES, "data parallel ranks alone with {it}, each of which goes at its own pace"),
     needs(OWN_PACE, STREAM, "a synchronous strategy for {it}, or Samples"),
-    needs(MEMORY, NOT_PLANNED, "{--mesh} auto with it"),
-    needs(SCHEDULE, NO_PIPELINE, "{--mesh pipeline=2} or more with it", tolerated=True),
+    needs(MEMORY, NOT_PLANNED, "{--mesh auto} with it"),
+    needs(SCHEDULE, NO_PIPELINE, "{--mesh pipeline=2} or more with it", harmless=True),
     excludes(INTERLEAVED, ODD_MICROBATCHES, lambda run: f"a multiple of the {run.options.stages} stages with {{it}}"),
     excludes(
-        PIPELINE, SHARDED_GRADIENTS, "{none or optimiser} with {it}, whose microbatches would each send all gradients"
+        PIPELINE, SHARDED_GRADIENTS, "none or optimiser with {it}, whose microbatches would each send all gradients"
     ),
     excludes(
         TENSOR, WHOLE_MATRICES, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"
@@ -555,7 +543,7 @@ RULES = (
     ),
     excludes(REPRODUCIBLE, COMPRESS, "no compression with {it}: each rank would round its own gradient"),
     excludes(REPRODUCIBLE, STRATEGY, "sync with {it}: the results of others depend on the ranks"),
-    excludes(REPRODUCIBLE, SHARED, "{own} with {it}"),
+    excludes(REPRODUCIBLE, SHARED, "own with {it}"),
     excludes(REPRODUCIBLE, GPU, "cpu with {it}: no order of the sums is fixed on GPUs"),
     excludes(
         REPRODUCIBLE, INNER_SIDES, "only data, shard and pipeline ranks with {it}: others split the sums of a sample"
@@ -566,7 +554,7 @@ RULES = (
         MORE_RANKS_THAN_PARTS,
         lambda run: (
             f"a part for each data parallel rank, found {_sample_ranks(run)} ranks for {run.options.parts} parts; "
-            f"start a run with {run.spelled('reproducible_parts', 1 << (_sample_ranks(run) - 1).bit_length())}, or "
+            f"start a run with {spelled('reproducible_parts', 1 << (_sample_ranks(run) - 1).bit_length())}, or "
             f"use fewer ranks"
         ),
     ),
@@ -582,7 +570,7 @@ RULES = (
         lambda run: f"ranks below {run.ranks and run.ranks.size}, found {max(run.options.slowdowns)}",
         instead=_slow_ranks_left,
     ),
-    needs(NETWORK, UNPLANNED_REAL, VIRTUAL_RANKS),
+    needs(NETWORK, UNPLANNED_REAL, lambda run: worded(VIRTUAL_RANKS, "{--mesh auto} with it")),
     needs(TRACE, REAL, VIRTUAL_RANKS),
     excludes(VIRTUAL, ENGINE, "none with {it}"),
     excludes(VIRTUAL, GPU, "cpu with {it}"),
@@ -590,13 +578,13 @@ RULES = (
 )
 
 
-def check_ranges(run: Description) -> None:
+def check_ranges(options: Options) -> None:
     """Raise `UsageError` for the first option whose value is outside its range."""
     for name, declaration in OPTIONS.items():
-        value = getattr(run.options, name)
+        value = getattr(options, name)
         for allowed in () if value is None and getattr(Options, name) is None else declaration.ranges:
             if not allowed.has(value):
-                raise UsageError(f"{run.spelled(name, value)}: expected {allowed.expected}")
+                raise UsageError(f"{spelled(name, value)}: expected {allowed.expected}")
 
 
 def broken(run: Description) -> Iterator[Rule]:
@@ -605,10 +593,10 @@ def broken(run: Description) -> Iterator[Rule]:
 
 
 def check(run: Description) -> list[str]:
-    """Raise `Conflict` for the first rule that a run breaks. Return a warning for each one that is tolerated."""
+    """Raise `Conflict` for the first rule that a run breaks. Return a warning for each one that is harmless."""
     warnings = []
     for rule in broken(run):
-        if not (rule.tolerated and run.caller == "program"):
+        if not rule.harmless:
             conflict = Conflict(rule.message(run))
             conflict.rule = rule
             raise conflict
@@ -620,6 +608,6 @@ def table() -> str:
     """Return the rules as the table of docs/reference/limits.md, in Markdown."""
     rows: dict[str, list[str]] = {}
     for rule in RULES:
-        rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.tolerated)
+        rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.harmless)
     lines = [f"| {head} | {'; '.join(others)} |" for head, others in rows.items()]
     return "\n".join(["| option | does not work with |", "| --- | --- |", *lines])

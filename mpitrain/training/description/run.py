@@ -1,8 +1,7 @@
 """The description of a run: its options, and what is known of its networks, its data and its ranks.
 
-    command line, config.toml --+                      +--> rules.py     what goes together
-                                +--> `Description` ----+--> Trainer      is built from it
-    Trainer(...) ---------------+                      +--> changes.py   what a checkpoint stores and compares
+    command line, config.toml --> Trainer(...) --> `Description` --+--> rules.py     what goes together
+                                                                   +--> changes.py   what a checkpoint stores
 
 A description grows as more becomes known: before a job starts it has only options. Rules about the rest wait for it.
 """
@@ -10,24 +9,17 @@ A description grows as more becomes known: before a job starts it has only optio
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.schema import schema_in
+from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.models.forecast import rollout_of
-from mpitrain.models.published import is_pretrained
 from mpitrain.models.task import Task
-from mpitrain.nn.container import descendants
-from mpitrain.nn.layer import Layer
 from mpitrain.parallel.footprint import unwrapped
-from mpitrain.training.description.fields import flag
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import Options
-
-Caller = Literal["command", "program", "torch"]
-
-OF_THE_STRATEGY = ("strategy", "shard", "weights", "compress")
-"""The options that a program gives as one argument, `strategy`."""
 
 FOLLOWING_THE_MESH = ("weights", "reduce", "gathered", "matrices")
 """The arguments that `Update` gives to an optimiser."""
@@ -100,7 +92,6 @@ class TaskTraits(NamedTuple):
         has_classes: Class weights can be applied.
         has_numbers: It is a regression, whose loss can be chosen.
         has_reference: The network is compared with a frozen copy of a pretrained one.
-        built_for: The task of a pretrained network, if its samples are for another one.
         samples_in_row: Its samples belong together in rows of so many.
         global_batch: The samples of a step, once they are cut to the number of all; 0 if that is not known.
         positionwise: Its loss is a sum over the positions of a sequence.
@@ -113,7 +104,6 @@ class TaskTraits(NamedTuple):
     has_classes: bool = True
     has_numbers: bool = True
     has_reference: bool = False
-    built_for: str = ""
     samples_in_row: int = 0
     global_batch: int = 0
     positionwise: bool = True
@@ -122,14 +112,15 @@ class TaskTraits(NamedTuple):
     rollout: int = 1
 
     @classmethod
-    def of(cls, task: Task, model: Layer, samples: Any, global_batch: int) -> "TaskTraits":
-        """Describe the task that a model learns from some samples."""
+    def of(cls, task: Task, samples: Any, global_batch: int, has_reference: bool) -> "TaskTraits":
+        """Describe a task on some samples."""
         loss, schema = task._loss, schema_in(samples)
-        name, built_for = schema.task if schema else "", model.task_name if is_pretrained(model) else ""
+        kind = (schema and schema.task) or ("text" if getattr(samples, "kind", "") == "text" else "numbers")
         return cls(
-            name,
-            has_reference=any(part.constant_layers for _, part in descendants(model)),
-            built_for=built_for if name and name != built_for else "",
+            f"{kind} in {getattr(samples, 'name', type(samples).__name__)}",
+            has_classes=loss.takes_labels and task.score is CLASSES.score,
+            has_numbers=task.score is NUMBERS.score,
+            has_reference=has_reference,
             samples_in_row=loss.samples_in_row,
             global_batch=min(global_batch, getattr(samples, "count", 0)),
             positionwise=task.positionwise or loss.is_built_in,
@@ -151,48 +142,29 @@ class Description:
     """A run in plain values.
 
     Attributes:
-        caller: Who has described it: the command line, a program or a PyTorch loop. Messages spell options as it does.
         options: Its options.
         exchange: Its strategy.
         learners: Its networks; none until they are built.
         ranks: Its ranks; None until they are known.
         steps: The steps of all its epochs; None until its data are read.
         own_step: Whether a program has written its step.
+        torch_loop: Whether its model and its optimiser are PyTorch's.
         stream: Whether each rank brings batches of its own.
         graph_samples: Whether its samples are `Graph`s; False until one is read.
         task: What it learns.
-        keywords: Those of `OF_THE_STRATEGY` that a program has given by their names, or left to its mesh.
     """
 
-    caller: Caller
     options: Options
     exchange: Exchange = field(default_factory=Exchange)
     learners: tuple[LearnerDescription, ...] = ()
     ranks: Ranks | None = None
     steps: int | None = None
     own_step: bool = False
+    torch_loop: bool = False
     stream: bool = False
     graph_samples: bool = False
-    keywords: tuple[str, ...] = ()
     task: TaskTraits = field(default_factory=TaskTraits)
 
-    def named(self, name: str) -> str:
-        """Return the name of an option as the caller writes it: `--clip` or `clip=`."""
-        return flag(name) if self.caller == "command" else f"{name}="
-
-    def spelled(self, name: str, value: object) -> str:
-        """Return an option with a value as the caller writes it: `--clip 1.5` or `clip=1.5`."""
-        if self.caller == "program" and (name, value) == ("lr", None):
-            return "a function as lr"
-        if self.caller != "command":
-            return f"{name}={list(value) if isinstance(value, tuple) else value!r}"
-        if value is None or value is False:
-            return f"no {flag(name)}"
-        words = value if isinstance(value, tuple) else () if value is True else (value,)
-        return " ".join([flag(name), *map(str, words)])
-
     def given(self, name: str) -> str:
-        """Return an option with the value that it has here, as the caller has written it."""
-        if self.caller == "program" and name in OF_THE_STRATEGY and name not in self.keywords:
-            return f"strategy={self.exchange.kind}"
-        return self.spelled(name, getattr(self.options, name))
+        """Return an option with the value that it has here, for a message."""
+        return spelled(name, getattr(self.options, name))

@@ -15,7 +15,6 @@ from mpitrain.launch.lifeline import tell
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
-from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
@@ -75,7 +74,7 @@ def fit(
     """
     world, callbacks = trainer.world, list(callbacks)
     options = Options(eval_every=eval_every, save_every=str(save_every), keep=keep, progress=progress)
-    agreed(world, lambda: check_ranges(Description(caller="program", options=options)))
+    agreed(world, lambda: check_ranges(options))
     if current_attempt() is not None and world.rank == 0:
         tell(f"fit {world.size // trainer.mesh.sides['data']}")
     periods = Periods(eval_every, every(options.save_every))
@@ -83,7 +82,7 @@ def fit(
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
         at_the_end.enter_context(users_errors_only())
-        is_quiet = progress == "none" and trainer.description.caller == "program"
+        is_quiet = progress == "none" and not isinstance(path, OpenFolder)  # whoever has opened it has notes to print
         if is_quiet:
             at_the_end.enter_context(notes_hidden())
         virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
@@ -98,7 +97,7 @@ def fit(
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
-        close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
+        close_when_unused(trainer._given_world, trainer, trainer.resources.close, trainer.mesh)
         folder.note_opened(world, signals)
         at_the_end.push(
             lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None
@@ -170,7 +169,7 @@ def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tens
     """Make the folder ready for the next step, at rank 0."""
     if folder.saved is None:
         log_account(run.trainer.samples)
-    if run.trainer.description.caller == "program":
+    if folder.options is None:  # else config.toml has them
         folder.experiment.options = options_of_program(stored(run.trainer.description))
     folder.prepare(run.step, run.trainer.batches.last, changes, run.evaluation_due)
     if tensorboard:

@@ -86,7 +86,7 @@ class Monitor(Callback):
                 agreed=True,
             )
         self._sign = 1 if higher else -1
-        is_default = higher and self.mode is None and run.trainer.description.caller == "program"
+        is_default = higher and self.mode is None
         self._first = [] if is_default and run.world.rank == 0 and not run.step else None
 
     def _standing(self, results: Mapping[str, float]) -> Standing:

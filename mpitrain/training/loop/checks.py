@@ -43,15 +43,17 @@ ROUNDING = 1e-2
 class HardwareChecks:
     """The comparisons of a run. Only an `attempt` of --survive compares its cores, and goes on after a fault.
 
-    `before_end` is called on all ranks before a fault ends them.
+    `before_end` is called on all ranks before a fault ends them. Ranks `may_differ` by design, unless options say all
+    that they do.
     """
 
-    def __init__(self, trainer: BaseTrainer, attempt: Attempt | None, before_end: Callable[[], None]):
+    def __init__(self, trainer: BaseTrainer, attempt: Attempt | None, before_end: Callable[[], None], may_differ: bool):
         self._trainer, self._survives, self._before_end = trainer, attempt is not None, before_end
-        self._comparisons = Comparisons(trainer)
+        self._comparisons = Comparisons(trainer, keeps_gradients=may_differ)
+        self._may_differ = may_differ
         networks = trainer._learners.values()
         self._compares_replicas = True
-        self._compares_rates = trainer.description.caller == "program" and trainer.strategy.alike
+        self._compares_rates = may_differ and trainer.strategy.alike
         parts = [
             (one.strategy._between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
             for one in networks
@@ -129,7 +131,7 @@ class HardwareChecks:
 
     def check_at_start(self) -> None:
         """Find out before the first step what a program lets differ between its ranks by design. Collective."""
-        if self._trainer.description.caller == "program":
+        if self._may_differ:
             self._began_apart = self._comparisons.of_replicas() is not None
             if not self._trainer.partition.complete:
                 self._check_copies(at_start=True)
@@ -156,11 +158,10 @@ class HardwareChecks:
             again = f"that came again in {found.repeats} of {REPEATS} repeats, so no host is blamed"
             return self._warn(f"{line}; {again}; if the model draws no random numbers, {CHECK_CORES}")
         if is_telling and len(found.ranks) <= MOST_BLAMED:
-            is_program = trainer.description.caller == "program"
-            if is_program and found.outvoted and self._can_move_hosts:
+            if self._may_differ and found.outvoted and self._can_move_hosts:
                 self._before_end()
                 _ask_for_restart(trainer.world, "results", found, line)
-            if not at_start and not (is_program and found.outvoted and self._has_own_model):
+            if not at_start and not (self._may_differ and found.outvoted and self._has_own_model):
                 doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
                 self._end("core", found, line + doubt, CHECK_CORES)
         self._compares_cores = False

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.native import compiled
 from mpitrain.ops.product_precision import LEAST_SIDE, lack_of_integers
 from mpitrain.training.description.rules import INT16, broken
@@ -32,7 +33,7 @@ def about_integers(trainer: BaseTrainer, seconds: float) -> dict[str, Any]:
     saved = float(world.allreduce(np.array([saved]), "mean")[0])
     if not needed <= saved < 1:
         return {}
-    return {"gain_by_int16": {"faster": 1 / (1 - saved), "option": run.spelled("precision", "int16")}}
+    return {"gain_by_int16": {"faster": 1 / (1 - saved), "option": spelled("precision", "int16")}}
 
 
 def _speed_up(side: int) -> float:

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.engines.agreement import from_rank_0, gathered_values
 from mpitrain.nn.modules.module import Module
 from mpitrain.ops.tape.grad import grad
@@ -55,7 +56,7 @@ def _gain_by_graphs(trainer: BaseTrainer, seconds: float) -> dict[str, str] | No
     entries = sum(one._outline().entries for one in modules) * trainer.batches.microbatches
     if not entries or entries * _seconds_of_an_entry() < (1 - 1 / GRAPHS_WORTH_A_HINT) * seconds:
         return None
-    return {"option": run.spelled("graphs", True), "needs_static": run.learners[0].network.dynamic}
+    return {"option": spelled("graphs", True), "needs_static": run.learners[0].network.dynamic}
 
 
 def _gain_by_cuda_graphs(trainer: BaseTrainer) -> dict[str, Any] | None:
@@ -68,7 +69,7 @@ def _gain_by_cuda_graphs(trainer: BaseTrainer) -> dict[str, Any] | None:
         return None
     if has_users_code(trainer.replica):
         return None
-    return {"option": run.spelled("graphs", True), "idle": sum(found) / len(found)}
+    return {"option": spelled("graphs", True), "idle": sum(found) / len(found)}
 
 
 def _seconds_of_an_entry() -> float:
@@ -105,7 +106,7 @@ def _gain_by_schedule(trainer: BaseTrainer, costs: list[Costs]) -> dict[str, Any
     )
     if now <= SCHEDULE_WORTH_A_HINT * then:
         return None
-    return {"faster": now / then, "option": run.spelled("pipeline", BEST_SCHEDULE)}
+    return {"faster": now / then, "option": spelled("pipeline", BEST_SCHEDULE)}
 
 
 def describe_graphs(summary: Mapping[str, Any]) -> str:

@@ -25,8 +25,9 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
-from mpitrain.training.description.changes import Change, changes
+from mpitrain.training.description.changes import Change, changes, stored
 from mpitrain.training.description.forward import describe_edits
+from mpitrain.training.description.options import Options
 from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import PROCESS, Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest, newest_in, run_notes
@@ -47,14 +48,15 @@ UNNAMED_NETWORK = "as modelled"
 class OpenFolder:
     """The folder of a run that is about to start or continue. `files` are locked by rank 0, which alone writes them.
 
-    The command line also sets the `signals` that it already listens to, how to continue
-    (`again`), and the modelled `network` of virtual ranks. In a job, a folder that nobody has named is known by its
-    `stored_loss` (unnamed.py).
+    The command line also sets its `options`, which say all that the run is; the `signals` that it already listens to;
+    how to continue (`again`); and the modelled `network` of virtual ranks. In a job, a folder that nobody has named is
+    known by its `stored_loss` (unnamed.py).
     """
 
     files: RunFolder
     saved: Checkpoint | None
     began: float  # on the world's clock
+    options: Options | None = None
     signals: Signals | None = None
     again: str = "start it again to continue"
     network: str | None = None
@@ -66,6 +68,10 @@ class OpenFolder:
     def is_branching(self) -> bool:
         """Whether the checkpoint is that of another run."""
         return self.saved is not None and self.files.path not in (self.saved.path.parent, self.saved.path.parent.parent)
+
+    def description_of(self, trainer: BaseTrainer) -> dict[str, Any]:
+        """Return the description that this folder's checkpoints store of a trainer's run."""
+        return stored(trainer.description, self.options)
 
     def allowed(self, found: Iterable[Change]) -> list[str]:
         """Return a sentence for each change. Raise `UsageError` for one that makes it another run than the stored."""
@@ -192,19 +198,19 @@ def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None 
 def _stored_experiment(run: RunFolder, start: Path | None = None) -> Experiment:
     """Return what a run has stored of itself. Raise `UsageError` if it has not branched from a given `start`."""
     try:
-        stored = Experiment.read(run)
+        found = Experiment.read(run)
     except UsageError as error:
         logger.warning("%s", error)
         return Experiment(start=str(start or ""))
     if start is None:
-        return stored
-    if not stored.start or not _is_origin(RunFolder(start), stored):
-        began = f"has branched from another checkpoint, {stored.start}" if stored.start else "began by itself"
+        return found
+    if not found.start or not _is_origin(RunFolder(start), found):
+        began = f"has branched from another checkpoint, {found.start}" if found.start else "began by itself"
         raise UsageError(
             f"{run.path} holds a run that {began}, expected a new folder for a branch from {start}; choose one, or "
             f"continue that run without naming a start"
         )
-    return stored
+    return found
 
 
 def _is_origin(start: RunFolder, branch: Experiment) -> bool:
@@ -230,14 +236,14 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     saved, world = folder.saved, trainer.world
     if saved is None:
         return []
-    if (stored := saved.origin.description).get("caller") == "torch":  # no upgrade makes that fit
-        agreed(world, lambda: folder.allowed(changes(stored, trainer.description)))
+    if (was := saved.origin.description).get("caller") != (now := folder.description_of(trainer))["caller"]:
+        agreed(world, lambda: folder.allowed(changes(was, now)))  # no upgrade makes that fit
     notes = notes_of(world, saved)
     if trainer.options.reproducible and "seeded" not in notes:
         from mpitrain.training.upgrade.runs import without_random_checksum
 
         saved = without_random_checksum(trainer, saved)
-    found = _changes(trainer, saved, notes)
+    found = _changes(trainer, folder, saved, notes)
     changed = agreed(world, lambda: folder.allowed(found))
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
         if edits := describe_edits(notes, name, learner.forward, continues=True):
@@ -245,10 +251,10 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
 
-    was, now = saved.origin.instruction_set, "" if trainer.parts is None else trainer.parts.instruction_set
-    if was != now and world.rank == 0:
+    first, own = saved.origin.instruction_set, "" if trainer.parts is None else trainer.parts.instruction_set
+    if first != own and world.rank == 0:
         logger.warning(
-            "%s: computed on %s, and continues on %s: its bits will differ from now on", saved.path, was, now
+            "%s: computed on %s, and continues on %s: its bits will differ from now on", saved.path, first, own
         )
 
     def load() -> list[str]:
@@ -271,20 +277,23 @@ def notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
     return run_notes(saved.state.broadcast(world, {"run"} & set(saved.state.keys)).get("run"))
 
 
-def _changes(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
+def _changes(trainer: BaseTrainer, folder: OpenFolder, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
     """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
-    run, stored, world = trainer.description, saved.origin.description, trainer.world
-    from mpitrain.training.upgrade.runs import rolls_out_otherwise, upgrade
+    was, world = saved.origin.description, trainer.world
+    from mpitrain.training.upgrade.runs import changes_of_text, rolls_out_otherwise, upgrade
 
-    other_data = run.caller == "program" and (
+    other_data = was["caller"] == "program" and (
         data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
-        or (run.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
+        or (trainer.description.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
     )
-    if not other_data and notes.get("whole_fields") is False and "text" not in stored:
-        found = list(changes(stored, run))
+    if not other_data and notes.get("whole_fields") is False and "text" not in was:
+        found = list(changes(was, folder.description_of(trainer)))
         if first_rank(world, not all(change.allowed for change in found)) is None:
             return found
-    return upgrade(trainer, saved, notes, other_data)
+    upgrade(trainer, saved, notes, other_data)
+    if "text" in was and not trainer.description.own_step:
+        return changes_of_text(trainer, was["text"])
+    return changes(was, folder.description_of(trainer))
 
 
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:

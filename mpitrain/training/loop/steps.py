@@ -22,7 +22,7 @@ from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
-from mpitrain.training.description.changes import learners_of, stored, stored_network
+from mpitrain.training.description.changes import learners_of, stored_network
 from mpitrain.training.description.forward import differing, sketch_forward
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
@@ -330,7 +330,7 @@ class TrainingLoop(Run):
         frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
-        self._description = stored(trainer.description)
+        self._description = self._opened.description_of(trainer)
         self._data = fingerprint(trainer.samples, trainer.shown, trainer.options) if world.rank == 0 else ""
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))
@@ -349,7 +349,9 @@ class TrainingLoop(Run):
         self._life = RunLife(
             itself, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
         )
-        self._checks = HardwareChecks(trainer, self._life.attempt, before_end=self._life.writer.finish)
+        self._checks = HardwareChecks(
+            trainer, self._life.attempt, self._life.writer.finish, self._opened.options is None
+        )
 
     def _evaluate_and_save(self, saves: bool) -> bool:
         """Do the evaluation that is due, report it, and save if it `saves`. Return True if a signal has come meanwhile.

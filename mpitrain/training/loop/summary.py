@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.base.array import to_host
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.native import LOSS, kernel_path, kernel_threads
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import TREE, different_texts, differs, first_rank, from_rank_0, rows, text_of
@@ -198,7 +199,7 @@ def _slow_replica(trainer: BaseTrainer, spent: TimeShares) -> dict[str, Any] | N
 
 def _slowest_among(trainer: BaseTrainer, spent: TimeShares, computing: np.ndarray) -> dict[str, Any] | None:
     """Do the work of `_slow_replica`, given the seconds that each rank has computed."""
-    run, counts = trainer.description, trainer.batches.of_replicas()
+    counts = trainer.batches.of_replicas()
     seconds = computing.reshape(len(counts), -1).max(axis=1)  # the ranks of a replica are neighbours
     if len(spent.step_seconds) < FEW_STEPS or counts.min() < 2 or not seconds.all():
         return None
@@ -207,7 +208,7 @@ def _slowest_among(trainer: BaseTrainer, spent: TimeShares, computing: np.ndarra
         return None
     slowest = int(seconds.argmax())
     slower = float(seconds[slowest] / np.median(np.delete(seconds, slowest)))
-    return {"replica": slowest, "slower": slower, "option": run.spelled("balance", True)}
+    return {"replica": slowest, "slower": slower, "option": spelled("balance", True)}
 
 
 def describe_shares(summary: Mapping[str, Any]) -> str:

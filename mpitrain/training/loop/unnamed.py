@@ -35,6 +35,7 @@ from mpitrain.nn.replay.guards import Settings
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.refusals import users_frame
 from mpitrain.training.description.changes import changes
+from mpitrain.training.description.changes import stored as stored_description
 from mpitrain.training.description.forward import differing, sketch_of
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.reach import Reach
@@ -181,7 +182,10 @@ class UnnamedRun:
         trainer, world, run = self._trainer, self._trainer.world, RunFolder(path)
         if (saved := newest_state(world, run)) is None:
             return Match.UNKNOWN
-        if first_rank(world, any(changes(saved.origin.description, trainer.description))) is not None:
+        if (
+            first_rank(world, any(changes(saved.origin.description, stored_description(trainer.description))))
+            is not None
+        ):
             return Match.OTHER
         notes, summary = notes_of(world, saved), stored_summary(world, run)
         if summary is not None and from_rank_0(world, lambda: saved.origin.data != self._data()) and not self._settings:

@@ -23,8 +23,9 @@ from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
+from mpitrain.training.trainer.keywords import grouped
 from mpitrain.training.trainer.lost_changes import LOADED_IN_VAIN, FixedArguments, are_other_weights, checksum_of
+from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
 
@@ -87,12 +88,15 @@ class BaseTrainer(FixedArguments, ABC):
 
     `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the `_learners`.
     The attributes that describe the data and the ranks are those of the `_main` one: the first with an optimiser.
+    Their world is the `given` one; or one that reaches its devices, and that the trainer closes.
     """
 
-    def __init__(self, world: World, learners: Mapping[str, BoundLearner]):
-        self.world, self._learners = world, learners
+    def __init__(self, given: World, learners: Mapping[str, BoundLearner]):
         self._main = next(learner for learner in learners.values() if learner.learns)
+        self.world, self._given_world, self._learners = self._main.world, given, learners
         self.resources = Resources(*(learner.resources.close for learner in learners.values()))
+        if self.world is not given:
+            self.resources.add(self.world.close)
         self._products = Products(self._main.precision)
         self.done = 0
         self.last_loss = math.nan
@@ -104,9 +108,8 @@ class BaseTrainer(FixedArguments, ABC):
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
         self._connect()
-        self._is_left_to_program = self._main._run.caller == "program"  # its code may run between any two steps
-        if self._is_left_to_program:
-            self._watch_writes()
+        self._is_left_to_program = True  # its code may run between any two steps
+        self._watch_writes()
 
     def _resume_layers(self) -> None:
         """Bind the layers to their learners for a step. Warn once if that drops weights that the program has loaded."""

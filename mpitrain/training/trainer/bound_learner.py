@@ -18,15 +18,17 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.marks import marks_of
+from mpitrain.optim import SCHEDULES
 from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gather_range
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
+from mpitrain.training.trainer.assembly import assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
+from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.training.trainer.model_checks import compare_ranks
 from mpitrain.training.trainer.start import Start
 from mpitrain.training.trainer.write_watch import WriteWatch
@@ -71,7 +73,8 @@ class BoundLearner:
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
-        self._run, self.passes, samples, shown, self.positions, self.forward, loaded = assemble(self.world, run, given)
+        run, given, self.passes, samples, shown, self.positions, self.forward, loaded = assemble(self.world, run, given)
+        self._run = run
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision
         self.passes.clock.slowdown = float(given.slowdown)
@@ -92,8 +95,7 @@ class BoundLearner:
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(samples, shown)
         self.hold_copies_together(every=False)
-        if run.caller == "program":
-            compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, loaded)
+        compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, loaded)
 
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
@@ -149,14 +151,15 @@ class BoundLearner:
     @property
     def description(self) -> Description:
         """The run of this learner alone, in plain values."""
-        options = replace(self._run.options, global_batch=self.global_batch or None)
-        if self._run.caller == "program":
-            options = replace(options, data=self.batches.name)
+        options = replace(self._run.options, global_batch=self.global_batch or None, data=self.batches.name)
         return replace(self._run, options=options, steps=self.batches.steps)
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0. A program's function may count its calls: ask once a step."""
-        return self.given.lr(step, self.batches.steps) if callable(self.given.lr) else self.given.lr
+        lr, steps, options = self.given.lr, self.batches.steps, self.options
+        if callable(lr):
+            return lr(step, steps)
+        return SCHEDULES[options.schedule or "constant"](lr, step, steps, min(options.warmup_steps or 0, steps // 2))
 
     def check_vectors(self) -> None:
         """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them."""

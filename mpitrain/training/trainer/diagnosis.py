@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.array import Array, assign, namespace, to_host
+from mpitrain.base.messages.spelling import named, spelled
 from mpitrain.data.samples.batch import Batch, counted_targets, unpacked_targets
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import first_rank, first_text
@@ -157,7 +158,7 @@ class Diagnosis:
         """Put back what passes change. A step begins without the NaN that it has left in running statistics."""
         replica, strategy = self._learner.replica, self._learner.strategy
         buffers = replica.buffers.copy()
-        gradients = strategy.summed().copy() if self._run.caller == "program" and self._learner.learns else None
+        gradients = np.array(to_host(strategy.summed())) if self._learner.learns else None
         if buffers.size and not self._is_held_out:
             xp = namespace(buffers)
             replica.layout.initialise_buffers(replica.buffers)
@@ -167,7 +168,7 @@ class Diagnosis:
         finally:
             replica.buffers[...] = buffers
             if gradients is not None:
-                strategy.summed()[...] = gradients
+                assign(strategy.summed(), gradients)
 
     def _judge_weights(self) -> str:
         """Note how much the weights have grown. Return the error's text if one of them is not finite. Collective."""
@@ -245,16 +246,14 @@ class Diagnosis:
         if self._has_diverged(source.overflows):
             return self._divergence(what)
         if source.overflows and self._learner.precision == "fp16":
-            return f"{what}; float16 ends at 65504: scale the data, or use {self._run.spelled('precision', 'bf16')}"
+            return f"{what}; float16 ends at 65504: scale the data, or use {spelled('precision', 'bf16')}"
         return what
 
     def _divergence(self, what: str) -> str:
-        run = self._run
         last = "" if math.isnan(self._last_loss) else f", and the last finite loss was {self._last_loss:.6g}"
-        warm_up = f"a warm-up ({run.named('warmup_steps')})" if run.caller == "command" else run.named("clip")
         return (
             f"{what}; the training has diverged: the largest weight is {self._largest:.3g}{last}; try a smaller "
-            f"learning rate ({run.named('lr')}), or {warm_up}"
+            f"learning rate ({named('lr')}), or a warm-up ({named('warmup_steps')})"
         )
 
     def _line(self, text: str, of_this_rank: bool = True) -> str:

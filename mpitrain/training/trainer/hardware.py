@@ -148,10 +148,14 @@ class Hashing(Wrapper):
 
 
 class Comparisons:
-    """The two comparisons for the ranks of a trainer. Each is collective, and changes nothing for the next step."""
+    """The two comparisons for the ranks of a trainer. Each is collective, and changes nothing for the next step.
 
-    def __init__(self, trainer: "BaseTrainer"):
+    If it `keeps_gradients`, those of the last step can still be read afterwards; that takes a copy of them.
+    """
+
+    def __init__(self, trainer: "BaseTrainer", keeps_gradients: bool = True):
         self.trainer = trainer
+        self.keeps_gradients = keeps_gradients
 
     def of_replicas(self) -> Dissent | None:
         """Compare what all replicas hold alike. A shard that exists once, or a model of its own, has no peer."""
@@ -224,7 +228,7 @@ class Comparisons:
             hashes[place] = hash_of(filter(is_array, flattened(result)[0]), hashes[place])
 
         parts, buffers = stage.parts, replica.buffers.copy()
-        gradients = strategy.summed().copy() if trainer.description.caller == "program" else None  # for callbacks
+        gradients = strategy.summed().copy() if self.keeps_gradients else None
         replica.resume()
         with nullcontext() if strategy.alike else strategy.consensus(), Products(trainer.precision):
             trainer.mesh["data"].bcast(replica.buffers)

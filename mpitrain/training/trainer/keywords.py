@@ -1,109 +1,82 @@
-"""A program's front end: the arguments of `Trainer` become a description of the run, and its ingredients."""
+"""The one way into a trainer: its keywords become the description of a run, and the objects that they name.
+
+An option of the command line is the keyword of its name, and takes the same words. Some take objects, too.
+"""
 
 import inspect
 import math
+import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from mpitrain.base.messages.spelling import named, spelled
 from mpitrain.collectives.catalogue import full_name
 from mpitrain.data import Stream
-from mpitrain.device import Device
 from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
-from mpitrain.optim.groups import ParameterGroup
-from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, Strategy, strategy_named
+from mpitrain.optim import SGD
+from mpitrain.parallel import SHARDED, SharedWeights, Strategy, strategy_named
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.strategies.catalogue import compressor_named, full_strategy_name
 from mpitrain.training.batches import name_of
-from mpitrain.training.description.misplaced import VALUES, check_placed, may_take, remedy_for
+from mpitrain.training.description.misplaced import VALUES, check_placed, remedy_for
 from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
 from mpitrain.training.description.rules import check_ranges
-from mpitrain.training.description.run import Description, Exchange
-from mpitrain.training.trainer.assembly import Ingredients
+from mpitrain.training.description.run import Description
+from mpitrain.training.description.words import (
+    OF_THE_EXCHANGE,
+    SYNCHRONOUS,
+    check_algorithm,
+    collectives_of,
+    fitting,
+    optimiser_of,
+    placed,
+    takes,
+)
+from mpitrain.training.trainer.ingredients import Ingredients, ranks_of
+from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
+from mpitrain.world import World
 
 Group = TypeVar("Group")
 
 SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
 
-OBJECTS = ("device", "mesh", "groups", "decays", "slowdown", "shard", "weights")
-"""The keywords that are `Ingredients`."""
+IN_GROUPS = {**vars(Optimisation()), **vars(Parallelism()), **vars(Computation())}
+"""The fields of the three groups, with their defaults."""
 
-KEYWORDS = {*OBJECTS, *(name for name, declaration in OPTIONS.items() if declaration.keyword)}
+KEYWORDS = {*IN_GROUPS, *(name for name, declaration in OPTIONS.items() if declaration.keyword)}
 
+TAKE_OBJECTS = ("optimiser", "strategy", "algorithm", "class_weights")
+"""The keywords whose objects do not go into the options."""
 
-@dataclass(frozen=True, kw_only=True)
-class Optimisation:
-    """The options of a `Trainer` that say which parameters learn, and how gradients move them.
+AS_IF_OMITTED: Mapping[str, tuple[Any, ...]] = {
+    "steps": (0,),
+    "clip": (math.inf,),
+    "schedule": ("constant",),
+    "warmup_steps": (0,),
+    "loss": ("huber",),
+    "class_weights": ("none",),
+    "compress": ("none",),
+    "freeze": ((),),
+    "mesh": ("",),
+    "balance": (False,),
+    "reproducible": (False,),
+}
+"""The values for which the options have None, so that equal runs have equal descriptions."""
 
-    Attributes:
-        freeze: Patterns of the parameters that do not learn: a layer's path such as "encoder", or wildcards such as
-            "*.bias". A pattern that begins with "!" makes an exception. Frozen parameters get no gradient, have no
-            state in the optimiser, and are never sent.
-        groups: Parameters with a learning rate or a weight decay of their own.
-        clip: The limit for the norm of the gradient; a larger one is scaled down to it. 0 means no limit, too.
-        average: The decay of a moving average of the weights, which is what is evaluated and saved; 0 for none.
-        decays: "all", or "weights" to leave parameters of one dimension, such as biases, out of the weight decay.
-    """
-
-    freeze: str | Sequence[str] = ()
-    groups: Sequence[ParameterGroup] = ()
-    clip: float = math.inf
-    average: float = 0.0
-    decays: str = "all"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Parallelism:
-    """The options of a `Trainer` that say how the ranks share the work.
-
-    Attributes:
-        mesh: A `Mesh`, or its sizes such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
-        shard: What the ranks divide, as --shard: "optimiser", "gradients" or "parameters". On a mesh with the dimension
-            `shard`, the ranks of each replica do so, and the strategy runs between the replicas.
-        weights: "shared" for one copy of the parameters in the memory of a node, as --weights.
-        pipeline: The schedule of the pipeline's stages, such as "1f1b" or "gpipe".
-        microbatches: Into how many parts each rank's samples are cut; their gradients are added.
-        recompute: Keep only the input of each block for the backward, and compute the rest again.
-        slowdown: Make this rank take so many times as long, to try what the others do then.
-        reproducible: Compute the same bits on any number of ranks. It limits BLAS to one thread in this process.
-        reproducible_parts: Into how many parts such a run cuts its global batch: the most data parallel ranks that it
-            can use. Each part is a microbatch.
-        balance: Let the data parallel replicas take shares of each global batch by their measured speed.
-    """
-
-    mesh: Mesh | str | None = None
-    shard: str | None = None
-    weights: str = "own"
-    pipeline: str = "1f1b"
-    microbatches: int = 1
-    recompute: bool = False
-    slowdown: float = 1.0
-    reproducible: bool = False
-    reproducible_parts: int = PARTS
-    balance: bool = False
-
-
-@dataclass(frozen=True, kw_only=True)
-class Computation:
-    """The options of a `Trainer` that say where it computes, and with which numbers.
-
-    Attributes:
-        device: The CPU by default. For another device, the trainer's world must give memory of that device.
-        precision: The type of the model's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64"; or "int16",
-            which is float32 with large products on 16-bit integers.
-        graphs: Record the pass over a microbatch once, and replay it: on a GPU as a CUDA graph. By default a CPU does
-            so for small models of built-in layers with a built-in loss.
-    """
-
-    device: Device | None = None
-    precision: str = "fp32"
-    graphs: bool | None = None
+TAKEN_ELSEWHERE = {
+    "mpitrain.fit": ("eval_every", "save_every", "keep", "progress", "tensorboard", "profile", "callbacks"),
+    "mpitrain.callbacks.EarlyStopping": ("patience",),
+    "mpitrain.init": ("engine", "tuning", "stall_warn", "stall_abort"),
+}
+"""Who takes the options that do not concern a trainer."""
 
 
 def refuse_torch_module(model: object) -> None:
@@ -112,86 +85,177 @@ def refuse_torch_module(model: object) -> None:
         raise UsageError(f"{type(model).__name__} is a PyTorch module, expected one of mpitrain.nn; use {TORCH_LOOP}")
 
 
-def strategy_of(given: Callable[..., Strategy] | str) -> Callable[..., Strategy]:
-    """Return what makes the strategy that a program has given, or named. Raise `UsageError` for a wrong name."""
-    if not isinstance(given, str):
-        return given
-    check_placed({"strategy": given}, "program")
-    return strategy_named(given)
-
-
 def refuse_keyword(trainer: str, name: str, value: object, strategy: Callable[..., Strategy] | str) -> NoReturn:
     """Raise `TypeError` for a keyword that a trainer with this strategy does not take. Say what to write, if known."""
-    near = "".join(f"did you mean {one!r}?" for one in get_close_matches(name, KEYWORDS, 1))
+    remedies = [f"give it to {taker}" for taker, names in TAKEN_ELSEWHERE.items() if name in names]
+    if isinstance(strategy, str) and strategy != "sync" and takes(strategy_named(strategy), name):
+        remedies.append(f"use strategy='{strategy.partition('(')[0]}({name}={value})'")
+    aliases = {(one.alias or "")[2:].replace("-", "_"): option for option, one in OPTIONS.items()}
+    meant = [aliases[name]] if name in aliases else get_close_matches(name, KEYWORDS, 1)
+    remedies += [f"did you mean {one!r}?" for one in meant]
     by_value = remedy_for(value, "program") if isinstance(value, str) else ""
-    if by_value.startswith("use strategy=") and strategy not in (DataParallel, "sync"):
-        by_value = ""  # it would replace the program's strategy
-    remedy = _remedy_by_strategy(name, value, strategy) or near or by_value
-    raise TypeError(f"{trainer}() got an unexpected keyword argument {name!r}{remedy and f'; {remedy}'}")
+    if by_value and strategy == "sync":  # else the word may be meant for the strategy
+        remedies.append(by_value)
+    raise TypeError("; ".join([f"{trainer}() got an unexpected keyword argument {name!r}", *remedies[:1]]))
 
 
-def _remedy_by_strategy(name: str, value: object, strategy: Callable[..., Strategy] | str) -> str:
-    """Return how to give a keyword to the program's strategy; "" if that does not take it."""
-    if name == "algorithm" and isinstance(value, str) and not may_take(name, value):
-        return ""
-    shown = repr(value) if isinstance(value, str | int | float) else "..."
-    text = "sync" if strategy is DataParallel else strategy
-    if name == "compress" and isinstance(text, str):
-        return f"use strategy=mpitrain.parallel.strategy_named({text!r}, compress={shown})"
-    if name not in inspect.signature(strategy_of(strategy)).parameters:
-        return ""
-    making = f"mpitrain.parallel.strategy_named({text!r})" if isinstance(text, str) else "your_strategy"
-    making = "mpitrain.parallel.DataParallel" if text == "sync" else making
-    return f"use strategy=functools.partial({making}, {name}={shown})"
-
-
-def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Description, Ingredients]:
-    """Return the description of a program's run, and the ingredients with those that are among the `keywords`.
+def translated(
+    world: World, model: Any, task: Task, samples: Any, keywords: Mapping[str, Any]
+) -> tuple[Description, Ingredients]:
+    """Return the description of a run, and its ingredients. The `device` among the `keywords` is a `Device`.
 
     Raises:
         TypeError: An argument is missing, or of the wrong kind.
-        UsageError: A value is outside its range.
+        UsageError: A value is outside its range, or a word names nothing.
     """
-    refuse_torch_module(given.model)
+    refuse_torch_module(model)
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
-    _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
-    if given.lr is None:
-        raise TypeError("lr=None: expected a number, or a function of the step and the number of steps")
-    if callable(given.lr) and not _takes_two_arguments(given.lr):
-        raise TypeError("lr: expected a function of two arguments, the step and the number of steps")
-    mesh, freeze = keywords["mesh"], keywords["freeze"] or ()
-    given = given._replace(**{name: keywords[name] for name in OBJECTS})
-    given = given._replace(
-        mesh=mesh if isinstance(mesh, Mesh) else None, groups=tuple(given.groups or ()), decays=given.decays or "all"
+    _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
+    options = _options(keywords, samples, world.size)
+    _check_rate(keywords["lr"], options)
+    strategy, options = _strategy(world, keywords, options)
+    if keywords["decays"] not in (None, "all", "weights"):
+        raise UsageError(f"decays={keywords['decays']!r}: expected 'all' or 'weights'")
+    mesh, optimiser = keywords["mesh"], keywords["optimiser"]
+    given = Ingredients(
+        model,
+        _weighted(task, keywords.get("class_weights")),
+        samples,
+        partial(SGD, momentum=0.0) if optimiser is None else optimiser_of(optimiser, options),
+        strategy,
+        keywords["lr"],
+        device=keywords["device"],
+        mesh=mesh if isinstance(mesh, Mesh) and mesh.world is world else None,
+        initial=_initial(keywords.get("initial"), keywords.get("init_weights")),
+        reinitialise=keywords.get("reinitialise") or (),
+        groups=tuple(keywords["groups"] or ()),
+        decays=keywords["decays"] or "all",
+        slowdown=options.slowdowns.get(world.rank, keywords["slowdown"]),
+        frozen=frozenset(one.name for one in model.parameters()) if optimiser is None else None,
     )
-    values = {name: _plain(value) for name, value in keywords.items() if name not in OBJECTS}
-    values |= _of_strategy(given) | {
-        "data": name_of(given.samples),
-        "lr": None if callable(given.lr) else _plain(given.lr),
-        "steps": values["steps"] or None,
-        "global_batch": _whole_batch(values["global_batch"], given.samples),
-        "freeze": (freeze,) if isinstance(freeze, str) else tuple(freeze) or None,
-        "clip": None if values["clip"] == math.inf else values["clip"],
-        "device": getattr(given.device or "cpu", "name", given.device or "cpu"),
-        "mesh": str(mesh) if mesh else None,
-        "balance": bool(values["balance"]) or None,
-        "reproducible": bool(values["reproducible"]) or None,
+    return Description(options=options), given
+
+
+def _options(keywords: Mapping[str, Any], samples: Any, ranks: int) -> Options:
+    """Return the keywords as plain values, with their defaults. Raise `UsageError` for one outside its range."""
+    values = {name: _plain(value) for name, value in keywords.items() if name in OPTIONS and name != "reinitialise"}
+    values = {name: value for name, value in values.items() if name not in TAKE_OBJECTS or isinstance(value, str)}
+    freeze, mesh = values["freeze"] or (), values["mesh"]
+    values |= {
+        "data": name_of(samples),
+        "lr": None if callable(values["lr"]) else values["lr"],
+        "global_batch": _whole_batch(values["global_batch"], samples),
+        "freeze": (freeze,) if isinstance(freeze, str) else tuple(freeze),
+        "device": values["device"].name,
+        "mesh": mesh and str(mesh),
+        "algorithm": full_name(values.get("algorithm", "auto")),
+        "strategy": full_strategy_name(values.get("strategy", "sync")),
     }
+    values |= {name: None for name, same in AS_IF_OMITTED.items() if values.get(name) in same}
     if not values["reproducible"] and values["reproducible_parts"] == PARTS:
         values["reproducible_parts"] = None
     options = Options(**values)
-    check_ranges(Description(caller="program", options=options))
-    given = given._replace(strategy=_placed(given.strategy, options))
-    named = ("shard",) * bool(given.shard or options.is_hybrid)
-    named += ("weights",) * (given.weights != "own" or options.is_hybrid)
-    run = Description(caller="program", options=options, exchange=Exchange.of(given.strategy), keywords=named)
-    if mesh == AUTO:
-        raise UsageError("mesh='auto': expected sizes such as 'data=2,tensor=2'; `mpitrain mesh` lists the fastest")
-    if isinstance(given.device, str):
-        raise UsageError(f"device={given.device!r}: expected a Device, such as mpitrain.device.find({given.device!r})")
-    if given.decays not in ("all", "weights"):
-        raise UsageError(f"decays={given.decays!r}: expected 'all' or 'weights'")
-    return run, given
+    check_ranges(options)
+    if options.batch is not None:
+        if options.global_batch is not None:
+            raise UsageError(f"{spelled('batch', options.batch)}: expected none with {named('global_batch')}")
+        options = replace(options, global_batch=options.batch * (options.parts or ranks))
+    if options.mesh == AUTO:  # what is not given is left to the planner
+        return options
+    return replace(
+        options,
+        shard=None if options.shard == "none" and not options.is_hybrid else options.shard,
+        microbatches=options.microbatches or 1,
+        pipeline=options.pipeline or "1f1b",
+        chosen=None,
+    )
+
+
+def _check_rate(lr: Any, options: Options) -> None:
+    if lr is None:
+        raise TypeError("lr=None: expected a number, or a function of the step and the number of steps")
+    if callable(lr) and not _takes_two_arguments(lr):
+        raise TypeError("lr: expected a function of two arguments, the step and the number of steps")
+    for name in ("schedule", "warmup_steps"):
+        if callable(lr) and (value := getattr(options, name)):
+            raise UsageError(
+                f"{spelled(name, value)}: expected a number as lr with it; a function is the whole schedule"
+            )
+
+
+def _initial(initial: Any, init_weights: Any) -> Any:
+    """Return the weights to start from, which one of these two keywords may give."""
+    if init_weights is None:
+        return initial
+    if initial is not None:
+        raise UsageError("init_weights=: expected none with initial=, which says the same")
+    return init_weights if isinstance(init_weights, Mapping) else os.path.expanduser(init_weights)
+
+
+def _weighted(task: Task, class_weights: Any) -> Task:
+    """Return the task with class weights that are given as numbers. Those of a word are computed later."""
+    return task if class_weights is None or isinstance(class_weights, str) else task.with_class_weights(class_weights)
+
+
+def _strategy(world: World, keywords: Mapping[str, Any], options: Options) -> tuple[Callable[..., Strategy], Options]:
+    """Return what makes the strategy, with its algorithm and its compressor; and the options that say so."""
+    making, asked = keywords["strategy"], options
+    if isinstance(making, str):
+        making = strategy_named(options.strategy, options.compress)
+    else:
+        options = _with_object(options, making)
+        making = _compressing(making, asked.compress) if asked.compress else making
+    making = placed(making, options)
+    if asked.algorithm != "auto":
+        check_algorithm(asked.algorithm, collectives_of(making), ranks_of(world))
+    values = {name: getattr(asked, name) for name in OF_THE_EXCHANGE if getattr(asked, name) != IN_GROUPS[name]}
+    if not isinstance(algorithm := keywords["algorithm"], str | None):
+        if not takes(making, "algorithm"):
+            raise UsageError(
+                f"algorithm=: expected none with {spelled('strategy', options.strategy)}, which takes none"
+            )
+        values["algorithm"] = algorithm
+    return fitting(making, **values) if values else making, options
+
+
+def _with_object(options: Options, making: Callable[..., Strategy]) -> Options:
+    """Return the options with the words that a strategy's class stands for, so that the same rules hold for it."""
+    if not callable(making):
+        raise TypeError(f"strategy={making!r}: expected a name such as 'gossip', or a class of mpitrain.parallel")
+    kind, arguments = unwrapped(making)
+    found: dict[str, Any] = {}
+    if shard := next((shard for shard, one in SHARDED.items() if one is kind), None):
+        found["shard"] = shard
+    if kind is SharedWeights:
+        found["weights"] = "shared"
+    if kind not in SYNCHRONOUS:
+        found["strategy"] = _name_of(kind)
+    if arguments.get("compress") is not None:
+        found["compress"] = _name_of(unwrapped(arguments["compress"])[0])
+    if isinstance(arguments.get("algorithm"), str):
+        found["algorithm"] = full_name(arguments["algorithm"])
+    for name, value in found.items():
+        if getattr(options, name) not in (value, getattr(Options, name)):
+            given = spelled(name, getattr(options, name))
+            raise UsageError(f"{given}: expected none with strategy={_name_of(kind)}, which says the same")
+    return replace(options, **found)
+
+
+def _compressing(making: Callable[..., Strategy], compress: str) -> Callable[..., Strategy]:
+    """Return what makes a strategy that is given as a class, with the compressor of a word."""
+    kind = unwrapped(making)[0]
+    if kind in SYNCHRONOUS:
+        return strategy_named("sync", compress)
+    if not takes(making, "compress"):
+        raise UsageError(
+            f"compress={compress!r}: expected none with {_name_of(kind)}, which does not take `compress`; or give a "
+            f"built-in strategy by its name, such as strategy='gossip'"
+        )
+    return partial(making, compress=compressor_named(compress))
+
+
+def _name_of(making: object) -> str:
+    return getattr(making, "__name__", type(making).__name__)
 
 
 def _plain(value: Any) -> Any:
@@ -216,36 +280,7 @@ def _takes_two_arguments(function: Callable[..., Any]) -> bool:
     return True
 
 
-def _placed(making: Callable[..., Any], options: Options) -> Callable[..., Any]:
-    """Return the class of the synchronous strategy that the options ask for, with its arguments; others unchanged."""
-    kind, arguments = unwrapped(making)
-    wanted = SharedWeights if options.weights == "shared" else SHARDED[options.sharding]
-    wanted = SHARDED[None] if options.is_hybrid else wanted
-    if kind is wanted or kind not in (*SHARDED.values(), SharedWeights):
-        return making
-    taken = () if wanted is SharedWeights else ("algorithm", "bucket_bytes")
-    return partial(wanted, **{name: arguments[name] for name in taken if name in arguments})
-
-
-def _of_strategy(given: Ingredients) -> dict[str, Any]:
-    """Return the options of the command line that stand for a strategy, and for where it keeps the weights."""
-    kind, arguments = unwrapped(given.strategy)
-    shard = next((shard for shard, one in SHARDED.items() if one is kind), None)
-    if shard and given.shard not in (None, shard):
-        raise UsageError(f"shard={given.shard!r}: expected none with strategy={kind.__name__}, which says the same")
-    found: dict[str, Any] = {"shard": shard or given.shard, "weights": given.weights}
-    if kind is SharedWeights:
-        found["weights"] = "shared"
-    elif kind not in SHARDED.values():
-        found["strategy"] = getattr(kind, "__name__", type(kind).__name__)
-    if (compressor := unwrapped(arguments.get("compress"))[0]) is not None:  # type: ignore[arg-type]
-        found["compress"] = getattr(compressor, "__name__", type(compressor).__name__)
-    if isinstance(arguments.get("algorithm"), str):
-        found["algorithm"] = full_name(arguments["algorithm"])
-    return found
-
-
-def _check_task_and_samples(task: Any, samples: Any, global_batch: int | None) -> None:
+def _check_task_and_samples(task: Any, samples: Any, has_batch: bool) -> None:
     if not isinstance(task, Task):
         raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
     names = ["loss", "train_loss", *{task.score.key} - {"loss"}, *(metric.name for metric in task.metrics)]
@@ -260,7 +295,7 @@ def _check_task_and_samples(task: Any, samples: Any, global_batch: int | None) -
                 f"samples: {type(samples).__name__} has no {name}, expected Samples or a Stream; for a list or a data "
                 f"set, use mpitrain.data.from_dataset"
             )
-    if global_batch is None:
+    if not has_batch:
         raise TypeError("Trainer() needs the argument global_batch: the samples of all ranks in one step")
 
 

@@ -14,7 +14,8 @@ from mpitrain.nn.modules.recording import present_recording
 from mpitrain.ops.tape.refusals import refusal
 from mpitrain.optim import Optimiser
 from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.keywords import Optimisation, refuse_torch_module
+from mpitrain.training.trainer.keywords import refuse_torch_module
+from mpitrain.training.trainer.option_groups import Optimisation
 
 OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
 """The options that each learner has for itself."""
@@ -37,12 +38,12 @@ class Learner:
 
     Args:
         network: Any layer or module. It must share no layer with another learner.
-        optimiser: A class of `mpitrain.optim`, or a `functools.partial` of one. Omit it for a model that takes no
-            gradients, such as a teacher: that one always computes as in an evaluation.
+        optimiser: A name such as "adam", or a class such as those of `mpitrain.optim`. Omit it for a model that takes
+            no gradients, such as a teacher: that one always computes as in an evaluation.
         lr: The learning rate; or a function of the run's step, from 0, and of the number of steps.
         initial: The weights to start from, as for `Trainer`; or an earlier learner, whose first weights are copied.
         reinitialise: Patterns of parameters that start from random values all the same.
-        **options: The fields of `Optimisation`: `freeze`, `groups`, `clip`, `average` and `decays`.
+        **options: The fields of `Optimisation`, such as `weight_decay`, `schedule`, `clip` or `freeze`.
 
     Attributes:
         network: The model.
@@ -54,7 +55,7 @@ class Learner:
     def __init__(
         self,
         network: Layer,
-        optimiser: Callable[..., Optimiser] | None = None,
+        optimiser: Callable[..., Optimiser] | str | None = None,
         *,
         lr: float | Callable[[int, int], float] | None = None,
         initial: "Initial | Learner" = None,
@@ -68,7 +69,7 @@ class Learner:
             meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, OF_A_LEARNER, 1))
             raise TypeError(f"Learner() got an unexpected keyword argument {name!r}{meant}")
         if optimiser is None and (unused := [*["lr"] * (lr is not None), *options]):
-            raise TypeError(f"Learner({unused[0]}=...): expected an optimiser with it, such as mpitrain.optim.Adam")
+            raise TypeError(f"Learner({unused[0]}=...): expected an optimiser with it, such as 'adam'")
         if optimiser is not None and lr is None:
             raise TypeError("Learner() needs the argument lr with an optimiser: a number, or a function of the step")
         self.network, self.optimiser, self.lr = network, optimiser, lr

@@ -4,6 +4,7 @@ import json
 import pickle
 import random
 import sys
+import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from types import FunctionType
@@ -16,7 +17,7 @@ from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.base.process.bytecode import all_names_in
 from mpitrain.base.process.global_generators import global_states
 from mpitrain.data.wording import listed
-from mpitrain.engines.agreement import first_rank, first_text, text_of
+from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
@@ -88,6 +89,9 @@ def compare_ranks(mesh: Mesh, model: Layer, network: Network, forward: Sketches,
             one = one._replace(settings=known)
         layers[f"layer {path}" if path else "the model"] = ["value", repr(one)]
     others = {**sketch_starts(model, given), **layers}
+    digest = -1 - mesh.world.rank if forward else zlib.crc32(json.dumps(others).encode())
+    if not differs(mesh.world, digest):  # so a model without custom code takes one small allreduce
+        return
     found = _differing_from_first(mesh.world, {**forward, **others})
     if first_rank(mesh.world, bool(found)) is not None:  # scratch arrays have been filled by now, in a trial
         still = _differing_from_first(mesh.world, {**sketch_forward(model), **others})

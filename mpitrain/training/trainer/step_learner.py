@@ -31,7 +31,7 @@ from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
-from mpitrain.training.trainer.assembly import Ingredients, checked_group
+from mpitrain.training.trainer.assembly import checked_group
 from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.initial import Initial, start_of
@@ -72,6 +72,18 @@ class NoUpdate(Strategy):
         self.gradients = namespace(self.values).empty(layout.count, dtype)  # never written
 
 
+WITHOUT_UPDATES: Mapping[str, Any] = {
+    "optimiser": Optimiser,
+    "lr": 0.0,
+    "strategy": NoUpdate,
+    "algorithm": "auto",
+    "compress": None,
+    "shard": None,
+    "weights": "own",
+}
+"""The keywords of a learner without an optimiser."""
+
+
 class Learnt(NamedTuple):
     """What one update did: the mean `loss`, the exchange, and this rank's sums of the terms that the network added."""
 
@@ -89,7 +101,6 @@ class StepLearner(BoundLearner):
         learner: The network and its options.
         initial: The weights to start from, by their names within the network.
         samples: The data of the run.
-        strategy: Makes the strategy, if the network learns.
         keywords: The options that all learners share.
     """
 
@@ -100,7 +111,6 @@ class StepLearner(BoundLearner):
         learner: Learner,
         initial: Initial,
         samples: Any,
-        strategy: Callable[..., Strategy],
         keywords: Mapping[str, Any],
     ):
         self.name, self.network, self._learns = name, learner.network, learner.optimiser is not None
@@ -117,19 +127,12 @@ class StepLearner(BoundLearner):
             raise UsageError(f"learner {name}: {error}", error.agreed) from None
         weights = {joined(name, key): start.weights[key] for key in start.weights}
         notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
-        given = Ingredients(
-            Objective(**{name: self.network}),
-            Task(_no_loss),
-            samples,
-            learner.optimiser or Optimiser,
-            strategy if self.learns else NoUpdate,
-            0.0 if learner.lr is None else learner.lr,
-            initial=Start(weights, samples, notes, warnings),
-            frozen=frozenset(joined(name, one) for one in frozen),
-        )
         own = replace(own, groups=[one._replace(patterns=_below(name, one.patterns)) for one in own.groups])
-        keywords = keywords if self.learns else {**keywords, "shard": None, "weights": "own"}
-        run, given = agreed(world, lambda: translated(given, {**keywords, **vars(own)}))
+        keywords = {**keywords, **vars(own), "initial": Start(weights, samples, notes, warnings)}
+        keywords |= {"optimiser": learner.optimiser, "lr": learner.lr} if self.learns else WITHOUT_UPDATES
+        objective = Objective(**{name: self.network})
+        run, given = agreed(world, lambda: translated(world, objective, Task(_no_loss), samples, keywords))
+        given = given._replace(frozen=frozenset(joined(name, one) for one in frozen))
         super().__init__(world, replace(run, own_step=True), given)
 
     @property
@@ -151,7 +154,11 @@ class StepLearner(BoundLearner):
     def described(self) -> LearnerDescription:
         """The learner in plain values, as a checkpoint stores it."""
         run = self.description
-        options = {name: getattr(run.options, name) for name in ("lr", "clip", "average") if self.learns}
+        options = {
+            name: getattr(run.options, name)
+            for name in ("lr", "clip", "average", "schedule", "warmup_steps")
+            if self.learns
+        }
         return run.learners[0]._replace(name=self.name, network=describe_network(self.network), options=options)
 
     def learn(

@@ -19,7 +19,7 @@ from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layout import Layout, adapt_network
-from mpitrain.training.description.changes import Change, changes, learners_of
+from mpitrain.training.description.changes import Change, learners_of
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -33,8 +33,8 @@ from mpitrain.training.upgrade.tables import has_same_options, resize
 Say = Callable[[str], None]
 
 
-def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], other_data: bool) -> Iterator[Change]:
-    """Adapt a trainer to the run of a checkpoint, and return what still differs between the two. Collective.
+def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], other_data: bool) -> None:
+    """Adapt a trainer to the run of a checkpoint. Collective.
 
     `notes` are the checkpoint's `run_notes`. `other_data` says whether a program's samples differ from the run's.
     """
@@ -43,15 +43,15 @@ def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], o
         if trainer.world.rank == 0:
             logger.warning("%s: %s", saved.path, text)
 
-    if trainer.description.caller == "program":
+    if saved.origin.description["caller"] == "program":
         _adapt(trainer, saved, other_data, say)
     _keep_whole_fields(trainer, notes, say)
-    run, stored = trainer.description, saved.origin.description
-    if run.caller == "program" and "text" in stored and not run.own_step:
-        return text_changes(
-            stored["text"], run, Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
-        )
-    return changes(stored, run)
+
+
+def changes_of_text(trainer: BaseTrainer, text: str) -> Iterator[Change]:
+    """Yield what differs between a trainer and a program's run of formats 2 to 7, which a `text` describes."""
+    built = Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
+    return text_changes(text, trainer.description, built)
 
 
 def without_random_checksum(trainer: BaseTrainer, saved: Checkpoint) -> Checkpoint:

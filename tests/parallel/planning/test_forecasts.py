@@ -14,6 +14,7 @@ from suites import FULL
 
 from mpitrain import virtual
 from mpitrain.base import memory
+from mpitrain.cli.mesh import planner_for
 from mpitrain.data import load
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.interconnect import Network, read
@@ -32,10 +33,10 @@ from mpitrain.parallel.planning.job import Arrangement, Job
 from mpitrain.parallel.planning.machine import Machine
 from mpitrain.parallel.planning.search import Planner
 from mpitrain.parallel.survey import survey
-from mpitrain.training.command.auto_mesh import applied, planner_for
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.auto_mesh import applied
 
 LLAMA = {
     "model_type": "llama", "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 4, "vocab_size": 256,

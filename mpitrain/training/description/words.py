@@ -1,0 +1,93 @@
+"""What the words of options stand for: a strategy with its algorithm, and an optimiser with its settings."""
+
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from mpitrain.base.messages.spelling import spelled
+from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
+from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.optim import OPTIMISERS, Optimiser
+from mpitrain.parallel import SHARDED, SharedWeights, Strategy
+from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel.strategies.gossip import Gossip
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.run import Ranks
+
+SYNCHRONOUS = (*SHARDED.values(), SharedWeights)
+"""The classes of the strategy `sync`. They differ in where they keep the weights."""
+
+OF_THE_EXCHANGE = ("algorithm", "bucket_bytes")
+"""The options that a strategy gets as arguments, if it takes them."""
+
+
+def takes(making: Callable[..., Any], name: str) -> bool:
+    """Return whether a class, a function or a `partial` has a parameter of this name."""
+    return name in inspect.signature(making).parameters
+
+
+def fitting(making: Callable[..., Any], **arguments: Any) -> partial[Any]:
+    """Return `making` with those of the `arguments` that it takes, unless they are None."""
+    return partial(making, **{name: one for name, one in arguments.items() if one is not None and takes(making, name)})
+
+
+def placed(making: Callable[..., Strategy], options: Options) -> Callable[..., Strategy]:
+    """Return the class of `sync` that keeps the weights as the options say. Other strategies stay as they are.
+
+    On a mesh with `shard`, this is the strategy between the replicas.
+    """
+    kind, arguments = unwrapped(making)
+    wanted = SharedWeights if options.weights == "shared" else SHARDED[options.sharding]
+    wanted = SHARDED[None] if options.is_hybrid else wanted
+    if kind is wanted or kind not in SYNCHRONOUS:
+        return making
+    return fitting(wanted, **{name: arguments.get(name) for name in OF_THE_EXCHANGE})
+
+
+def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Callable[..., Optimiser]:
+    """Return what makes an optimiser, which is `given` by its name or its class, with the settings of the options."""
+    making = OPTIMISERS[given] if isinstance(given, str) else given
+    kind, arguments = unwrapped(making)
+    settings = {name: getattr(options, name) for name in ("momentum", "nesterov", "weight_decay")}
+    settings = {name: value for name, value in settings.items() if value is not getattr(Options, name)}
+    for name, value in settings.items():
+        if name in arguments or not takes(making, name):
+            fault = "has it already" if name in arguments else "does not take it"
+            title = given if isinstance(given, str) else getattr(kind, "__name__", type(kind).__name__)
+            raise UsageError(f"{spelled(name, value)}: the optimiser {title} {fault}; omit it")
+    return partial(making, **settings) if settings else making
+
+
+def collectives_of(making: Callable[..., Strategy]) -> Sequence[str]:
+    """Return the collectives to which a strategy applies the option `algorithm`."""
+    kind = unwrapped(making)[0]
+    if isinstance(kind, type) and issubclass(kind, Gossip) and not takes(making, "algorithm"):
+        return ()
+    return getattr(kind, "collectives", ())
+
+
+def check_algorithm(name: str, collectives: Sequence[str], ranks: Ranks | None) -> None:
+    """Raise `UsageError` unless a `name` is that of an algorithm for the `collectives`, proved on these `ranks`."""
+    names = ("auto", *CATALOGUE["allreduce"], LIBRARY)
+    if own_file(name) is None and full_name(name).partition("(")[0] not in names:
+        expected = f"{near(name, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
+        raise UsageError(f"{spelled('algorithm', name)}: expected {expected}")
+    with _algorithm_faults(name):
+        for collective in () if name == "auto" else collectives:
+            if isinstance(algorithm := find(collective, name), Algorithm) and ranks is not None:
+                from mpitrain.analysis.prove import proved
+
+                proved(algorithm, ranks.size)
+                algorithm.schedule(ranks.size).program(0)
+
+
+@contextmanager
+def _algorithm_faults(name: str) -> Iterator[None]:
+    """Turn the fault of an algorithm into a `UsageError`. That of a custom file already says where it is."""
+    try:
+        yield
+    except ScheduleError as error:
+        raise UsageError(str(error) if own_file(name) else f"{spelled('algorithm', name)}: {error}") from None

@@ -1,0 +1,46 @@
+"""The objects of which a trainer is made, beside the plain values of its description."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from mpitrain.device import Device
+from mpitrain.models.task import Task
+from mpitrain.nn.layer import Layer
+from mpitrain.optim import Optimiser
+from mpitrain.optim.groups import ParameterGroup
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.training.description.run import (
+    Ranks,
+)
+from mpitrain.training.trainer.initial import Initial
+from mpitrain.training.trainer.start import Start
+from mpitrain.world import World
+
+
+class Ingredients(NamedTuple):
+    """What a trainer needs besides the plain values of its description. `Trainer` explains these.
+
+    If there is no `mesh`, it is made from the options. `slowdown` is this rank's own. `frozen` names the
+    parameters that do not learn, in the place of the option `freeze` and of what the network declares.
+    """
+
+    model: Layer
+    task: Task
+    samples: Any
+    optimiser: Callable[..., Optimiser]
+    strategy: Callable[..., Strategy]
+    lr: float | Callable[[int, int], float]
+    device: Device
+    mesh: Mesh | None = None
+    initial: Initial | Start = None
+    reinitialise: str | Sequence[str] = ()
+    groups: Sequence[ParameterGroup] = ()
+    decays: str = "all"
+    slowdown: float = 1.0
+    frozen: frozenset[str] | None = None
+
+
+def ranks_of(world: World) -> Ranks:
+    """Return what the rules must know of a world."""
+    return Ranks(world.size, several_nodes=world.node_size < world.size)
