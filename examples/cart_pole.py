@@ -10,7 +10,6 @@ from mpitrain.callbacks import Callback
 from mpitrain.data import Stream
 from mpitrain.models import Task
 from mpitrain.nn import Linear, Sequential, initialise
-from mpitrain.optim import Adam
 
 GAMES, TICKS = 16, 200  # for each rank and step; a game ends after so many ticks of 20 ms
 policy = Sequential(hidden=Linear(4, 16, activation="tanh"), push=Linear(16, 1, initialise.zeros))
@@ -56,5 +55,5 @@ class UntilItStaysUp(Callback):
 
 with mpitrain.init() as world:
     games = Stream(play, steps=10, example=np.zeros((1, 4)), name="games")
-    trainer = mpitrain.Trainer(world, policy, Task.from_function(surprise), games, Adam, lr=0.03, epochs=30)
+    trainer = mpitrain.Trainer(world, policy, Task.from_function(surprise), games, "adam", lr=0.03, epochs=30)
     mpitrain.fit(trainer, "runs/cart_pole", callbacks=[UntilItStaysUp()])

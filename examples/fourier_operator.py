@@ -6,7 +6,6 @@ import mpitrain
 from mpitrain import nn
 from mpitrain.data import Series
 from mpitrain.models import Task
-from mpitrain.optim import AdamW
 
 WIDTH, MODES, VISCOSITY = 16, 10, 0.1
 
@@ -41,9 +40,9 @@ def relative_error(output, targets):
 samples = Series("burgers", None, *waves(0, 600, 64), *waves(1, 100, 64))
 model = nn.Sequential(nn.Linear(1, WIDTH), FourierLayer(), FourierLayer(), FourierLayer(), nn.Linear(WIDTH, 1))
 with mpitrain.init() as world:
-    schedule = {"lr": lambda step, steps: 0.01 * (1 - step / steps), "global_batch": 30, "epochs": 20}
+    schedule = {"lr": 0.01, "schedule": "linear", "global_batch": 30, "epochs": 20}
     mpitrain.fit(
-        mpitrain.Trainer(world, model, Task.from_function(relative_error), samples, AdamW, **schedule), "runs/fourier"
+        mpitrain.Trainer(world, model, Task.from_function(relative_error), samples, "adamw", **schedule), "runs/fourier"
     )
 
 if world.rank == 0:

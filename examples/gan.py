@@ -24,7 +24,7 @@ def mlp(inputs, outputs):
 
 
 adam = partial(Adam, betas=(0.5, 0.9))
-generator = Learner(mlp(NOISE, 2), adam, lr=lambda step, steps: 0.01 * (1 - step / steps), average=0.9)
+generator = Learner(mlp(NOISE, 2), adam, lr=0.01, schedule="linear", average=0.9)
 critic = Learner(mlp(2, 1), adam, lr=0.01)
 learners = {"generator": generator, "critic": critic}
 

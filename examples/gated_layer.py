@@ -1,7 +1,5 @@
 """A layer with an explicit backward, F1 as a metric, early stopping: mpitrain run -n 3 examples/gated_layer.py"""
 
-from functools import partial
-
 import numpy as np
 
 import mpitrain
@@ -9,7 +7,6 @@ from mpitrain.callbacks import EarlyStopping, KeepBest
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, Metric
 from mpitrain.nn import Layer, Linear, Parameter, Sequential, initialise
-from mpitrain.optim import AdamW
 from mpitrain.testing import check_gradients
 
 
@@ -49,9 +46,10 @@ model = Sequential(encoder=Linear(4, 32), gate=Gated(32), head=Linear(32, 2))
 check_gradients(Gated(4), points[:5])
 
 with mpitrain.init() as world:
-    optimiser = partial(AdamW, weight_decay=0.05)
     task = CLASSES.with_metrics(f1)
-    trainer = mpitrain.Trainer(world, model, task, samples, optimiser, lr=3e-3, global_batch=64, epochs=100)
+    trainer = mpitrain.Trainer(
+        world, model, task, samples, "adamw", lr=3e-3, weight_decay=0.05, global_batch=64, epochs=100
+    )
     mpitrain.fit(trainer, "runs/gated", callbacks=[EarlyStopping("f1", patience=5), KeepBest("f1")])
 
 if world.rank == 0:  # this needs no MPI, and works in another program, too

@@ -6,7 +6,6 @@ import mpitrain
 from mpitrain import nn
 from mpitrain.data import from_dataset
 from mpitrain.models import CLASSES
-from mpitrain.optim import AdamW
 
 NODES, EDGES, WIDTH = 30, 60, 16
 
@@ -46,7 +45,7 @@ def graph(seed):
 
 samples = from_dataset([graph(seed) for seed in range(600)], [graph(seed) for seed in range(600, 700)])
 with mpitrain.init() as world:
-    trainer = mpitrain.Trainer(world, GraphNetwork(), CLASSES, samples, AdamW, lr=0.01, global_batch=30, epochs=10)
+    trainer = mpitrain.Trainer(world, GraphNetwork(), CLASSES, samples, "adamw", lr=0.01, global_batch=30, epochs=10)
     mpitrain.fit(trainer, "runs/graph")
     accuracy = trainer.evaluate().score
 

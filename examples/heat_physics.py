@@ -6,7 +6,6 @@ import mpitrain
 from mpitrain import grad, nn
 from mpitrain.data import Stream
 from mpitrain.models import Task
-from mpitrain.optim import LBFGS, AdamW
 
 
 class Heat(nn.Module):
@@ -54,5 +53,5 @@ model, task = Heat(), Task.from_function(lambda u, targets: 0 * u)
 t, x = (axis.ravel() for axis in np.mgrid[0:1:51j, 0:1:51j])
 exact = np.exp(-(np.pi**2) * t / 10) * np.sin(np.pi * x)
 with mpitrain.init() as world:
-    rough = train("adam", lambda step: points(step, 120), AdamW, lr=lambda n, steps: 0.02 * (1 - n / steps), epochs=2)
-    train("lbfgs", lambda step: points(0, 400), LBFGS, lr=1, initial=rough)  # the same points in each step
+    rough = train("adam", lambda step: points(step, 120), "adamw", lr=0.02, schedule="linear", epochs=2)
+    train("lbfgs", lambda step: points(0, 400), "lbfgs", lr=1, initial=rough)  # the same points in each step

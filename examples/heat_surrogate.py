@@ -11,7 +11,6 @@ import mpitrain
 from mpitrain.data import Stream
 from mpitrain.models import NUMBERS
 from mpitrain.nn import Linear, Sequential, initialise
-from mpitrain.optim import Adam
 
 CELLS, RODS, JUMP = 32, 32, 200
 
@@ -53,9 +52,7 @@ with mpitrain.init() as world:
         before, after = held_out = next(simulate(0))
         model = Sequential(squeeze=Linear(CELLS, 8, initialise.normal(0.05)), expand=Linear(8, CELLS, initialise.zeros))
         samples = Stream(receive, steps=100, held_out=held_out, name="rods")
-        trainer = mpitrain.Trainer(
-            training, model, NUMBERS, samples, Adam, lr=lambda step, steps: 0.01 * (1 - step / steps), epochs=5
-        )
+        trainer = mpitrain.Trainer(training, model, NUMBERS, samples, "adam", lr=0.01, schedule="linear", epochs=5)
         mpitrain.fit(trainer, "runs/heat")
         if partner < comm.size:
             comm.send("enough", partner)

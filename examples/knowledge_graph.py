@@ -10,7 +10,6 @@ import mpitrain
 from mpitrain.data import from_dataset
 from mpitrain.models import CLASSES, Metric
 from mpitrain.nn import Module, Weight, initialise
-from mpitrain.optim import Adam
 
 PEOPLE, RELATIONS = 600, ("spouse", "parent", "child", "sibling", "grandparent", "grandchild")
 
@@ -54,7 +53,7 @@ task = CLASSES.with_metrics(Metric("hits@10", hits, lambda total: total[0] / tot
 
 with mpitrain.init() as world:
     samples = from_dataset(facts, held_out=0.1, name="family")
-    trainer = mpitrain.Trainer(world, TransE(), task, samples, Adam, lr=0.03, global_batch=256, epochs=10)
+    trainer = mpitrain.Trainer(world, TransE(), task, samples, "adam", lr=0.03, global_batch=256, epochs=10)
     summary = mpitrain.fit(trainer, "runs/family")
     if world.rank == 0:
         print(f"hits@10: {summary['test_hits@10']:.1%}; by chance: {10 / PEOPLE:.1%}")

@@ -6,7 +6,6 @@ import mpitrain
 from mpitrain import grad, nn
 from mpitrain.data import Graph, from_dataset
 from mpitrain.models import Task
-from mpitrain.optim import AdamW
 
 WIDTH, CENTRES = 16, np.linspace(0.6, 3.6, 12)
 RADII = np.array([0.5, 0.6, 0.7])  # of the three elements
@@ -64,7 +63,7 @@ samples = from_dataset([molecule(seed) for seed in range(400)], held_out)
 model, task = Potential(), Task.from_function(loss)
 with mpitrain.init() as world:
     trainer = mpitrain.Trainer(
-        world, model, task, samples, AdamW, lr=lambda step, of: 0.03 * (1 - step / of), global_batch=20, epochs=6
+        world, model, task, samples, "adamw", lr=0.03, schedule="linear", global_batch=20, epochs=6
     )
     mpitrain.fit(trainer, "runs/molecules")
     predicted = trainer.predict([graph for graph, _ in held_out])

@@ -11,7 +11,6 @@ import mpitrain
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
 from mpitrain.nn import Linear, ReLU, Sequential
-from mpitrain.optim import SGD
 
 TRIALS = 16
 SPACE = {
@@ -27,7 +26,7 @@ samples = Features("disc", 2, points[1000:], inside[1000:], points[:1000], insid
 def accuracy(alone: mpitrain.World, lr: float, width: int) -> float:
     """Train one trial, and return its held-out accuracy; 0 if it diverges."""
     model = Sequential(fc1=Linear(2, width), relu=ReLU(), fc2=Linear(width, 2))
-    trainer = mpitrain.Trainer(alone, model, CLASSES, samples, SGD, lr=lr, global_batch=128, epochs=3)
+    trainer = mpitrain.Trainer(alone, model, CLASSES, samples, "sgd", lr=lr, global_batch=128, epochs=3)
     try:
         return mpitrain.fit(trainer, f"runs/optuna/lr={lr},width={width}", progress="none")["test_accuracy"]
     except mpitrain.Diverged:

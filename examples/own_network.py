@@ -9,7 +9,6 @@ import mpitrain
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
 from mpitrain.nn import Linear, ReLU, Sequential
-from mpitrain.optim import SGD
 
 points = np.random.default_rng(0).uniform(-1, 1, (12_000, 2)).astype(np.float32)
 inside = (np.hypot(*points.T) < 0.8).astype(np.int64)
@@ -17,5 +16,5 @@ samples = Features("disc", 2, points[2000:], inside[2000:], points[:2000], insid
 model = Sequential(fc1=Linear(2, 32), relu=ReLU(), fc2=Linear(32, 2))
 
 with mpitrain.init() as world:
-    trainer = mpitrain.Trainer(world, model, CLASSES, samples, SGD, lr=0.3, global_batch=128, epochs=5)
+    trainer = mpitrain.Trainer(world, model, CLASSES, samples, "sgd", lr=0.3, global_batch=128, epochs=5)
     mpitrain.fit(trainer, "runs/disc")

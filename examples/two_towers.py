@@ -10,7 +10,6 @@ import mpitrain
 from mpitrain import nn
 from mpitrain.data import Stream, share
 from mpitrain.models import Task
-from mpitrain.optim import AdamW
 
 BATCH = 128
 TO_QUERY, TO_ITEM = np.random.default_rng(0).normal(0, 0.4, (2, 8, 24))
@@ -51,7 +50,7 @@ with mpitrain.init() as world:
 
     samples = Stream(next_batch, steps=50, held_out=(pairs(1, 500), None), name="pairs")
     task = Task.from_function(info_nce, score=recall).with_whole_batch()
-    trainer = mpitrain.Trainer(world, TwoTowers(), task, samples, AdamW, lr=0.005, epochs=3)
+    trainer = mpitrain.Trainer(world, TwoTowers(), task, samples, "adamw", lr=0.005, epochs=3)
     summary = mpitrain.fit(trainer, "runs/two_towers")
     if world.rank == 0:
         print(f"recall@1 among 500 items: {summary['test_recall']:.1%}; loss: {summary['test_loss']:.3f}")

@@ -9,7 +9,6 @@ import mpitrain
 from mpitrain import nn
 from mpitrain.data import Stream
 from mpitrain.models import Task
-from mpitrain.optim import AdamW
 
 SIDE, LATENT, BATCH = 12, 4, 120
 
@@ -51,7 +50,7 @@ with mpitrain.init() as world:
     held_out = blobs(0, 500)
     samples = Stream(next_batch, steps=100, held_out=(held_out, held_out), name="blobs")
     task = Task.from_function(reconstruction, score=right_pixels)
-    trainer = mpitrain.Trainer(world, VAE(), task, samples, AdamW, lr=0.005, epochs=3)
+    trainer = mpitrain.Trainer(world, VAE(), task, samples, "adamw", lr=0.005, epochs=3)
     summary = mpitrain.fit(trainer, "runs/vae")
     if world.rank == 0:
         print(f"negative ELBO: {summary['test_loss']:.1f} nats, of which KL: {summary['test_kl']:.1f}")

@@ -93,7 +93,7 @@ def test_the_map_has_every_package_in_the_order_of_the_import_contracts():
     assert packages - {"course", "kernels"} <= rows.keys()
     setup = ConfigParser()
     setup.read(DOCS.parent / "setup.cfg", encoding="utf-8")
-    levels = [re.findall(r"\w+", line) for line in setup["importlinter:contract:levels"]["layers"].splitlines()]
+    levels = [re.findall(r"\w+", line) for line in setup["importlinter:contract:layers"]["layers"].splitlines()]
     shown = [[rows[name] for name in level if name in rows] for level in levels]
     for upper, lower in pairwise(filter(None, shown)):
         assert max(upper) < min(lower), (lines[max(upper)], lines[min(lower)])

@@ -34,7 +34,7 @@ from mpitrain.world import World
 # way and scratch.
 #
 # The most that it takes is counted, not sampled: by Python's `tracemalloc`, which hears of every array of NumPy's and
-# every object, and by the pool of `memory.py`, which counts all it ever lent, free or not. Runs differ by some hundred
+# every object, and by the pool of base/memory.py, which counts all it lent, free or not. Runs differ by some hundred
 # bytes.
 
 STEPS = 3

@@ -2,9 +2,8 @@
 
 trained.py          loads the model of a run
 frozen_network.py   its weights on a mesh; prediction.py shares the samples between ranks, and keeps their order
-generation.py       continues texts: decoding.py draws the tokens, with the weights in panel_weights.py
+generation.py       continues texts: models/decoding.py draws the tokens, with the weights in panel_weights.py
 outputs/            the files that `predict` writes
-torch_export.py     the weights as PyTorch has them; flatten_order.py follows a flattened image
 onnx/               a forward as an ONNX file
 
 Inference is a training's replica with nothing trainable, so meshes and shards are the trainer's. Generation is bound by

@@ -58,6 +58,13 @@ def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
     kind = making.func if isinstance(making, partial) else making
     if declared := getattr(kind, "__dict__", {}).get("_needs"):
         return declared
+    takes = parameters_of(making)
+    return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
+
+
+def parameters_of(making: Callable[..., "Optimiser"]) -> set[str]:
+    """Return the names of the arguments that an optimiser's class, or a `partial` of it, takes."""
+    kind = making.func if isinstance(making, partial) else making
     takes = dict(inspect.signature(making).parameters)
     passes_on = any(one.kind is one.VAR_KEYWORD for one in takes.values())
     for base in getattr(kind, "__mro__", ()):  # a constructor with **keywords takes those of the next one
@@ -65,7 +72,7 @@ def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
             own = inspect.signature(constructor).parameters
             takes |= own
             passes_on = any(one.kind is one.VAR_KEYWORD for one in own.values())
-    return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
+    return set(takes)
 
 
 class Optimiser(CheckedAttributes):

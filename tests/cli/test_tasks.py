@@ -222,6 +222,13 @@ def test_preferences_in_a_program(command, tmp_path, lora):
     np.testing.assert_allclose(pretrained("out").predict(ids), model.predict(ids), atol=1e-4)
 
 
+@thorough
+def test_preferences_on_expert_ranks_are_those_of_one_rank(command, tmp_path):
+    model = pretrained(write_model(tmp_path / "tiny", "mixtral"), task="preferences")
+    samples = mpitrain.data.load("preferences.jsonl", preprocessing=model.preprocessing)
+    mpitrain.testing.assert_equals_serial(model, samples, model.task, mesh="expert=2", steps=2)
+
+
 @pytest.mark.parametrize("freeze", [["!block1"], ["*", "!*block1*"]])
 def test_freeze_chooses_among_the_policy_and_never_the_reference(command, tmp_path, freeze):
     tiny = write_model(tmp_path / "tiny", "llama, untied")

@@ -77,11 +77,25 @@ ACCEPTED = {
         ),
         TRAINED_ON_TESTS,
     ),
+    ((0, 7, 0), (0, 8, 0)): (
+        Accepted(
+            "subclasses-(checking_forward|forward_that_names_its_class|counting_forward)_on_a_pipeline",
+            "(fresh|stored): exit code before .*",
+            "A break: a pipeline skipped an override that seemed only to watch, also if it changed the gradient.",
+        ),
+    ),
 }
 """By the old release, and by the first release that differs from it."""
 
 
-FAILING = ("subclasses-checking_forward_on_a_pipeline", "subclasses-forward_that_names_its_class_on_a_pipeline")
+GONE = (
+    "mpitrain.World.survivors",
+    "mpitrain.World.survivors(error=)",
+    "mpitrain.data.load(old_rules=)",
+)
+"""What the last release's reference has, and today's lacks. The changelog has the upgrade step of each."""
+
+FAILING = ()
 """The programs that fail on the last release, and so compare nothing."""
 
 ONLY_EXIT_CODE = (

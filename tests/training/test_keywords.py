@@ -21,6 +21,11 @@ Y = (X[:, 0] > X[:, 1] + 0.5).astype(np.int64)
 POINTS = data.Features("points", 2, X[24:], Y[24:], X[:24], Y[:24])
 
 
+class PassingOn(optim.AdamW):
+    def __init__(self, values, **settings):
+        super().__init__(values, **settings)
+
+
 def model():
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
 
@@ -108,6 +113,7 @@ def test_the_command_and_a_program_train_the_same_weights(here, ranks, options):
         ({"strategy": "local", "compress": "sign"}, {"strategy": parallel.strategy_named("local"), "compress": "sign"}),
         ({"optimiser": "adamw", "weight_decay": 0.5}, {"optimiser": partial(optim.AdamW, weight_decay=0.5)}),
         ({"optimiser": "adamw", "weight_decay": 0.5}, {"optimiser": optim.AdamW, "weight_decay": 0.5}),
+        ({"optimiser": "adamw", "weight_decay": 0.5}, {"optimiser": PassingOn, "weight_decay": 0.5}),
         ({"schedule": "linear"}, {"lr": lambda step, steps: 0.05 * (steps - step) / steps}),
         ({"warmup_steps": 99}, {"lr": lambda step, steps: 0.05 * min(1, (step + 1) / (steps // 2))}),
         ({"class_weights": "balanced"}, {"class_weights": 96 / (2 * np.bincount(Y[24:]))}),
@@ -227,3 +233,10 @@ def test_a_trainer_checks_the_rules_once_and_the_command_asks_them_before_its_ra
     assert here("--hidden", 4, "--steps", 1, "--virtual", 1, "--folder", "run")[0] == 0
     assert asked == ["ahead", "Trainer", "with ranks"]
     assert json.loads(Path("run/checkpoints/1/manifest.json").read_text())["description"]["caller"] == "command"
+
+
+@pytest.mark.parametrize("strategy", [parallel.strategy_named("sync", "sign"), parallel.ShardedGradients, "gossip"])
+def test_the_groups_of_a_trainer_make_the_same_one_again(strategy):
+    first = trainer(strategy=strategy, weight_decay=0.5, microbatches=2)
+    groups = {name: getattr(first, name) for name in ("optimisation", "parallelism", "computation")}
+    assert trainer(strategy=strategy, **groups).description == first.description

@@ -128,7 +128,6 @@ EXAMPLES = [
     example("REFERENCE INIT_WEIGHTS", f"{PREFERRING} --init-weights llama/model.safetensors"),
     example("REFERENCE GRAPHS", f"{PREFERRING} {ON_GPU}", GRAPHED, published=PREFERENCES),
     example("REFERENCE LAYER_SIDES", f"{PREFERRING} --virtual 2 --mesh pipeline=2", STAGES, published=PREFERENCES),
-    example("REFERENCE EXPERT_SIDE", f"{PREFERRING} --virtual 2 --mesh expert=2"),
     example("REFERENCE PLANNED", f"{PREFERRING} --mesh auto", mesh="auto", published=PREFERENCES),
     example("OWN_STEP MODEL_SIDES", "", STAGES, own_step=True),
     example("OWN_STEP PLANNED", mesh="auto", own_step=True),

@@ -10,6 +10,8 @@ mpitrain run --survive      restarts.py: turns sockets, logins and signals into 
     fit                     recovery.py: when to take a snapshot; training/loop/checks.py: when to compare ranks
       snapshots.py          the files, manifest and loader of a checkpoint, at the keepers
 
+Of these, job_files.py, recovery.py and snapshots.py know runs, and so are in training/survive/.
+
 - One place decides, without I/O. `tests/support/simulated_job.py` plays seeded histories on the same policy; a new kind
   of failure goes there first. All times are in `launch/times.py`, which says which must exceed which.
 - Each port is a `Listener` (`launch/listener.py`), so all have one handshake.

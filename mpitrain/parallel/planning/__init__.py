@@ -1,6 +1,6 @@
 """The planner: how ranks should share a training, found without running it. docs/guides/plan-a-mesh.md is its guide.
 
-auto_mesh.py  the options of a run become a question, and the first answer becomes options
+job.py        the question; training/trainer/auto_mesh.py makes it of a run's options
 work.py       what a rank of a mesh computes, sends and keeps for one sample, by parallel/survey.py
 stages.py     the layers and parameters of each stage of a pipeline
 machine.py    what exchanges cost, by the prices of `analysis/price`

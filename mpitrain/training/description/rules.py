@@ -434,7 +434,6 @@ RULES = (
     excludes(REFERENCE, INIT_WEIGHTS, THE_REFERENCE),
     excludes(REFERENCE, GRAPHS, "none for {it}, whose labels the host reads within the forward"),
     excludes(REFERENCE, LAYER_SIDES, ONLY_DATA_RANKS),
-    excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS),
     excludes(REFERENCE, PLANNED, ONLY_DATA_RANKS),
     excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole models"),
     excludes(OWN_STEP, PLANNED, "data parallel ranks alone with {it}, which calls whole models"),

@@ -11,6 +11,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.optim import OPTIMISERS, Optimiser
+from mpitrain.optim.optimiser import parameters_of
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.strategies.gossip import Gossip
@@ -54,7 +55,7 @@ def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Cal
     settings = {name: getattr(options, name) for name in ("momentum", "nesterov", "weight_decay")}
     settings = {name: value for name, value in settings.items() if value is not getattr(Options, name)}
     for name, value in settings.items():
-        if name in arguments or not takes(making, name):
+        if name in arguments or name not in parameters_of(making):
             fault = "has it already" if name in arguments else "does not take it"
             title = given if isinstance(given, str) else getattr(kind, "__name__", type(kind).__name__)
             raise UsageError(f"{spelled(name, value)}: the optimiser {title} {fault}; omit it")

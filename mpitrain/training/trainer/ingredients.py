@@ -22,7 +22,8 @@ class Ingredients(NamedTuple):
     """What a trainer needs besides the plain values of its description. `Trainer` explains these.
 
     If there is no `mesh`, it is made from the options. `slowdown` is this rank's own. `frozen` names the
-    parameters that do not learn, in the place of the option `freeze` and of what the network declares.
+    parameters that do not learn, in the place of the option `freeze` and of what the network declares. The options
+    `in_strategy` were not given as keywords, but by the strategy's class.
     """
 
     model: Layer
@@ -39,6 +40,7 @@ class Ingredients(NamedTuple):
     decays: str = "all"
     slowdown: float = 1.0
     frozen: frozenset[str] | None = None
+    in_strategy: tuple[str, ...] = ()
 
 
 def ranks_of(world: World) -> Ranks:

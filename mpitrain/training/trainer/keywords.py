@@ -111,9 +111,9 @@ def translated(
     refuse_torch_module(model)
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
-    options = _options(keywords, samples, world.size)
-    _check_rate(keywords["lr"], options)
-    strategy, options = _strategy(world, keywords, options)
+    asked = _options(keywords, samples, world.size)
+    _check_rate(keywords["lr"], asked)
+    strategy, options = _strategy(world, keywords, asked)
     if keywords["decays"] not in (None, "all", "weights"):
         raise UsageError(f"decays={keywords['decays']!r}: expected 'all' or 'weights'")
     mesh, optimiser = keywords["mesh"], keywords["optimiser"]
@@ -132,6 +132,7 @@ def translated(
         decays=keywords["decays"] or "all",
         slowdown=options.slowdowns.get(world.rank, keywords["slowdown"]),
         frozen=frozenset(one.name for one in model.parameters()) if optimiser is None else None,
+        in_strategy=tuple(name for name in IN_GROUPS if getattr(options, name, 0) != getattr(asked, name, 0)),
     )
     return Description(options=options), given
 
@@ -303,4 +304,4 @@ def grouped(kind: Callable[..., Group], options: Options, given: Ingredients) ->
     """Return one of the three groups, with the values that a trainer has."""
     values = options.values() | given._asdict() | {"mesh": given.mesh or options.mesh}
     names = kind.__dataclass_fields__  # type: ignore[attr-defined]
-    return kind(**{name: values[name] for name in names if values[name] is not None})
+    return kind(**{name: values[name] for name in names if values[name] is not None and name not in given.in_strategy})
