@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from importlib import import_module
 from itertools import takewhile
 from typing import TYPE_CHECKING, NoReturn
 
@@ -43,8 +42,7 @@ def main(arguments: list[str] | None = None) -> NoReturn:
             stack.enter_context(_as_in_first_start(arguments))
         if of_process:
             stack.enter_context(_shortcut(arguments))
-        if arguments[:1] in (["exec"], ["run"], ["submit"]):
-            arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
+        arguments = _with_delimiter(arguments)
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
         if arguments[:1] not in (["exec"], ["run"]):  # programs print and log what they like
@@ -67,6 +65,17 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     sys.exit(code if isinstance(code, int) else 0)
 
 
+def _with_delimiter(arguments: list[str]) -> list[str]:
+    """Return the arguments with `--` before the program that a command starts, if it starts one."""
+    if arguments[:1] == ["exec"]:
+        from mpitrain.cli.exec import with_delimiter
+    elif arguments[:1] in (["run"], ["submit"]):
+        from mpitrain.cli.run import with_delimiter
+    else:
+        return arguments
+    return with_delimiter(arguments)
+
+
 def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
     """Return the block in which a command in a job of SLURM reads its options as the job has first seen them."""
     from mpitrain.cli.early_start import option_files, run_named
@@ -77,9 +86,7 @@ def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
 
         complete_start(os.environ)
     if arguments[:1] == ["run"]:
-        from mpitrain.cli.run import with_delimiter
-
-        arguments = list(takewhile("--".__ne__, with_delimiter(arguments)))  # a program reads its own files
+        arguments = list(takewhile("--".__ne__, _with_delimiter(arguments)))  # a program reads its own files
     return recalled(run_named(arguments), option_files(arguments), "--dry-run" in arguments)
 
 

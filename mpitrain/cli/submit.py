@@ -17,13 +17,11 @@ from cyclopts import Parameter
 from mpitrain.base.files import toml
 from mpitrain.cli.early_start import option_files
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
-from mpitrain.cli.run import as_command, programs_of, seconds_to_wait, with_delimiter
+from mpitrain.cli.run import as_command, programs_of, seconds_to_wait
 from mpitrain.errors import UsageError
 from mpitrain.launch.job_script import EARLY, WITHOUT_CHECKPOINTS, Folder, Job, Swept, early, swept_by
 from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
-
-__all__ = ["submit", "with_delimiter"]
 
 SITE = Path("~/.config/mpitrain.toml")
 """What a site wants of every job. Its table [submit] may have `setup`, lines of shell; `requeue`, false where jobs may
@@ -199,9 +197,9 @@ def _known(arguments: Sequence[str], configs: Sequence[str], programs: Sequence[
 
 def _name_of_program(command: Sequence[str]) -> str:
     """Return a name for the job of `exec ... program.py`. `UsageError` if there is no such file."""
-    from mpitrain.cli.exec import with_delimiter as delimited
+    from mpitrain.cli.exec import with_delimiter
 
-    words = delimited(list(command))
+    words = with_delimiter(list(command))
     program = words[words.index("--") + 1 :]
     if program[:1] == ["-m"] and program[1:]:
         return program[1]

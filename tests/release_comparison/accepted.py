@@ -92,6 +92,8 @@ GONE = (
     "mpitrain.World.survivors",
     "mpitrain.World.survivors(error=)",
     "mpitrain.data.load(old_rules=)",
+    "mpitrain.world.World.survivors",
+    "mpitrain.world.World.survivors(error=)",
 )
 """What the last release's reference has, and today's lacks. The changelog has the upgrade step of each."""
 
@@ -99,8 +101,13 @@ FAILING = ()
 """The programs that fail on the last release, and so compare nothing."""
 
 ONLY_EXIT_CODE = (
-    "example-ring.py", "page-fields", "page-networks", "page-own-algorithm", "page-strategies", "page-trainer",
-)  # fmt: skip
+    "example-ring.py",
+    "page-describe-an-interconnect",
+    "page-fields-and-forecasts",
+    "page-rules-of-the-trainer",
+    "page-strategies",
+    "page-write-your-own-algorithm",
+)
 """The programs of the last release that observe nothing: they only define things, or end in a deadlock on purpose."""
 
 

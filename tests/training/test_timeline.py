@@ -10,7 +10,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.loop.time_shares import TOGETHER, TimeShares, divide_time
 from mpitrain.training.loop.timeline import Timeline, place
-from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.base import StepDone
 
 
 def step(begun, arrived, exchanged, ended, overlapped=0.0):
