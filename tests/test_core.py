@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 from deadlines import LIMIT
 
+from mpitrain.cli.early_start import NOT_SENT
+from mpitrain.training.loop.float_errors import ON_BEHALF
+
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
 OPTIONAL = """
@@ -92,6 +95,11 @@ def test_no_files_import_each_other_in_a_circle():
     # As in mpi4py, a communicator's methods make its own subclasses.
     imports["mpitrain.programs.mpi.communicators"].remove("mpitrain.programs.mpi.topologies")
     TopologicalSorter({name: others - {name} for name, others in imports.items()}).prepare()  # CycleError names one
+
+
+def test_what_is_named_in_strings_exists():
+    assert [name for name in ON_BEHALF if name.startswith("mpitrain") and name not in MODULES] == []
+    assert [folder for folder in NOT_SENT if not (ROOT / "mpitrain" / folder).is_dir()] == []
 
 
 def test_names_that_are_loaded_on_use_are_those_that_type_checkers_see():

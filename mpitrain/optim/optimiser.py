@@ -1,12 +1,11 @@
 """What all optimisers are: values that are stepped in place, and arrays of their own that a checkpoint keeps."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.base.process.assignments import CheckedAttributes
+from mpitrain.base.process.assignments import CheckedAttributes, parameters_of
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 
@@ -60,19 +59,6 @@ def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
         return declared
     takes = parameters_of(making)
     return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
-
-
-def parameters_of(making: Callable[..., "Optimiser"]) -> set[str]:
-    """Return the names of the arguments that an optimiser's class, or a `partial` of it, takes."""
-    kind = making.func if isinstance(making, partial) else making
-    takes = dict(inspect.signature(making).parameters)
-    passes_on = any(one.kind is one.VAR_KEYWORD for one in takes.values())
-    for base in getattr(kind, "__mro__", ()):  # a constructor with **keywords takes those of the next one
-        if passes_on and inspect.isfunction(constructor := vars(base).get("__init__")):
-            own = inspect.signature(constructor).parameters
-            takes |= own
-            passes_on = any(one.kind is one.VAR_KEYWORD for one in own.values())
-    return set(takes)
 
 
 class Optimiser(CheckedAttributes):

@@ -33,8 +33,8 @@ def test_a_resumed_run_drops_what_only_its_old_options_needed(here, tmp_path, be
 @pytest.mark.thorough
 def test_options_that_are_typed_together_are_still_refused(here):
     assert here(*f"--virtual 2 {SMALL}".split())[0] == 0
-    code, _, err = here("--resume", "run", "--steps", 2, "--pipeline", "gpipe")
-    assert code == 2 and "--pipeline gpipe: expected --mesh pipeline=2 or more with it" in err
+    code, _, err = here("--resume", "run", "--steps", 2, "--strategy", "local", "--shard", "optimiser")
+    assert code == 2 and "--shard optimiser: expected none with --strategy local" in err
 
 
 @pytest.mark.thorough

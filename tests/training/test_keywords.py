@@ -26,6 +26,14 @@ class PassingOn(optim.AdamW):
         super().__init__(values, **settings)
 
 
+class Mine(parallel.DataParallel):
+    def __init__(self, *arguments, **keywords):
+        super().__init__(*arguments, **keywords)
+
+
+WITH_RING = partial(parallel.DataParallel, algorithm=ring.allreduce, bucket_bytes=8)
+
+
 def model():
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
 
@@ -108,6 +116,7 @@ def test_the_command_and_a_program_train_the_same_weights(here, ranks, options):
         ({"algorithm": "ring"}, {"strategy": partial(parallel.DataParallel, algorithm="ring")}),
         ({"algorithm": "ring"}, {"algorithm": ring.allreduce}),
         ({"algorithm": "tree"}, {"strategy": parallel.DataParallel, "algorithm": "binomial_tree"}),
+        ({"algorithm": "ring", "bucket_bytes": 8}, {"strategy": Mine, "algorithm": "ring", "bucket_bytes": 8}),
         ({"compress": "qsgd"}, {"strategy": parallel.strategy_named("sync", "qsgd")}),
         ({"compress": "qsgd"}, {"strategy": parallel.DataParallel, "compress": "qsgd"}),
         ({"strategy": "local", "compress": "sign"}, {"strategy": parallel.strategy_named("local"), "compress": "sign"}),
@@ -152,9 +161,10 @@ def test_the_weights_to_start_from_have_the_name_of_the_flag(tmp_path):
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_a_device_is_reached_by_its_name(ranks):
     def program(world, device):
-        with trainer(world, device=device, mesh=parallel.Mesh(world)) as training:
+        with trainer(world, device=device, shard="optimiser", mesh=parallel.Mesh(world)) as training:
             losses = [training.step().loss for _ in range(3)]
-            return losses, type(training.strategy.values).__module__
+        assert len(dict(training.weights())) == 4
+        return losses, type(training.strategy.values).__module__
 
     on_cpu, _ = virtual.run(partial(program, device="cpu"), ranks).results[0]
     losses, module = virtual.run(partial(program, device="emulated"), ranks).results[0]
@@ -202,15 +212,27 @@ def test_a_trainer_without_an_optimiser_only_evaluates():
     [
         ({"optimiser": "adamww"}, "optimiser='adamww': expected one of sgd, adam, "),
         ({"optimiser": "adam", "momentum": 0.5}, "momentum=0.5: the optimiser adam does not take it; omit it"),
-        ({"optimiser": partial(optim.SGD, momentum=0), "momentum": 0.5}, "momentum=0.5: the optimiser SGD has it"),
+        (
+            {"optimiser": partial(optim.SGD, momentum=0), "momentum": 0.5},
+            "momentum=0.5: the partial of SGD has another",
+        ),
         ({"algorithm": "rink"}, "algorithm='rink': expected ring"),
-        ({"algorithm": ring.allreduce, "strategy": "sgp"}, "algorithm=: expected none with strategy='sgp'"),
+        ({"algorithm": ring.allreduce, "strategy": "sgp"}, "algorithm='ring': expected auto with strategy='sgp'"),
+        ({"algorithm": ring.allreduce, "weights": "shared"}, "algorithm='ring': expected auto with weights='shared'"),
+        ({"strategy": WITH_RING, "compress": "bf16"}, "algorithm='ring': expected auto with compress='bf16'"),
+        ({"strategy": WITH_RING, "algorithm": "tree"}, "algorithm='binomial_tree': the partial of DataParallel has"),
+        ({"strategy": WITH_RING, "bucket_bytes": 9}, "bucket_bytes=9: the partial of DataParallel has another one"),
+        ({"algorithm": 3}, "algorithm=3: expected a word such as 'ring', or an Algorithm"),
+        ({"warmup_steps": 0.1}, "warmup_steps=0.1: expected a whole number"),
+        ({"batch": 8.5, "global_batch": None}, "batch=8.5: expected a whole number"),
+        ({"compress": True}, "compress=True: expected a word such as 'bf16'"),
+        ({"loss": "huber"}, "loss='huber': expected regression targets with it"),
         ({"strategy": "lokal"}, "strategy='lokal': expected sync, local, "),
         ({"strategy": "sgp", "compress": "sign"}, "compress='sign': expected none with strategy='sgp'; "),
         ({"strategy": parallel.strategy_named("gossip"), "compress": "sign"}, "compress='sign': expected none with DP"),
         (
             {"strategy": partial(parallel.DataParallel, algorithm="ring"), "algorithm": "tree"},
-            "algorithm='binomial_tree': expected none with strategy=DataParallel, which says the same",
+            "algorithm='binomial_tree': strategy=DataParallel has another one; give it only once",
         ),
         ({"device": "tpu"}, "no device 'tpu': expected one of cpu, cuda, emulated"),
         ({"device": "nccl"}, "device='nccl': expected one of cpu, cuda, gpu, emulated; use device='cuda'"),
@@ -240,3 +262,48 @@ def test_the_groups_of_a_trainer_make_the_same_one_again(strategy):
     first = trainer(strategy=strategy, weight_decay=0.5, microbatches=2)
     groups = {name: getattr(first, name) for name in ("optimisation", "parallelism", "computation")}
     assert trainer(strategy=strategy, **groups).description == first.description
+
+
+def test_the_loss_replaces_that_of_the_task_and_a_resume_compares_what_is_computed(tmp_path):
+    def regression(task, **keywords):
+        samples = data.Features("plane", None, X, 10 * X[:, :2], X, 10 * X[:, :2])
+        return Trainer(mpitrain.init("solo"), model(), task, samples, lr=0.01, global_batch=120, epochs=3, **keywords)
+
+    squared = models.NUMBERS.with_loss("squared")
+    assert regression(squared, loss="huber").step().loss == regression(models.NUMBERS).step().loss
+    mpitrain.fit(regression(squared, steps=1), tmp_path, progress="none")
+    with pytest.raises(UsageError, match="saved with loss='squared', found loss='huber'"):
+        mpitrain.fit(regression(models.NUMBERS), tmp_path)
+    assert mpitrain.fit(regression(models.NUMBERS, loss="squared"), tmp_path, progress="none")["steps"] == 3
+
+
+@pytest.mark.parametrize("class_weights", ["balanced", "none", [9, 1]])
+def test_class_weights_are_given_only_once(class_weights):
+    task = models.CLASSES.with_class_weights([1, 9])
+    with pytest.raises(UsageError, match=r"^class_weights=: the task has class weights; give them only once$"):
+        Trainer(mpitrain.init("solo"), model(), task, POINTS, lr=0.1, global_batch=8, class_weights=class_weights)
+
+
+@pytest.mark.parametrize("chosen", ["--mesh data=2 --microbatches 3", "--mesh pipeline=2 --microbatches 3"])
+def test_a_resume_keeps_what_the_planner_has_chosen(tmp_path, chosen):
+    def program(folder, world, **keywords):
+        network = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm(8), nn.Tanh(), nn.Linear(8, 2))
+        keywords |= {"lr": 0.1, "global_batch": 24, "epochs": 2, "mesh": "auto", "freeze": "0.bias"}
+        training = Trainer(world, network, models.CLASSES, POINTS, **keywords)
+        return mpitrain.fit(training, tmp_path / folder, progress="none")["parameters_sha256"]
+
+    virtual.run(partial(program, "run", chosen=chosen, steps=3), 2)
+    resumed, anew = (virtual.run(partial(program, folder), 2).results for folder in ("run", "anew"))
+    assert resumed == virtual.run(partial(program, "whole", chosen=chosen), 2).results != anew
+
+
+def test_no_hint_names_the_keyword_that_is_refused():
+    with pytest.raises(TypeError, match=r"argument 'class_weights'$"):
+        StepTrainer(mpitrain.init("solo"), {"one": Learner(model(), "sgd", lr=1)}, print, POINTS, class_weights=[1, 2])
+
+
+def test_no_step_is_taken_after_the_end_of_a_schedule():
+    training = trainer(schedule="linear", epochs=1)
+    assert [training.step().lr for _ in range(4)] == pytest.approx([0.05, 0.0375, 0.025, 0.0125])
+    with pytest.raises(UsageError, match=r"^step 5: schedule='linear' has ended with step 4, expected enough epochs"):
+        training.step()

@@ -7,10 +7,24 @@ Most arguments of a constructor are kept under their own names, and read in each
 import inspect
 import sys
 import warnings
-from functools import cache
+from collections.abc import Callable
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from mpitrain.base.process.ownership import is_ours
+
+
+def parameters_of(making: Callable[..., Any]) -> set[str]:
+    """Return the names of the arguments that a class, a function or a `partial` of one takes."""
+    kind = making.func if isinstance(making, partial) else making
+    takes = dict(inspect.signature(kind).parameters)
+    passes_on = any(one.kind is one.VAR_KEYWORD for one in takes.values())
+    for base in getattr(kind, "__mro__", ()):  # a constructor with **keywords takes those of the next one
+        if passes_on and inspect.isfunction(constructor := vars(base).get("__init__")):
+            own = inspect.signature(constructor).parameters
+            takes |= own
+            passes_on = any(one.kind is one.VAR_KEYWORD for one in own.values())
+    return set(takes)
 
 
 @cache

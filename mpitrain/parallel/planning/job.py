@@ -122,5 +122,5 @@ class Arrangement(NamedTuple):
             text,
         )
         if found is None:
-            raise UsageError(f"chosen = {text!r}: expected options as --mesh auto stores them; remove the line")
+            raise UsageError(f"chosen = {text!r}: expected options as --mesh auto stores them; omit it")
         return cls(Sides(**sides_of(found[1])), found[2], int(found[3]), bool(found[5]), found[4] or "1f1b")

@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from mpitrain.base.messages.sizes import format_limit, format_size
+from mpitrain.base.messages.spelling import spelled, worded
 from mpitrain.parallel.planning.job import Arrangement, Sides
 from mpitrain.parallel.planning.search import Forecast, Planner
 
@@ -48,12 +49,12 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
     arrangement, needed = smallest
     more = (ranks << doubled for doubled in range(1, (_most_ranks(planner) // ranks).bit_length()))
     enough = next((count for count in more if planner.any_fits(count, limit)), None)
-    remedy = f"use that much, or -n {enough}"
+    remedy = f"use that much, or {worded(f'-n {enough}', f'{enough} ranks')}"
     if enough is None:
         remedy = "more ranks do not help: use that much, or a smaller model, batch or --sequence"
     return (
-        f"{limited_by}: nothing fits into {format_size(limit)} on each of {counted}, expected --memory "
-        f"{format_limit(needed.total)} or more ({arrangement.options}); {remedy}"
+        f"{limited_by}: nothing fits into {format_size(limit)} on each of {counted}, expected "
+        f"{spelled('memory', format_limit(needed.total))} or more ({arrangement.options}); {remedy}"
     )
 
 

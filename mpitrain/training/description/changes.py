@@ -20,7 +20,7 @@ StoredRun = Mapping[str, Any]
 
 CALLERS = {"command": "the command line", "program": "a program", "torch": "a PyTorch loop"}
 
-BECOME_OBJECTS = ("optimiser", "momentum", "nesterov", "weight_decay", "class_weights", "init_weights", "batch")
+BECOME_OBJECTS = ("optimiser", "momentum", "nesterov", "weight_decay", "loss", "class_weights", "init_weights", "batch")
 """A program may say the same by these keywords or by objects. So what they have made is stored, and they are not."""
 
 
@@ -141,6 +141,8 @@ def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     for name in ("groups", "decays"):
         if old[name] != new[name]:
             yield Change.of(f"{name}={one[name]!r}" for one in (old, new))
+    if old.get("loss") and new["loss"] and old["loss"] != new["loss"]:
+        yield Change.of(spelled("loss", one["loss"]) for one in (old, new))
     if old.get("class_weights", new["class_weights"]) != new["class_weights"]:
         yield Change.of("class weights" if one["class_weights"] else "no class weights" for one in (old, new))
 

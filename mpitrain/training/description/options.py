@@ -297,7 +297,7 @@ class Options(DataOptions, Subject):
     data_dir: Path | None = option(DATA, None, "Folder or file, if the data are given by a name.", UTF8, resume=LOCAL)
     augment: bool | None = option(DATA, None, "Shift and mirror the images at random in training.")
     batch: int | None = option(
-        DATA, None, "Samples for each rank in each step.", POSITIVE, alias="--batch-size", keyword=True
+        DATA, None, "Samples for each rank in each step.", POSITIVE, WHOLE, alias="--batch-size", keyword=True
     )
     global_batch: int | None = option(
         DATA, None, "Samples of all ranks together in each step, instead of --batch.", POSITIVE, WHOLE, keyword=True
@@ -387,6 +387,7 @@ class Options(DataOptions, Subject):
         None,
         "Steps in which the learning rate rises to its full value; at most half of all steps.",
         NOT_NEGATIVE,
+        WHOLE,
         keyword=True,
     )
     clip: float | None = option(

@@ -261,7 +261,7 @@ CUT_ROWS = Trait(
 )
 CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
 NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
-LOSS = given("loss", "`--loss squared` or `absolute`", usual="huber")
+LOSS = given("loss", "`--loss squared` or `absolute`")
 NO_NUMBERS = Trait("other targets than numbers", None, lambda run: not run.task.has_numbers)
 ROLLOUT = Trait(
     "`--rollout` above 1", None, lambda run: run.task.rollout > 1, lambda run: spelled("rollout", run.task.rollout)
@@ -349,7 +349,12 @@ POWER_SGD = Trait("`--compress powersgd`", "compress", lambda run: "powersgd" in
 WHOLE_VECTORS = Trait(
     "a custom strategy that is not `elementwise`", "strategy", lambda run: not run.exchange.elementwise
 )
-ALGORITHM = given("algorithm", "a named `--algorithm`", usual="auto")
+ALGORITHM = Trait(
+    "a named `--algorithm`",
+    "algorithm",
+    lambda run: run.own_algorithm or run.options.algorithm != "auto",
+    lambda run: spelled("algorithm", run.own_algorithm or run.options.algorithm),
+)
 UNUSED_ALGORITHM = ALGORITHM._replace(
     label="a named `--algorithm`, where it chooses its own",
     holds=lambda run: ALGORITHM.holds(run) and not run.exchange.takes_algorithm,
@@ -358,7 +363,7 @@ MPI_LIBRARY = among("algorithm", "`--algorithm library`", LIBRARY)
 UNORDERED_ALGORITHM = Trait(
     "algorithms that do not sum in its tree, such as `library`, or `ring` on more than 2 ranks",
     "algorithm",
-    lambda run: run.ranks and ALGORITHM.holds(run) and not _summing_in_tree(run, [run.options.algorithm]),
+    lambda run: run.ranks and run.options.algorithm != "auto" and not _summing_in_tree(run, [run.options.algorithm]),
 )
 REPRODUCIBLE, NOT_REPRODUCIBLE, PARTS = given("reproducible"), omitted("reproducible"), given("reproducible_parts")
 

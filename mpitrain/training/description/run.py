@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from mpitrain.base.messages.spelling import spelled
+from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.models import CLASSES, NUMBERS
@@ -37,6 +38,7 @@ class LearnerDescription(NamedTuple):
         class_weights: Whether its loss weighs the classes. The weights may follow the data, and so change.
         whole_matrices: Whether its optimiser needs them.
         repeated_passes: Whether its optimiser needs these.
+        loss: The name of its loss, if that is one of those for regression; else empty.
         name: What a run with a step of its own calls it; else empty.
         options: In such a run, the options that it has for itself, such as `lr`.
     """
@@ -49,6 +51,7 @@ class LearnerDescription(NamedTuple):
     class_weights: bool = False
     whole_matrices: bool = False
     repeated_passes: bool = False
+    loss: str = ""
     name: str = ""
     options: Mapping[str, Any] = {}
 
@@ -76,7 +79,7 @@ class Exchange(NamedTuple):
             getattr(known, "alike", True) and not getattr(known, "of_own_samples", False),
             bool(getattr(known, "own_pace", False)),
             bool(getattr(known, "keeps_gradients", True)),
-            "algorithm" in parameters or passes_on,
+            "algorithm" in parameters_of(kind) or passes_on,
             bool(getattr(known, "keeps_values", True)),
             (made is None and not isinstance(kind, type))
             or is_ours(known)
@@ -115,9 +118,10 @@ class TaskTraits(NamedTuple):
     def of(cls, task: Task, samples: Any, global_batch: int, has_reference: bool) -> "TaskTraits":
         """Describe a task on some samples."""
         loss, schema = task._loss, schema_in(samples)
+        name = getattr(samples, "name", type(samples).__name__)
         kind = (schema and schema.task) or ("text" if getattr(samples, "kind", "") == "text" else "numbers")
         return cls(
-            f"{kind} in {getattr(samples, 'name', type(samples).__name__)}",
+            f"{kind} in {name}" if loss.is_built_in else f"a custom loss on {name}",
             has_classes=loss.takes_labels and task.score is CLASSES.score,
             has_numbers=task.score is NUMBERS.score,
             has_reference=has_reference,
@@ -144,6 +148,7 @@ class Description:
     Attributes:
         options: Its options.
         exchange: Its strategy.
+        own_algorithm: The name of its allreduce, if that is given as an object; else empty.
         learners: Its networks; none until they are built.
         ranks: Its ranks; None until they are known.
         steps: The steps of all its epochs; None until its data are read.
@@ -156,6 +161,7 @@ class Description:
 
     options: Options
     exchange: Exchange = field(default_factory=Exchange)
+    own_algorithm: str = ""
     learners: tuple[LearnerDescription, ...] = ()
     ranks: Ranks | None = None
     steps: int | None = None

@@ -1,17 +1,16 @@
 """What the words of options stand for: a strategy with its algorithm, and an optimiser with its settings."""
 
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from mpitrain.base.messages.spelling import spelled
+from mpitrain.base.process.assignments import parameters_of
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, full_name, near, own_file
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.optim import OPTIMISERS, Optimiser
-from mpitrain.optim.optimiser import parameters_of
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.strategies.gossip import Gossip
@@ -25,14 +24,23 @@ OF_THE_EXCHANGE = ("algorithm", "bucket_bytes")
 """The options that a strategy gets as arguments, if it takes them."""
 
 
-def takes(making: Callable[..., Any], name: str) -> bool:
-    """Return whether a class, a function or a `partial` has a parameter of this name."""
-    return name in inspect.signature(making).parameters
-
-
 def fitting(making: Callable[..., Any], **arguments: Any) -> partial[Any]:
     """Return `making` with those of the `arguments` that it takes, unless they are None."""
-    return partial(making, **{name: one for name, one in arguments.items() if one is not None and takes(making, name)})
+    taken = parameters_of(making)
+    return partial(making, **{name: one for name, one in arguments.items() if one is not None and name in taken})
+
+
+def name_of_class(making: Callable[..., Any]) -> str:
+    """Return the name of a class or a function, also within a `partial`."""
+    kind = unwrapped(making)[0]
+    return getattr(kind, "__name__", type(kind).__name__)
+
+
+def check_given_once(name: str, value: object, making: Callable[..., Any]) -> None:
+    """Raise `UsageError` if a keyword has a `value`, and a `partial` has another one for it."""
+    if unwrapped(making)[1].get(name, value) != value:
+        shown = spelled(name, getattr(value, "name", value))
+        raise UsageError(f"{shown}: the partial of {name_of_class(making)} has another one; give it only once")
 
 
 def placed(making: Callable[..., Strategy], options: Options) -> Callable[..., Strategy]:
@@ -51,21 +59,20 @@ def placed(making: Callable[..., Strategy], options: Options) -> Callable[..., S
 def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Callable[..., Optimiser]:
     """Return what makes an optimiser, which is `given` by its name or its class, with the settings of the options."""
     making = OPTIMISERS[given] if isinstance(given, str) else given
-    kind, arguments = unwrapped(making)
     settings = {name: getattr(options, name) for name in ("momentum", "nesterov", "weight_decay")}
     settings = {name: value for name, value in settings.items() if value is not getattr(Options, name)}
     for name, value in settings.items():
-        if name in arguments or name not in parameters_of(making):
-            fault = "has it already" if name in arguments else "does not take it"
-            title = given if isinstance(given, str) else getattr(kind, "__name__", type(kind).__name__)
-            raise UsageError(f"{spelled(name, value)}: the optimiser {title} {fault}; omit it")
+        check_given_once(name, value, making)
+        if name not in parameters_of(making):
+            title = given if isinstance(given, str) else name_of_class(making)
+            raise UsageError(f"{spelled(name, value)}: the optimiser {title} does not take it; omit it")
     return partial(making, **settings) if settings else making
 
 
 def collectives_of(making: Callable[..., Strategy]) -> Sequence[str]:
     """Return the collectives to which a strategy applies the option `algorithm`."""
     kind = unwrapped(making)[0]
-    if isinstance(kind, type) and issubclass(kind, Gossip) and not takes(making, "algorithm"):
+    if isinstance(kind, type) and issubclass(kind, Gossip) and "algorithm" not in parameters_of(making):
         return ()
     return getattr(kind, "collectives", ())
 

@@ -97,7 +97,7 @@ def fit(
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
-        close_when_unused(trainer._given_world, trainer, trainer.resources.close, trainer.mesh)
+        close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
         folder.note_opened(world, signals)
         at_the_end.push(
             lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None

@@ -36,6 +36,7 @@ from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.cleanup import close_when_unused
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
@@ -245,6 +246,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         saved = without_random_checksum(trainer, saved)
     found = _changes(trainer, folder, saved, notes)
     changed = agreed(world, lambda: folder.allowed(found))
+    if folder.options is None:  # the command has given its trainer the stored choice
+        _keep_chosen_mesh(trainer, saved)
     for name, learner in trainer._learners.items() if world.rank == 0 else ():
         if edits := describe_edits(notes, name, learner.forward, continues=True):
             logger.warning("%s: %s; to train this one from the start, choose another folder", saved.path, edits)
@@ -270,6 +273,15 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         changed.append("the data have changed since")
         folder.new_data = True
     return changed
+
+
+def _keep_chosen_mesh(trainer: BaseTrainer, saved: Checkpoint) -> None:
+    """Go back to the run's choice of mesh="auto": microbatches and replicas may change the result. Collective."""
+    chosen, now = saved.origin.description.get("options", {}).get("chosen"), trainer.options.chosen
+    if now and chosen not in (None, now) and saved.origin.ranks == trainer.world.size:
+        trainer._main.plan_again(chosen, agreed(trainer.world, Weights(saved, latest=True).stand_ins))
+        trainer._connect()
+        close_when_unused(trainer.world, trainer, trainer.resources.close, trainer.mesh)
 
 
 def notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:

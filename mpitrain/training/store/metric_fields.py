@@ -76,7 +76,7 @@ FIELDS = (
 )
 
 YIELDING = ("gradient_norm", "data_seconds")
-"""Fields whose names programs of earlier releases may log. Then theirs count."""
+"""Fields that programs often log themselves. Then theirs count."""
 
 _NAMES = {field.name for field in FIELDS if field.kinds != EVENTS} - {SCORE, TERM, *YIELDING}
 _PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))

@@ -127,6 +127,8 @@ class Planning(NamedTuple):
 
     def _may_shard(self, shard: str | None) -> bool:
         """Return whether a value of --shard goes with the other options."""
+        if shard and self.run.own_algorithm:  # it is an allreduce, and shards need other collectives
+            return False
         options = replace(self.run.options, shard=shard)
         making = placed(self.strategy, options)
         try:

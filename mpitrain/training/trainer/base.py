@@ -88,15 +88,12 @@ class BaseTrainer(FixedArguments, ABC):
 
     `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the `_learners`.
     The attributes that describe the data and the ranks are those of the `_main` one: the first with an optimiser.
-    Their world is the `given` one; or one that reaches its devices, and that the trainer closes.
     """
 
-    def __init__(self, given: World, learners: Mapping[str, BoundLearner]):
+    def __init__(self, world: World, learners: Mapping[str, BoundLearner]):
+        self.world, self._learners = world, learners
         self._main = next(learner for learner in learners.values() if learner.learns)
-        self.world, self._given_world, self._learners = self._main.world, given, learners
         self.resources = Resources(*(learner.resources.close for learner in learners.values()))
-        if self.world is not given:
-            self.resources.add(self.world.close)
         self._products = Products(self._main.precision)
         self.done = 0
         self.last_loss = math.nan

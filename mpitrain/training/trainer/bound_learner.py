@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array, to_host
+from mpitrain.base.messages.spelling import worded
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Form
 from mpitrain.data.samples.scaling import Scaling
@@ -70,11 +71,13 @@ class BoundLearner:
 
     def __init__(self, world: World, run: Description, given: Ingredients):
         self.world, self.resources = world, Resources()
+        self._asked = run.options
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
-        run, given, self.passes, samples, shown, self.positions, self.forward, loaded = assemble(self.world, run, given)
-        self._run = run
+        parts = assemble(self.world, run, given)
+        run, given = parts.run, parts.given
+        self._run, self.passes, self.positions, self.forward = run, parts.passes, parts.positions, parts.forward
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision
         self.passes.clock.slowdown = float(given.slowdown)
@@ -93,9 +96,9 @@ class BoundLearner:
         self._has_updated = False  # in this process
         self.writes = WriteWatch(self.mesh, self.strategy, self.replica, run.options.weights == "shared")
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
-        self.take(samples, shown)
+        self.take(parts.samples, parts.shown)
         self.hold_copies_together(every=False)
-        compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, loaded)
+        compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, parts.loaded)
 
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
@@ -130,6 +133,13 @@ class BoundLearner:
             self._run, self.given._replace(samples=start.samples, mesh=self.mesh, initial=start, frozen=frozen)
         )
 
+    def plan_again(self, chosen: str, weights: Mapping[str, Array]) -> None:
+        """Make the parts anew on the mesh that the planner has `chosen` earlier, if that still suits the ranks."""
+        self.close()
+        start = Start({name: weights[name] for name in self.partition.whole.shapes}, self.samples)
+        run = replace(self._run, options=replace(self._asked, chosen=chosen))
+        self._set_up(run, self.given._replace(samples=self.samples, initial=start, frozen=self.frozen))
+
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         """Train on these `samples` from now on."""
         task = self.given.task
@@ -160,6 +170,15 @@ class BoundLearner:
         if callable(lr):
             return lr(step, steps)
         return SCHEDULES[options.schedule or "constant"](lr, step, steps, min(options.warmup_steps or 0, steps // 2))
+
+    def check_schedule(self, step: int) -> None:
+        """Raise `UsageError` for a `step`, from 0, after the end of the schedule, which has no rate for it."""
+        if self.options.schedule and step >= self.batches.steps:
+            raise UsageError(
+                f"step {step + 1}: {self._run.given('schedule')} has ended with step {self.batches.steps}, expected "
+                f"enough {worded('--epochs', 'epochs')} for all steps; give the trainer more",
+                agreed=not self.passes.has_own_pace,
+            )
 
     def check_vectors(self) -> None:
         """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them."""

@@ -1,48 +1,60 @@
 """From the name of a device to a world whose collectives take that device's arrays."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 
 import numpy as np
 
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.training.description.misplaced import check_placed
-from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.world import World
 
 
 def reach(world: World, asked: Device | str | None) -> tuple[World, Device]:
     """Return a world that takes the arrays of this rank's device, and that device. Collective.
 
-    The ranks of a node take turns at its GPUs, also those of different parts of a job. The caller closes the world,
-    unless it is the given one.
+    All trainers of a `world` share that one. It stays open, so that a closed trainer can still gather its weights.
     """
-    if asked in (None, "cpu") or (isinstance(asked, Device) and asked.on_host):
-        return world, find("cpu")
+    device = _device_of(world, asked)
+    if device.on_host:
+        return world, device
     from mpitrain.engines.devices.transport import reach_devices
     from mpitrain.engines.devices.world import DeviceWorld
 
-    def own() -> Device:
-        if isinstance(asked, Device):
-            return asked
-        check_placed({"device": asked}, "program")
-        index = world.node_rank if world._node_rank_in_job is None else world._node_rank_in_job
-        if isinstance(world, DeviceWorld):
-            index = world.xp.cuda.Device().id
-        return find("cuda" if asked == "gpu" else str(asked), index)
-
-    device = agreed(world, own)
     if isinstance(world, DeviceWorld):
         return world, device
-    close_unused(world)  # earlier trainers, with the worlds that they have made
-    return reach_devices(world, device), device
+    reaching: dict[str, World] = vars(world).setdefault("_reaching_devices", {})
+    if device.name not in reaching:
+        reaching[device.name] = reach_devices(world, device)
+    return reaching[device.name], device
 
 
 @contextmanager
 def on_device(world: World, name: str) -> Iterator[tuple[World, Device]]:
-    """Yield what `reach` returns, and close that world at the end. Collective."""
+    """Yield a new world that takes the arrays of this rank's device of this `name`, and the device. Collective."""
     with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
-        reaching, device = reach(world, name)
-        with nullcontext() if reaching is world else reaching:
+        if (device := _device_of(world, name)).on_host:
+            yield world, device
+            return
+        from mpitrain.engines.devices.transport import reach_devices
+
+        with reach_devices(world, device) as reaching:
             yield reaching, device
+
+
+def _device_of(world: World, asked: Device | str | None) -> Device:
+    """Return this rank's device. The ranks of a node take turns at its GPUs, also across the parts of a job."""
+    if isinstance(asked, Device):
+        return asked
+    if asked in (None, "cpu"):
+        return find("cpu")
+
+    def own() -> Device:
+        check_placed({"device": asked}, "program")
+        index = world.node_rank if world._node_rank_in_job is None else world._node_rank_in_job
+        if (xp := getattr(world, "xp", None)) is not None:  # a world of devices has its GPU
+            index = xp.cuda.Device().id
+        return find("cuda" if asked == "gpu" else str(asked), index)
+
+    return agreed(world, own)

@@ -1,6 +1,6 @@
 """The objects of which a trainer is made, beside the plain values of its description."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from mpitrain.device import Device
@@ -22,8 +22,8 @@ class Ingredients(NamedTuple):
     """What a trainer needs besides the plain values of its description. `Trainer` explains these.
 
     If there is no `mesh`, it is made from the options. `slowdown` is this rank's own. `frozen` names the
-    parameters that do not learn, in the place of the option `freeze` and of what the network declares. The options
-    `in_strategy` were not given as keywords, but by the strategy's class.
+    parameters that do not learn, in the place of the option `freeze` and of what the network declares. `as_given` has
+    the keywords that a strategy's class may stand for, as the program wrote them.
     """
 
     model: Layer
@@ -40,7 +40,7 @@ class Ingredients(NamedTuple):
     decays: str = "all"
     slowdown: float = 1.0
     frozen: frozenset[str] | None = None
-    in_strategy: tuple[str, ...] = ()
+    as_given: Mapping[str, Any] = {}
 
 
 def ranks_of(world: World) -> Ranks:

@@ -7,7 +7,7 @@ import inspect
 import math
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
@@ -16,6 +16,8 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 
 from mpitrain.base.messages.spelling import named, spelled
+from mpitrain.base.process.assignments import parameters_of
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import full_name
 from mpitrain.data import Stream
 from mpitrain.errors import TORCH_LOOP, UsageError
@@ -34,11 +36,12 @@ from mpitrain.training.description.words import (
     OF_THE_EXCHANGE,
     SYNCHRONOUS,
     check_algorithm,
+    check_given_once,
     collectives_of,
     fitting,
+    name_of_class,
     optimiser_of,
     placed,
-    takes,
 )
 from mpitrain.training.trainer.ingredients import Ingredients, ranks_of
 from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
@@ -61,8 +64,6 @@ AS_IF_OMITTED: Mapping[str, tuple[Any, ...]] = {
     "clip": (math.inf,),
     "schedule": ("constant",),
     "warmup_steps": (0,),
-    "loss": ("huber",),
-    "class_weights": ("none",),
     "compress": ("none",),
     "freeze": ((),),
     "mesh": ("",),
@@ -85,18 +86,19 @@ def refuse_torch_module(model: object) -> None:
         raise UsageError(f"{type(model).__name__} is a PyTorch module, expected one of mpitrain.nn; use {TORCH_LOOP}")
 
 
-def refuse_keyword(trainer: str, name: str, value: object, strategy: Callable[..., Strategy] | str) -> NoReturn:
-    """Raise `TypeError` for a keyword that a trainer with this strategy does not take. Say what to write, if known."""
-    remedies = [f"give it to {taker}" for taker, names in TAKEN_ELSEWHERE.items() if name in names]
-    if isinstance(strategy, str) and strategy != "sync" and takes(strategy_named(strategy), name):
+def refuse_keyword(taker: type, known: Collection[str], name: str, value: object, strategy: object = "") -> NoReturn:
+    """Raise `TypeError` for a keyword that is neither a parameter of a class, nor `known`. Say what to write."""
+    known = {*known, *inspect.signature(taker).parameters} - {"options"}
+    remedies = [f"give it to {other}" for other, names in TAKEN_ELSEWHERE.items() if name in names]
+    if isinstance(strategy, str) and strategy not in ("", "sync") and name in parameters_of(strategy_named(strategy)):
         remedies.append(f"use strategy='{strategy.partition('(')[0]}({name}={value})'")
     aliases = {(one.alias or "")[2:].replace("-", "_"): option for option, one in OPTIONS.items()}
-    meant = [aliases[name]] if name in aliases else get_close_matches(name, KEYWORDS, 1)
+    meant = [aliases[name]] if aliases.get(name) in known else get_close_matches(name, known, 1, cutoff=0.75)
     remedies += [f"did you mean {one!r}?" for one in meant]
     by_value = remedy_for(value, "program") if isinstance(value, str) else ""
     if by_value and strategy == "sync":  # else the word may be meant for the strategy
         remedies.append(by_value)
-    raise TypeError("; ".join([f"{trainer}() got an unexpected keyword argument {name!r}", *remedies[:1]]))
+    raise TypeError("; ".join([f"{taker.__name__}() got an unexpected keyword argument {name!r}", *remedies[:1]]))
 
 
 def translated(
@@ -113,7 +115,8 @@ def translated(
     _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
     asked = _options(keywords, samples, world.size)
     _check_rate(keywords["lr"], asked)
-    strategy, options = _strategy(world, keywords, asked)
+    strategy, run = _strategy(world, keywords, asked)
+    options = run.options
     if keywords["decays"] not in (None, "all", "weights"):
         raise UsageError(f"decays={keywords['decays']!r}: expected 'all' or 'weights'")
     mesh, optimiser = keywords["mesh"], keywords["optimiser"]
@@ -126,21 +129,25 @@ def translated(
         keywords["lr"],
         device=keywords["device"],
         mesh=mesh if isinstance(mesh, Mesh) and mesh.world is world else None,
-        initial=_initial(keywords.get("initial"), keywords.get("init_weights")),
+        initial=initial_weights(keywords.get("initial"), keywords.get("init_weights")),
         reinitialise=keywords.get("reinitialise") or (),
         groups=tuple(keywords["groups"] or ()),
         decays=keywords["decays"] or "all",
         slowdown=options.slowdowns.get(world.rank, keywords["slowdown"]),
         frozen=frozenset(one.name for one in model.parameters()) if optimiser is None else None,
-        in_strategy=tuple(name for name in IN_GROUPS if getattr(options, name, 0) != getattr(asked, name, 0)),
+        as_given={name: keywords[name] for name in ("algorithm", "compress", "shard", "weights")},
     )
-    return Description(options=options), given
+    return run, given
 
 
 def _options(keywords: Mapping[str, Any], samples: Any, ranks: int) -> Options:
     """Return the keywords as plain values, with their defaults. Raise `UsageError` for one outside its range."""
     values = {name: _plain(value) for name, value in keywords.items() if name in OPTIONS and name != "reinitialise"}
     values = {name: value for name, value in values.items() if name not in TAKE_OBJECTS or isinstance(value, str)}
+    if not isinstance(values["compress"], str | None):
+        raise UsageError(f"compress={values['compress']!r}: expected a word such as 'bf16' or 'topk(share=0.01)'")
+    if not isinstance(keywords["algorithm"], str | Algorithm | None):
+        raise UsageError(f"algorithm={keywords['algorithm']!r}: expected a word such as 'ring', or an Algorithm")
     freeze, mesh = values["freeze"] or (), values["mesh"]
     values |= {
         "data": name_of(samples),
@@ -158,8 +165,9 @@ def _options(keywords: Mapping[str, Any], samples: Any, ranks: int) -> Options:
     options = Options(**values)
     check_ranges(options)
     if options.batch is not None:
-        if options.global_batch is not None:
-            raise UsageError(f"{spelled('batch', options.batch)}: expected none with {named('global_batch')}")
+        if options.global_batch is not None or isinstance(samples, Stream):
+            other = "a Stream, which has its own batches" if isinstance(samples, Stream) else named("global_batch")
+            raise UsageError(f"{spelled('batch', options.batch)}: expected none with {other}")
         options = replace(options, global_batch=options.batch * (options.parts or ranks))
     if options.mesh == AUTO:  # what is not given is left to the planner
         return options
@@ -184,7 +192,7 @@ def _check_rate(lr: Any, options: Options) -> None:
             )
 
 
-def _initial(initial: Any, init_weights: Any) -> Any:
+def initial_weights(initial: Any, init_weights: Any) -> Any:
     """Return the weights to start from, which one of these two keywords may give."""
     if init_weights is None:
         return initial
@@ -195,28 +203,30 @@ def _initial(initial: Any, init_weights: Any) -> Any:
 
 def _weighted(task: Task, class_weights: Any) -> Task:
     """Return the task with class weights that are given as numbers. Those of a word are computed later."""
+    if class_weights is not None and task._loss.class_weights is not None:
+        raise UsageError(f"{named('class_weights')}: the task has class weights; give them only once")
     return task if class_weights is None or isinstance(class_weights, str) else task.with_class_weights(class_weights)
 
 
-def _strategy(world: World, keywords: Mapping[str, Any], options: Options) -> tuple[Callable[..., Strategy], Options]:
-    """Return what makes the strategy, with its algorithm and its compressor; and the options that say so."""
-    making, asked = keywords["strategy"], options
+def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tuple[Callable[..., Strategy], Description]:
+    """Return what makes the strategy, with its algorithm and its compressor; and the description that says so."""
+    making, options, algorithm = keywords["strategy"], asked, keywords["algorithm"]
+    exchange = {name: getattr(asked, name) for name in OF_THE_EXCHANGE if getattr(asked, name) != IN_GROUPS[name]}
+    if not isinstance(algorithm, str | None):
+        exchange["algorithm"] = algorithm
     if isinstance(making, str):
-        making = strategy_named(options.strategy, options.compress)
+        making = strategy_named(asked.strategy, asked.compress)
     else:
-        options = _with_object(options, making)
+        options = _with_object(asked, making)
+        for name, value in exchange.items():
+            check_given_once(name, value, making)
+        exchange |= {name: value for name, value in unwrapped(making)[1].items() if name in OF_THE_EXCHANGE}
         making = _compressing(making, asked.compress) if asked.compress else making
     making = placed(making, options)
     if asked.algorithm != "auto":
         check_algorithm(asked.algorithm, collectives_of(making), ranks_of(world))
-    values = {name: getattr(asked, name) for name in OF_THE_EXCHANGE if getattr(asked, name) != IN_GROUPS[name]}
-    if not isinstance(algorithm := keywords["algorithm"], str | None):
-        if not takes(making, "algorithm"):
-            raise UsageError(
-                f"algorithm=: expected none with {spelled('strategy', options.strategy)}, which takes none"
-            )
-        values["algorithm"] = algorithm
-    return fitting(making, **values) if values else making, options
+    own = getattr(exchange.get("algorithm"), "name", "")  # the rules refuse an algorithm that the strategy drops
+    return fitting(making, **exchange) if exchange else making, Description(options=options, own_algorithm=own)
 
 
 def _with_object(options: Options, making: Callable[..., Strategy]) -> Options:
@@ -230,33 +240,28 @@ def _with_object(options: Options, making: Callable[..., Strategy]) -> Options:
     if kind is SharedWeights:
         found["weights"] = "shared"
     if kind not in SYNCHRONOUS:
-        found["strategy"] = _name_of(kind)
+        found["strategy"] = name_of_class(kind)
     if arguments.get("compress") is not None:
-        found["compress"] = _name_of(unwrapped(arguments["compress"])[0])
+        found["compress"] = name_of_class(arguments["compress"])
     if isinstance(arguments.get("algorithm"), str):
         found["algorithm"] = full_name(arguments["algorithm"])
     for name, value in found.items():
         if getattr(options, name) not in (value, getattr(Options, name)):
             given = spelled(name, getattr(options, name))
-            raise UsageError(f"{given}: expected none with strategy={_name_of(kind)}, which says the same")
+            raise UsageError(f"{given}: strategy={name_of_class(kind)} has another one; give it only once")
     return replace(options, **found)
 
 
 def _compressing(making: Callable[..., Strategy], compress: str) -> Callable[..., Strategy]:
     """Return what makes a strategy that is given as a class, with the compressor of a word."""
-    kind = unwrapped(making)[0]
-    if kind in SYNCHRONOUS:
+    if unwrapped(making)[0] in SYNCHRONOUS:
         return strategy_named("sync", compress)
-    if not takes(making, "compress"):
+    if "compress" not in parameters_of(making):
         raise UsageError(
-            f"compress={compress!r}: expected none with {_name_of(kind)}, which does not take `compress`; or give a "
-            f"built-in strategy by its name, such as strategy='gossip'"
+            f"compress={compress!r}: expected none with {name_of_class(making)}, which does not take `compress`; or "
+            f"give a built-in strategy by its name, such as strategy='gossip'"
         )
     return partial(making, compress=compressor_named(compress))
-
-
-def _name_of(making: object) -> str:
-    return getattr(making, "__name__", type(making).__name__)
 
 
 def _plain(value: Any) -> Any:
@@ -303,5 +308,6 @@ def _check_task_and_samples(task: Any, samples: Any, has_batch: bool) -> None:
 def grouped(kind: Callable[..., Group], options: Options, given: Ingredients) -> Group:
     """Return one of the three groups, with the values that a trainer has."""
     values = options.values() | given._asdict() | {"mesh": given.mesh or options.mesh}
+    values |= dict(given.as_given) | ({"shard": options.shard} if options.chosen else {})
     names = kind.__dataclass_fields__  # type: ignore[attr-defined]
-    return kind(**{name: values[name] for name in names if values[name] is not None and name not in given.in_strategy})
+    return kind(**{name: values[name] for name in names if values[name] is not None})

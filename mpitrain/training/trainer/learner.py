@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import fields
-from difflib import get_close_matches
+from os import PathLike
 from typing import Any, Protocol
 
 from mpitrain.base.array import Array
@@ -14,7 +14,7 @@ from mpitrain.nn.modules.recording import present_recording
 from mpitrain.ops.tape.refusals import refusal
 from mpitrain.optim import Optimiser
 from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.keywords import refuse_torch_module
+from mpitrain.training.trainer.keywords import initial_weights, refuse_keyword, refuse_torch_module
 from mpitrain.training.trainer.option_groups import Optimisation
 
 OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
@@ -41,7 +41,8 @@ class Learner:
         optimiser: A name such as "adam", or a class such as those of `mpitrain.optim`. Omit it for a model that takes
             no gradients, such as a teacher: that one always computes as in an evaluation.
         lr: The learning rate; or a function of the run's step, from 0, and of the number of steps.
-        initial: The weights to start from, as for `Trainer`; or an earlier learner, whose first weights are copied.
+        init_weights: The weights to start from, as for `Trainer`.
+        initial: The same; it also takes arrays by name, or an earlier learner, whose first weights are copied.
         reinitialise: Patterns of parameters that start from random values all the same.
         **options: The fields of `Optimisation`, such as `weight_decay`, `schedule`, `clip` or `freeze`.
 
@@ -58,6 +59,7 @@ class Learner:
         optimiser: Callable[..., Optimiser] | str | None = None,
         *,
         lr: float | Callable[[int, int], float] | None = None,
+        init_weights: str | PathLike[str] | None = None,
         initial: "Initial | Learner" = None,
         reinitialise: str | Sequence[str] = (),
         **options: Any,
@@ -66,14 +68,13 @@ class Learner:
         if not isinstance(network, Layer):
             raise TypeError(f"Learner({network!r}): expected a model, such as an instance of an nn.Module")
         for name in options.keys() - OF_A_LEARNER:
-            meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, OF_A_LEARNER, 1))
-            raise TypeError(f"Learner() got an unexpected keyword argument {name!r}{meant}")
+            refuse_keyword(Learner, OF_A_LEARNER, name, options[name])
         if optimiser is None and (unused := [*["lr"] * (lr is not None), *options]):
             raise TypeError(f"Learner({unused[0]}=...): expected an optimiser with it, such as 'adam'")
         if optimiser is not None and lr is None:
             raise TypeError("Learner() needs the argument lr with an optimiser: a number, or a function of the step")
         self.network, self.optimiser, self.lr = network, optimiser, lr
-        self.initial, self.reinitialise = initial, reinitialise
+        self.initial, self.reinitialise = initial_weights(initial, init_weights), reinitialise
         self.optimisation = Optimisation(**options)
 
     def __call__(self, *inputs: Any, **options: Any) -> Any:

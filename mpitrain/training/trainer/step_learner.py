@@ -78,6 +78,7 @@ WITHOUT_UPDATES: Mapping[str, Any] = {
     "strategy": NoUpdate,
     "algorithm": "auto",
     "compress": None,
+    "explain": False,
     "shard": None,
     "weights": "own",
 }

@@ -5,5 +5,6 @@
     runs.py          a program's trainer, which was built before `fit` saw its run; with run_texts.py and tables.py
     best.py          the best evaluation of callbacks
 
-Only the old rules for reading data are elsewhere, in data/editions/: `data.load` takes them without any run.
+What decides how a model computes or reads its data is stored with it, also in today's format, and so is known below:
+the marks of nn/marks.py, an A that adapters share (nn/layers/lora.py), and the rules of data/editions/.
 """
