@@ -101,7 +101,7 @@ def test_real_ranks_plan_for_the_memory_that_is_free(here, monkeypatch):
         (["--memory", "1G"], "--memory 1G: expected --mesh auto with it"),
         (
             ["--mesh", "auto", "--chosen", "x"],
-            "chosen = 'x': expected options as --mesh auto stores them; remove the line",
+            "chosen = 'x': expected options as --mesh auto stores them; omit it",
         ),
         (
             ["--mesh", "auto", "--model", "gpt", "--data", "fashion"],

@@ -71,7 +71,7 @@ class PoisonedLoan(memory.PoolLoan):
         ctypes.memset(address, 0xFF, size)
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="module", autouse=True)
 def all_memory_is_lent():
     """Arrays of these tests are small, and would not be."""
     with pytest.MonkeyPatch.context() as patch:

@@ -118,7 +118,9 @@ def test_a_custom_strategy_gets_shards_only_if_it_says_so():
     np.testing.assert_allclose(found, after_steps(2, 1, Halfway, steps=4), atol=1e-10)
     subclass = type("Mine", (LocalSGD,), {})
     for strategy in subclass, lambda *given, **options: subclass(*given, **options):
-        with pytest.raises(UsageError, match=r"^strategy=Mine: .* say so by elementwise=True in its class"):
+        with pytest.raises(
+            UsageError, match=r"^strategy='(Mine|<lambda>)': .* say so by elementwise=True in its class"
+        ):
             after_steps(2, 2, strategy)
 
 

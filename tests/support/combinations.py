@@ -31,12 +31,13 @@ from combination_models import MODELS, TASKS, Drawn
 import mpitrain
 from mpitrain import UsageError, optim, parallel, virtual
 from mpitrain.callbacks import Callback
+from mpitrain.device import find
 from mpitrain.nn.container import descendants
 from mpitrain.nn.selection import frozen_parameters
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.description import rules
-from mpitrain.training.trainer.assembly import Ingredients, _with_facts
-from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, translated
+from mpitrain.training.trainer.assembly import _with_facts
+from mpitrain.training.trainer.keywords import IN_GROUPS, translated
 
 STRATEGIES = ("sync", "local(every=2)", "diloco(every=3)", "dpsgd", "sgp", "median", "trimmed_mean", "adpsgd", "server")
 OPTIONS = {
@@ -159,12 +160,13 @@ def is_allowed(run):
     if run["writes"] and not takes_writes(run):
         return False
     try:
-        given = Ingredients(example(run["model"], run["ties"]), *arguments(run), 0.1)
+        task, samples, optimiser, strategy = arguments(run)
     except UsageError:  # this strategy cannot compress
         return False
-    defaults = vars(Optimisation()) | vars(Parallelism()) | vars(Computation()) | {"steps": STEPS}
-    world = SimpleNamespace(size=ranks_of(run), node_size=ranks_of(run))
-    return not any(rules.broken(_with_facts(world, *translated(given, defaults | keywords(run)))))
+    defaults = IN_GROUPS | {"optimiser": optimiser, "strategy": strategy, "lr": 0.1, "device": find("cpu")}
+    world = SimpleNamespace(rank=0, size=ranks_of(run), node_size=ranks_of(run))
+    described = translated(world, example(run["model"], run["ties"]), task, samples, defaults | keywords(run))
+    return not any(rules.broken(_with_facts(world, *described)))
 
 
 def pairs_in(run):

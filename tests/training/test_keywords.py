@@ -297,6 +297,12 @@ def test_a_resume_keeps_what_the_planner_has_chosen(tmp_path, chosen):
     assert resumed == virtual.run(partial(program, "whole", chosen=chosen), 2).results != anew
 
 
+def test_a_trainer_explains_its_algorithms(caplog):
+    caplog.set_level("INFO", "mpitrain")
+    trained(3, algorithm="ring", explain=True)
+    assert len([line for line in caplog.messages if "ring" in line]) == 1
+
+
 def test_no_hint_names_the_keyword_that_is_refused():
     with pytest.raises(TypeError, match=r"argument 'class_weights'$"):
         StepTrainer(mpitrain.init("solo"), {"one": Learner(model(), "sgd", lr=1)}, print, POINTS, class_weights=[1, 2])

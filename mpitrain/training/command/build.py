@@ -39,7 +39,9 @@ def build(
     `initial` are the weights of a run that goes on. Unless it `learns`, the trainer only evaluates.
     """
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
-    agreed(world, lambda: _check_kind(config, samples))
+    # The trainer checks the rules. But it cannot know that a pretrained model is to start from other weights.
+    is_replaced = config.is_published and (config.from_scratch or config.init_weights is not None)
+    agreed(world, partial(check_suited if is_replaced else _check_kind, config, samples))
     model = agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples)))
     task = agreed(world, lambda: _task(config, samples))
     share_adapters(model, initial or {})
@@ -68,6 +70,7 @@ def _keywords(config: Config, global_batch: int) -> dict[str, Any]:
         "decays": recipe.decays,
         "global_batch": global_batch,
         "batch": None,
+        "explain": False,  # the run does that, once it has said what starts
         "network": config.network if config.mesh == AUTO else None,
     }
 

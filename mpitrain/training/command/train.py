@@ -189,6 +189,8 @@ class Announcer(Callback):
                 if config.is_published and trainer.frozen:
                     _say_frozen(trainer)
             _say_rate(config, trainer.global_batch)
+        if config.explain:
+            logger.info("%s", trainer.strategy.explain())
 
     def _write(self, files: RunFolder) -> None:
         config = self._config

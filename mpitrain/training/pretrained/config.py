@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
-from mpitrain.base.messages.spelling import as_flags
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import Schema, schema_in
@@ -26,9 +25,7 @@ from mpitrain.models.published.tasks import ModelTask, task_of
 from mpitrain.nn.layer import Layer
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import Ranks
-from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO
-from mpitrain.training.description.run import TaskTraits
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
@@ -86,9 +83,6 @@ class PublishedConfig(Config):
             config = replace(config, lr=task.rates[self.lora is not None])
         if task.rows_in_batch and schema is not None and self.batch is None and self.global_batch is None:
             config = replace(config, global_batch=task.rows_in_batch * schema.samples_in_row)
-        if task.has_reference:  # a trainer cannot know that its model starts from scratch
-            with as_flags():
-                rules.check(replace(self.described(), task=TaskTraits(has_reference=True)))
         config = config._filled()
         if self.freeze is None and self.lora is None and not self.from_scratch:
             config = replace(config, freeze=self.published.family.freeze or None)

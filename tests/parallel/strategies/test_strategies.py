@@ -10,6 +10,7 @@ from refusals import refused
 from safetensors.numpy import load_file
 
 from mpitrain import virtual
+from mpitrain.base.messages.spelling import as_flags
 from mpitrain.data import load
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.interconnect import Network, Straggler
@@ -78,7 +79,7 @@ def test_own_strategies_that_cannot_be_made(tmp_path):
         "class Mine(OwnModels):\n    def __init__(self, every=5):\n        pass\n"
     )
     with pytest.raises(
-        UsageError, match=r"mine.py: Mine.__init__: .*: expected the arguments \(world, layout, updating"
+        UsageError, match=r"mine.py': Mine.__init__: .*: expected the arguments \(world, layout, updating"
     ):
         strategy_named(f"{path}(every=3)")
 
@@ -195,7 +196,7 @@ WRONG = {
 
 @pytest.mark.parametrize("text", WRONG)
 def test_wrong_names_say_what_was_expected(text):
-    assert refused(strategy_named, text) == WRONG[text]
+    assert refused(as_flags()(strategy_named), text) == WRONG[text]
 
 
 def test_what_cannot_be_combined_is_refused_by_name(tmp_path):
@@ -218,7 +219,7 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
     )
     assert run(config(tmp_path / "runs", strategy=str(path)), 2)["apart"] > 0.01
     assert strategy_named(f"{path}:Alone").func.__name__ == "Alone"
-    with pytest.raises(UsageError, match=r"mine\.py:Other: expected .*mine\.py:Alone"):
+    with pytest.raises(UsageError, match=r"mine\.py:Other': expected .*mine\.py:Alone"):
         strategy_named(f"{path}:Other")
 
 
