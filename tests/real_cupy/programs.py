@@ -305,4 +305,19 @@ def hint(is_fast, options):
     say(describe_graphs(summary))
 
 
+def by_name(parts):
+    """A program's trainer with device="cuda", in each of so many parts of the job: GPUs, transport, and the losses."""
+    from mpitrain import data, models, nn
+
+    x = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
+    samples, world = data.Features("signs", 2, x, x[:, 0] > 0, x, x[:, 0] > 0), WORLD.split(WORLD.rank % int(parts))
+    losses = {}
+    for device in ("cpu", "cuda"):
+        model = nn.Sequential(nn.Linear(4, 2))
+        trainer = mpitrain.Trainer(world, model, models.CLASSES, samples, lr=0.1, global_batch=8, device=device)
+        losses[device] = [trainer.step().loss for _ in range(2)]
+    gpus = WORLD.allreduce(np.eye(WORLD.size, dtype=int)[WORLD.rank] * trainer.device.index).tolist()
+    say([gpus, trainer.world.engine, bool(np.allclose(losses["cuda"], losses["cpu"], rtol=1e-5))])
+
+
 globals()[FUNCTION](*ARGUMENTS)

@@ -65,6 +65,8 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
         (0, "arithmetic", COUNTING, "Mock with cuBLAS 13.1.0"),  # the mock's runtime is 13.0
         pytest.param(0, "alignment", COUNTING, [0, True], marks=gate),
         pytest.param(2, "thread_moves", {}, [True, True], marks=gate),
+        (2, "by_name 1", {}, [[0, 1], "nccl", True]),
+        (2, "by_name 2", {}, [[0, 1], "device", True]),
         (4, "mesh", COUNTING, [1, True, 4]),
         (2, "message_with_gaps", {}, [[10, 11], [13, 14], [16, 17]]),
         pytest.param(2, "reduce_keeps", {}, 1 << 20, marks=gate),
