@@ -207,7 +207,8 @@ def test_they_are_short_and_use_public_names(example):
 def test_the_code_of_the_library_page_runs(tmp_path):
     uses = (
         "with mpitrain.init() as world:\n"
-        "    trainer = mpitrain.Trainer(world, model, task, samples, lr=0.1, global_batch=64, optimisation=options)\n"
+        "    trainer = mpitrain.Trainer(world, model, task, samples, lr=0.1, global_batch=64, freeze='encoder',\n"
+        "                               groups=groups)\n"
         "    print(mpitrain.fit(trainer, 'b', callbacks=[StopWhenOverfitting()])['frozen_parameters'], 'frozen')\n"
         "    mpitrain.Trainer(world, nn.Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
         "print('right:', (classes == inside).mean() > 0.95)\n"

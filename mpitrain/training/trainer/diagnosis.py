@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.base.array import Array, assign, namespace, to_host
-from mpitrain.base.messages.spelling import named, spelled
+from mpitrain.base.messages.spelling import named, spelled, worded
 from mpitrain.data.samples.batch import Batch, counted_targets, unpacked_targets
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import first_rank, first_text
@@ -253,7 +253,7 @@ class Diagnosis:
         last = "" if math.isnan(self._last_loss) else f", and the last finite loss was {self._last_loss:.6g}"
         return (
             f"{what}; the training has diverged: the largest weight is {self._largest:.3g}{last}; try a smaller "
-            f"learning rate ({named('lr')}), or a warm-up ({named('warmup_steps')})"
+            f"learning rate ({named('lr')}), or {worded('a warm-up (--warmup-steps)', 'clip=')}"
         )
 
     def _line(self, text: str, of_this_rank: bool = True) -> str:
