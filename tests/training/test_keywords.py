@@ -313,3 +313,9 @@ def test_no_step_is_taken_after_the_end_of_a_schedule():
     assert [training.step().lr for _ in range(4)] == pytest.approx([0.05, 0.0375, 0.025, 0.0125])
     with pytest.raises(UsageError, match=r"^step 5: schedule='linear' has ended with step 4, expected enough epochs"):
         training.step()
+
+
+@pytest.mark.parametrize(("schedule", "last"), [("constant", 0.05), ("step", 0.0005)])
+def test_a_schedule_that_does_not_fall_to_0_keeps_its_last_rate(schedule, last):
+    training = trainer(schedule=schedule, epochs=1)
+    assert [training.step().lr for _ in range(6)][3:] == pytest.approx([last] * 3)

@@ -172,8 +172,8 @@ class BoundLearner:
         return SCHEDULES[options.schedule or "constant"](lr, step, steps, min(options.warmup_steps or 0, steps // 2))
 
     def check_schedule(self, step: int) -> None:
-        """Raise `UsageError` for a `step`, from 0, after the end of the schedule, which has no rate for it."""
-        if self.options.schedule and step >= self.batches.steps:
+        """Raise `UsageError` for a `step`, from 0, after the end of a schedule that has fallen to 0 by then."""
+        if self.options.schedule not in (None, "constant", "step") and step >= self.batches.steps:
             raise UsageError(
                 f"step {step + 1}: {self._run.given('schedule')} has ended with step {self.batches.steps}, expected "
                 f"enough {worded('--epochs', 'epochs')} for all steps; give the trainer more",

@@ -27,7 +27,7 @@ class Optimisation:
         momentum: The momentum of SGD and LARS. Default: 0.9.
         nesterov: Nesterov's momentum, for SGD.
         schedule: How the learning rate falls after the warm-up: "constant", the default; "linear", "cosine", "step" or
-            "polynomial". It ends with the last epoch, and a further step is refused.
+            "polynomial". Those that fall to 0 do so with the last epoch, and a further step is refused.
         warmup_steps: The steps in which the learning rate rises to `lr`; at most half of all steps count.
     """
 
