@@ -109,8 +109,12 @@ SETTINGS = {
     "OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "UCX_TLS": "tcp", "OMPI_MCA_mpi_yield_when_idle": "1",
 }  # fmt: skip
 
-OF_TESTS = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI", "OPENBLAS_NUM_THREADS", "LANG")
-"""The variables that other hosts get from this one, beside those that a test sets."""
+OF_TESTS = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI", "LANG")
+OF_TESTS += tuple(name for name in os.environ if name.startswith("OPENBLAS_"))
+"""The variables that other hosts get from this one, beside those that a test sets.
+
+Hosts compare their bits only if BLAS has the same threads and kernels on them.
+"""
 
 RANK = re.compile(rb"\0(?:OMPI_COMM_WORLD|PMI)_RANK=(\d+)\0")
 
