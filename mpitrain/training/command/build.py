@@ -1,4 +1,4 @@
-"""From a configuration to its trainer: it builds the model, and calls `Trainer` as a program does."""
+"""Build the model that the command's options describe, and call `Trainer` as a program does."""
 
 from collections.abc import Mapping
 from dataclasses import replace

@@ -140,7 +140,7 @@ class Planning(NamedTuple):
 
 
 def _published_type(network: Layer) -> np.dtype | None:
-    """Return the half type that a published model's config.json names for its weights, if any."""
+    """Return the 16-bit type that a pretrained model's config.json names for its weights, if any."""
     settings = network.published.config if is_pretrained(network) else {}
     name = settings.get("dtype") or settings.get("torch_dtype")
     return next((one.dtype for one in PRECISIONS.values() if is_half(one.dtype) and one.dtype.name == name), None)

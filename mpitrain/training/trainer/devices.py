@@ -1,4 +1,4 @@
-"""From the name of a device to a world whose collectives take that device's arrays."""
+"""Open the device that a trainer names, and a world whose collectives take that device's arrays."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -24,7 +24,7 @@ class Start(NamedTuple):
 
 
 def loaded_weights(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
-    """Return the weights that `load` or a published model has given to layers, and the schema of the first's run."""
+    """Return the weights that `load` or `pretrained` has given to layers, and the schema of the first's run."""
     weights, schema = dict[str, Array](), None
     for path, layer in leaves(model):
         notes = notes_on(layer)
