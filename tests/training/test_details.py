@@ -387,8 +387,7 @@ def test_class_weights_weigh_the_training_loss_alone(ranks, device, graphs):
     else:
         with mpitrain.init("solo") as world, reach_devices(world, find(device)) as reaching:
             logits, held_out, loss, gradient = main(reaching)
-            with pytest.raises(UsageError, match=r"device='emulated': expected a world that .* reach_devices"):
-                main(world)
+            np.testing.assert_array_equal(main(world)[0], logits)  # the trainer reaches the device by itself
     chances = np.exp(logits.astype(float))
     chances /= chances.sum(axis=1, keepdims=True)
     assert loss == pytest.approx(metrics.log_loss(labels, chances, sample_weight=weights[labels], normalize=False) / 61)
