@@ -232,7 +232,7 @@ def test_a_trainer_without_an_optimiser_only_evaluates():
         ({"strategy": parallel.strategy_named("gossip"), "compress": "sign"}, "compress='sign': expected none with DP"),
         (
             {"strategy": partial(parallel.DataParallel, algorithm="ring"), "algorithm": "tree"},
-            "algorithm='binomial_tree': strategy=DataParallel has another one; give it only once",
+            "algorithm='binomial_tree': expected none with strategy=DataParallel, which has another one",
         ),
         ({"device": "tpu"}, "no device 'tpu': expected one of cpu, cuda, emulated"),
         ({"device": "nccl"}, "device='nccl': expected one of cpu, cuda, gpu, emulated; use device='cuda'"),

@@ -248,7 +248,7 @@ def _with_object(options: Options, making: Callable[..., Strategy]) -> Options:
     for name, value in found.items():
         if getattr(options, name) not in (value, getattr(Options, name)):
             given = spelled(name, getattr(options, name))
-            raise UsageError(f"{given}: strategy={name_of_class(kind)} has another one; give it only once")
+            raise UsageError(f"{given}: expected none with strategy={name_of_class(kind)}, which has another one")
     return replace(options, **found)
 
 
