@@ -120,8 +120,9 @@ class TaskTraits(NamedTuple):
         loss, schema = task._loss, schema_in(samples)
         name = getattr(samples, "name", type(samples).__name__)
         kind = (schema and schema.task) or ("text" if getattr(samples, "kind", "") == "text" else "numbers")
+        is_custom = not (loss.is_built_in or (schema and schema.task))  # the task of a schema brings its loss
         return cls(
-            f"{kind} in {name}" if loss.is_built_in else f"a custom loss on {name}",
+            f"a custom loss on {name}" if is_custom else f"{kind} in {name}",
             has_classes=loss.takes_labels and task.score is CLASSES.score,
             has_numbers=task.score is NUMBERS.score,
             has_reference=has_reference,
