@@ -7,6 +7,7 @@ from tape_cases import Case, arrays_of, by_numpy, derivatives, evaluated
 
 from mpitrain.ops.tape.tape import OPEN
 from mpitrain.ops.tape.traced import flattened, mapped
+from mpitrain.parallel.space import rules as rules  # fills the table of split arrays
 from mpitrain.parallel.space.array import Split, SplitError
 from mpitrain.parallel.space.slabs import Slabs
 
