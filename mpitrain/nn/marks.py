@@ -1,27 +1,51 @@
-"""Marks among the weights, by which a stored model keeps the rule for padding that it was trained with.
+"""Marks among the weights, by which a stored model keeps the rules that it was trained with.
 
-    reads_padding      up to 0.5.0: the state passes through all padding
-    unreversed_mask    0.6.0: a reversed input gets the batch's mask as it is
+    reads_padding      a recurrent layer up to 0.5.0: the state passes through all padding
+    unreversed_mask    a recurrent layer of 0.6.0: a reversed input gets the batch's mask as it is
     unknown_rule       of an old export or pickle: that of 0.6.0, with a warning; it is stored as `unreversed_mask`
+    counts_padding     up to 0.7.0: windows and statistics take in the padding, and the mask does not follow the layer
+    rank_statistics    a batch norm up to 0.7.0: the statistics are those of one rank's samples
 
-The rule travels with the weights, as an array of one zero such as `lstm.reads_padding`: a mark. So it reaches
-checkpoints, exports and `trainer.weights()`. Layers that follow today's rule have none.
+A rule travels with the weights, as an array of one zero such as `lstm.reads_padding`: a mark. So it reaches
+checkpoints, exports and `trainer.weights()`. A layer may have several marks, and has none if it follows today's rules.
+
+Old files do not list the layers that have no weights. They get `all_count_padding`, which stands for `counts_padding`
+on every layer below its path.
 """
 
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
 
-RULES = READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE = "reads_padding", "unreversed_mask", "unknown_rule"
+READS_PADDING = "reads_padding"
+UNREVERSED_MASK = "unreversed_mask"
+UNKNOWN_RULE = "unknown_rule"
+COUNTS_PADDING = "counts_padding"
+RANK_STATISTICS = "rank_statistics"
+ALL_COUNT_PADDING = "all_count_padding"
+RULES = READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE, COUNTS_PADDING, RANK_STATISTICS, ALL_COUNT_PADDING
 
 MARK = np.zeros(1, np.float32)  # not empty, since programs take the maximum or the mean of each array
 
-STATE_WEIGHT = "state_weight"
-"""The parameter beside which the mark of a recurrent layer is stored."""
+
+class Marked(Layer):
+    """A layer that earlier releases have computed by other rules. Its code asks `rule in self._marks`."""
+
+    _old_rules: ClassVar[tuple[str, ...]] = (COUNTS_PADDING,)  # those that it can follow
+    _marks: frozenset[str] = frozenset()  # those that its present weights were trained with
+
+    def __getstate__(self) -> Any:
+        return {**(super().__getstate__() or {}), "_marks": self._marks}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_marks" not in state:  # pickled by 0.7.0 or earlier
+            rules = {vars(self).pop("_old_rule", UNKNOWN_RULE), COUNTS_PADDING, RANK_STATISTICS}
+            vars(self)["_marks"] = frozenset(rules.intersection(self._old_rules))
 
 
 def is_mark(name: str) -> bool:
@@ -30,28 +54,47 @@ def is_mark(name: str) -> bool:
 
 
 def marks_of(model: Layer) -> dict[str, np.ndarray]:
-    """Return, by name, a mark for each recurrent layer of a model that follows the rule of an earlier release."""
-    rules = ((path, layer._old_rule) for path, layer in _recurrent_layers(model) if layer._old_rule)
+    """Return, by name, a mark for each old rule that a layer of a model follows."""
+    rules = ((path, rule) for path, layer in _marked_layers(model) for rule in sorted(layer._marks))
     return {joined(path, UNREVERSED_MASK if rule == UNKNOWN_RULE else rule): MARK.copy() for path, rule in rules}
 
 
 def take_marks(model: Layer, weights: Collection[str]) -> None:
-    """Give each recurrent layer the rule that is marked among the names of its `weights`; else today's."""
-    layers = dict(_recurrent_layers(model))
-    owners = owners_of(model) if layers else {}
-    for path, layer in layers.items():
-        name = joined(path, STATE_WEIGHT)
-        stored_as = owners.get(name, name)
-        marked = (rule for rule in RULES if joined(stored_as.rpartition(".")[0], rule) in weights)
-        layer._old_rule = next(marked, "") if stored_as in weights else ""
+    """Give each layer the rules that are marked among the names of its `weights`; else today's.
+
+    A layer whose parameters are not among the `weights` will be drawn anew, and so follows today's rules.
+    """
+    marks = {name for name in weights if is_mark(name)}
+    owners = owners_of(model) if marks else {}
+    for path, layer in _marked_layers(model):
+        names = [joined(path, parameter.name) for parameter in layer.parameters()] if marks else []
+        stored_as = [owners.get(name, name) for name in names]
+        is_drawn = bool(names) and not any(name in weights for name in stored_as)
+        # The old marks of tied layers are implied by the names of the parameters, which only the first layer has.
+        paths = {path} if layer.children() else {path, *(name.rpartition(".")[0] for name in stored_as)}
+        rules = {rule for rule in layer._old_rules for one in paths if joined(one, rule) in marks}
+        if any(joined(above, ALL_COUNT_PADDING) in marks for above in _paths_down_to(path)):
+            rules |= {COUNTS_PADDING}.intersection(layer._old_rules)
+        _set_marks(layer, frozenset(() if is_drawn else rules))
 
 
 def copy_marks(source: Layer, target: Layer) -> None:
-    """Give the recurrent layers of `target` the rules of those that have the same paths in `source`."""
-    rules = {path: layer._old_rule for path, layer in _recurrent_layers(source)}
-    for path, layer in _recurrent_layers(target):
-        layer._old_rule = rules.get(path, layer._old_rule)
+    """Give the layers of `target` the rules of those that have the same paths in `source`."""
+    marks = {path: layer._marks for path, layer in _marked_layers(source)}
+    for path, layer in _marked_layers(target):
+        _set_marks(layer, marks.get(path, layer._marks))
 
 
-def _recurrent_layers(model: Layer) -> Iterator[tuple[str, Any]]:
-    return ((path, layer) for path, layer in descendants(model) if hasattr(type(layer), "_old_rule"))
+def _set_marks(layer: Marked, marks: frozenset[str]) -> None:
+    if marks != layer._marks:
+        layer._marks = marks
+
+
+def _paths_down_to(path: str) -> Iterator[str]:
+    """Yield the paths of all containers around a layer, and its own."""
+    names = path.split(".")
+    return (joined(*names[:count]) for count in range(len(names) + 1))
+
+
+def _marked_layers(model: Layer) -> Iterator[tuple[str, Marked]]:
+    return ((path, layer) for path, layer in descendants(model) if isinstance(layer, Marked))

@@ -47,7 +47,7 @@ def mark_after_custom_code(model: Layer) -> None:
         return
     is_behind = False
     for _, layer in descendants(model):
-        is_behind |= hasattr(type(layer), "_old_rule") and not is_built_in(layer)
+        is_behind |= hasattr(type(layer), "_keeping") and not is_built_in(layer)
         if hasattr(type(layer), "_follows_custom_code"):
             vars(layer)["_follows_custom_code"] = is_behind
         is_behind |= not is_built_in(layer)
@@ -66,7 +66,7 @@ def moves_padding(x: Any, mask: Array) -> bool:
 
 def warn_of_reversal(layer: Layer) -> None:
     """Warn if a layer, which gets the batch's mask after a reversal, is or contains one that skips padding."""
-    if any(getattr(one, "_old_rule", READS_PADDING) != READS_PADDING for _, one in descendants(layer)):
+    if any(hasattr(one, "_keeping") and READS_PADDING not in one._marks for _, one in descendants(layer)):
         warnings.warn(f"{named(layer)} {REVERSED}", stacklevel=1)
 
 
@@ -89,6 +89,6 @@ def skipped_positions(layer: Any, x: Array, call: Call) -> Array | None:
         has_holes = bool(skipped.any())
     if has_holes and (is_doubtful or not fits):
         warnings.warn(f"{named(layer)} {AFTER_CUSTOM_CODE if fits else OTHER_POSITIONS}", stacklevel=1)
-    if has_holes and fits and layer._old_rule == UNKNOWN_RULE:
+    if has_holes and fits and UNKNOWN_RULE in layer._marks:
         warnings.warn(f"{named(layer)} {OF_UNKNOWN_RELEASE}", stacklevel=1)
     return skipped if fits and has_holes is not False else None

@@ -94,9 +94,10 @@ def test_an_export_without_marks_or_a_pickle_computes_as_in_0_6_0_and_warns(rele
     if release.name == "ba89107":
         assert_as_released(found, release)
     nn.init_weights(layer := nn.GRU(3, 3))
-    del layer._old_rule  # which no earlier release had
+    state = {name: value for name, value in layer.__getstate__().items() if name != "_marks"}  # as 0.6.0 has pickled it
+    (old := nn.GRU.__new__(nn.GRU)).__setstate__(state)
     with pytest.warns(UserWarning, match="export or pickle"):
-        outputs(pickle.loads(pickle.dumps(layer)))
+        outputs(pickle.loads(pickle.dumps(old)))
 
 
 def test_a_learner_that_follows_takes_the_rule(release):

@@ -64,7 +64,7 @@ def needs_reversed_mask(layer: Layer, x: Any) -> bool:
     if direction_of(x) != BACKWARD or (layer.children() and not _is_all_built_in(layer)):
         return False
     readers = _readers_of_mask(layer)
-    return bool(readers) and all(_is_recurrent(one) and not one._old_rule for one in readers)
+    return bool(readers) and all(_is_recurrent(one) and one._marks <= {"counts_padding"} for one in readers)
 
 
 def pass_direction(layer: Layer, x: Any, y: Any, has_own_mask: bool) -> None:

@@ -18,10 +18,11 @@ from mpitrain.base.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.data import NAMES, Form, load
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.marks import READS_PADDING, UNREVERSED_MASK
+from mpitrain.nn.marks import COUNTS_PADDING, RANK_STATISTICS, READS_PADDING, UNREVERSED_MASK
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 from mpitrain.training.store.damage import MISSING, Damaged, checking
 from mpitrain.training.store.formats import FORMAT, Manifest
+from mpitrain.training.upgrade.weights import NEVER_PADDED
 
 UNNUMBERED = 2
 """The format of a manifest that names none."""
@@ -120,6 +121,16 @@ def _raise_number_to_15(manifest: Manifest) -> Manifest:
     return manifest | {"format": 15}
 
 
+def _add_old_rules(manifest: Manifest) -> Manifest:
+    """Say that its layers have counted padding, and that a program's batch norms took the statistics of one rank."""
+    rules = manifest["old_padding"].split()
+    if (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
+        rules.append(COUNTS_PADDING)
+    if manifest["description"].get("caller") == "program":
+        rules.append(RANK_STATISTICS)
+    return manifest | {"format": 16, "old_padding": " ".join(rules)}
+
+
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     2: _add_number,
     3: _add_schema,
@@ -134,6 +145,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     12: _add_padding_rule,
     13: _add_mask_rule,
     14: _raise_number_to_15,
+    15: _add_old_rules,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 
