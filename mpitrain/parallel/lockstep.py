@@ -20,8 +20,8 @@ class RanksDiffer(UsageError):
     def __init__(self, places: str, agreed: bool = False):
         super().__init__(
             f"the ranks call different layers: {places}; expected the same calls on all ranks of each layer that "
-            f"communicates (sharded parameters, experts, tensor and sequence ranks, SyncBatchNorm); call it on every "
-            f"rank, if need be with no rows",
+            f"communicates (sharded parameters, experts, tensor and sequence ranks, BatchNorm); call it on every "
+            f"rank, if need be with no rows, or make a BatchNorm with local=True",
             agreed,
         )
         self.places = places

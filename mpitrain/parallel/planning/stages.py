@@ -11,7 +11,7 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.batch_norm import SyncBatchNorm
+from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.layout import Layout, Slot
 from mpitrain.nn.modules.module import Weight
 from mpitrain.nn.modules.outline import Inlined
@@ -96,7 +96,7 @@ class Cuts:
             whole = Layout.of(job.network)
             self.types = _frozen_types(job, whole)
             self.nodes_share = job.on_host and are_constant(whole, self.types)
-        self.normalises = any(isinstance(layer, SyncBatchNorm) for layer in self._layers.values())
+        self.normalises = any(isinstance(one, BatchNorm) and one._sums_over_ranks for one in self._layers.values())
         self._recomputed = set(recomputed_blocks(job.network))
         self.nested = bool(self._recomputed)
         self.flops = top_flops(self.surveyed)

@@ -205,7 +205,10 @@ class Timer:
         return total(forwards), total(backs), weights
 
     def _blocked(self, transfer: Transfer, sides: Sides, samples: float) -> Spent:
-        along = OWN_SAMPLES if transfer.along is None else transfer.along
+        job = self.cuts.job
+        if transfer.along is None and job.parts:  # each part of a reproducible run has statistics of its own
+            return Spent()
+        along = (OWN_SAMPLES if job.one_model else OWN_SAMPLES[1:]) if transfer.along is None else transfer.along
         nbytes = transfer.fixed + samples * transfer.each
         if transfer.collective == HALOS:
             price = Price(Duration(self.machine.to_neighbour(self.machine.group(sides, along), nbytes)), nbytes)

@@ -11,7 +11,7 @@ from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
-from mpitrain.nn.layers.batch_norm import SyncBatchNorm
+from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.modules.module import Module
 from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
@@ -53,7 +53,7 @@ def describe_network(model: Layer, frozen: Collection[str] = ()) -> Network:
     return Network(
         {path: _describe_layer(layer) for path, layer in layers.items()},
         experts=max((layer.experts for layer in mixtures(model).values()), default=0),
-        sums_statistics=any(isinstance(layer, SyncBatchNorm) for layer in layers.values()),
+        sums_statistics=any(isinstance(layer, BatchNorm) and layer._sums_over_ranks for layer in layers.values()),
         dynamic=next((kind.__name__ for kind in modules if getattr(kind, "static", False) is not True), ""),
         ranks=max((value.size for value in held if isinstance(value, World)), default=0),
         unevenly_frozen=unevenly_frozen(model, frozen),
@@ -67,6 +67,8 @@ def _describe_layer(layer: Layer) -> Component:
         if (norm := layer.parts.get(NORMS[0])) is not None:
             settings["norm"] = type(norm).__name__
             settings |= {joined("norm", name): value for name, value in settings_of(norm).items()}
+    if isinstance(layer, BatchNorm) and layer._began_local:  # the next resume knows such a run by this gap, too
+        settings.pop("local", None)
     if not layer.children():
         shapes = {one.name: one.shape for one in layer.parameters()} | {one.name: one.shape for one in layer.buffers()}
         return Component(type(layer).__name__, settings, shapes)

@@ -182,6 +182,14 @@ def _in_tree_instead(run: Description) -> str:
     return f"{names} with {{it}}: others are not proved to sum in the fixed tree on {_data_ranks(run)} ranks"
 
 
+def _sums_statistics(run: Description) -> bool:
+    """Return whether a batch norm exchanges its sums. Parts of a reproducible run and own models have their own."""
+    if run.ranks is None or run.ranks.size == 1 or run.options.reproducible:
+        return False
+    has_peers = run.exchange.one_model or run.options.is_hybrid
+    return has_peers and any(one.network.sums_statistics for one in run.learners)
+
+
 def _without_data_side(run: Description) -> str | None:
     """Return the mesh in which the data side takes the ranks that are left, if that fits. Else the mesh as it is."""
     others = {side: size for side, size in run.options.sides.items() if side != "data"}
@@ -228,10 +236,10 @@ SOME_EXPERTS_FROZEN = Trait(
     lambda run: f"only some experts of {max(one.network.unevenly_frozen for one in run.learners)} frozen",
 )
 SUMMED_STATISTICS = Trait(
-    "`--batch-norm sync` on several ranks",
+    "batch norm over several ranks",
     "batch_norm",
-    lambda run: run.ranks and run.ranks.size > 1 and any(one.network.sums_statistics for one in run.learners),
-    lambda run: worded("--batch-norm sync", "SyncBatchNorm"),
+    _sums_statistics,
+    lambda run: worded("--batch-norm sync", "a BatchNorm") + " over several ranks",
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
@@ -485,11 +493,7 @@ RULES = (
     excludes(GRAPHS, CUT_PASSES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
     excludes(GRAPHS, SHARDED_GRADIENTS, "none or optimiser with {it}"),
-    excludes(
-        GRAPHS,
-        SUMMED_STATISTICS,
-        lambda run: f"{worded('local', 'BatchNorm')} with {{it}}: a graph cannot sum over ranks between its layers",
-    ),
+    needs(GRAPHS, SUMMED_STATISTICS, "none with {it}, whose sums no graph can hold: steps are plain", harmless=True),
     excludes(SHARED, GPU, "cpu with {it}"),
     excludes(SHARED_BY_ALL, ALGORITHM, "auto with {it}, which sends no gradients"),
     excludes(SHARED, SHARD, "none with {it}, which divides the same"),

@@ -22,6 +22,7 @@ from mpitrain.collectives.catalogue import full_name
 from mpitrain.data import Stream
 from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
+from mpitrain.nn.container import descendants
 from mpitrain.optim import SGD
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy, strategy_named
 from mpitrain.parallel.footprint import unwrapped
@@ -113,6 +114,8 @@ def translated(
     refuse_torch_module(model)
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
+    for _, layer in descendants(model):
+        vars(layer).pop("_began_local", None)  # that belongs to the stored run which an earlier trainer has continued
     asked = _options(keywords, samples, world.size)
     _check_rate(keywords["lr"], asked)
     strategy, run = _strategy(world, keywords, asked)

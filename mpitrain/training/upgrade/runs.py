@@ -18,6 +18,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.batch_norm import BatchNorm, SyncBatchNorm
 from mpitrain.nn.layout import Layout, adapt_network
 from mpitrain.training.description.changes import Change, learners_of
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
@@ -73,6 +74,22 @@ def rolls_out_otherwise(trainer: BaseTrainer, saved: Checkpoint) -> bool:
     return not _keeps_missing(agreed(trainer.world, lambda: read_schema(saved)))
 
 
+def norms_begun_local(model: Layer, origin: Origin) -> list[BatchNorm]:
+    """Return the batch norms that have taken the statistics of each rank in a stored run, and now would take all.
+
+    Up to 0.7.0 they did so unasked, and a run stored no setting `local`. On one rank that was the whole batch.
+    """
+    norms = {path: one for path, one in descendants(model) if isinstance(one, BatchNorm) and one._sums_over_ranks}
+    if not norms or origin.ranks == 1:
+        return []
+    stored = _stored_settings(origin)
+    return [
+        norm
+        for path, norm in norms.items()
+        if "local" not in stored.get(path, ()) and not isinstance(norm, SyncBatchNorm)
+    ]
+
+
 def _keeps_missing(schema: Schema | None) -> bool:
     """Return whether the data have a rollout, through which missing cells stay missing."""
     forecast = schema.forecast if schema else None
@@ -96,6 +113,10 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) 
             layer.dropout, changed = 0.0, True
         if gained:
             say("the run goes on without dropout of attention weights, as it began")
+        for norm in (norms := norms_begun_local(learner.model, saved.origin)):
+            norm._began_local, changed = True, True
+        if norms:
+            say("the run goes on with the batch statistics of each rank, as it began; a new run takes those of all")
         if _sizes(samples) != _sizes(today) and resize(learner.model, stored.shapes, schema_in(samples)):
             changed = is_resized = True
         if _keeps_missing(schema_in(samples)) != _keeps_missing(schema_in(today)):
@@ -185,13 +206,17 @@ def _frozen_in_run(learner: BoundLearner, stored: frozenset[str], origin: Origin
 
 def _gained_dropout(model: Layer, origin: Origin) -> list[Attention]:
     """Return the attentions that have dropout, and had none in the stored run, as `pretrained` built it up to 0.3.0."""
-    had = {
-        joined(name, path)
+    had = {path for path, settings in _stored_settings(origin).items() if settings.get("dropout")}
+    return [one for path, one in descendants(model) if isinstance(one, Attention) and one.dropout and path not in had]
+
+
+def _stored_settings(origin: Origin) -> dict[str, Mapping[str, Any]]:
+    """Return the settings of each layer of a stored run, by its path. Formats up to 7 have none."""
+    return {
+        joined(name, path): layer.get("settings", {})
         for name, learner in learners_of(origin.description).items()
         for path, layer in learner["network"].items()
-        if layer.get("settings", {}).get("dropout")
     }
-    return [one for path, one in descendants(model) if isinstance(one, Attention) and one.dropout and path not in had]
 
 
 def _keep_whole_fields(trainer: BaseTrainer, notes: Mapping[str, Any], say: Say) -> None:
