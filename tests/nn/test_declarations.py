@@ -134,10 +134,6 @@ def on_mesh(side, layer, x):
     check = partial(
         assert_equals_serial, model, from_dataset(items, items), NUMBERS, mesh=f"{side}=2", steps=1, tolerance=1e-6
     )
-    if layer.buffers() and not isinstance(layer, nn.SyncBatchNorm) and side in ("data", "tensor", "expert"):
-        with pytest.raises(AssertionError, match="the loss of step 1"):
-            check()
-        return "local"
     check()
     if side not in ("tensor", "expert"):
         return "yes"

@@ -103,7 +103,13 @@ def test_batch_statistics_are_those_of_all_ranks():
 
 def test_statistics_that_ranks_keep_for_themselves_stay_with_their_layers():
     """One stage may have none."""
-    normed = {"fc1": Linear(6, 8), "norm": BatchNorm(8), "relu": ReLU(), "fc2": Linear(8, 8), "out": Linear(8, 2)}
+    normed = {
+        "fc1": Linear(6, 8),
+        "norm": BatchNorm(8, local=True),
+        "relu": ReLU(),
+        "fc2": Linear(8, 8),
+        "out": Linear(8, 2),
+    }
     for mesh in ("pipeline=2", "pipeline=3"):
         assert_equals_serial(Sequential(**normed), samples(), mesh=mesh)
 

@@ -185,7 +185,7 @@ def test_running_statistics_count_by_the_shares():
     """A share of one sample has no variance. An even mean of the two replicas would halve that of the inputs."""
 
     def program(world):
-        model = Sequential(norm=BatchNorm(8), out=Linear(8, 2))
+        model = Sequential(norm=BatchNorm(8, local=True), out=Linear(8, 2))
         options = {"lr": 0.05, "global_batch": 20, "epochs": 2, "balance": True, "slowdown": 1 + 29 * world.rank}
         training = Trainer(world, model, CLASSES, SAMPLES, **options)
         for _ in range(60):

@@ -44,7 +44,8 @@ SAMPLES = Features("points", 3, POINTS[:128], LABELS[:128], POINTS[128:], LABELS
 
 
 def fit(folder, world, epochs=2, norm=False, **options):
-    layers = {"a": Linear(12, 16, activation="tanh")} | ({"n": BatchNorm(16)} if norm else {}) | {"b": Linear(16, 3)}
+    middle = {"n": BatchNorm(16, local=True)} if norm else {}
+    layers = {"a": Linear(12, 16, activation="tanh"), **middle, "b": Linear(16, 3)}
     arguments = {"lr": 0.01, "global_batch": 128, "epochs": epochs} | options
     return mpitrain.fit(
         Trainer(world, Sequential(**layers), CLASSES, SAMPLES, AdamW, **arguments), folder, progress="none"

@@ -303,8 +303,8 @@ def test_a_result_of_some_steps_has_the_mean_of_those(tmp_path):
 @pytest.mark.thorough
 def test_what_each_rank_keeps_for_itself_continues(tmp_path):
     def program(world, folder, steps):
-        a = Learner(nn.Sequential(nn.Linear(3, 8), nn.BatchNorm(8)), SGD, lr=0.1)
-        b = Learner(nn.Sequential(nn.Linear(3, 8), nn.BatchNorm(8)), initial=a)
+        a = Learner(nn.Sequential(nn.Linear(3, 8), nn.BatchNorm(8, local=True)), SGD, lr=0.1)
+        b = Learner(nn.Sequential(nn.Linear(3, 8), nn.BatchNorm(8, local=True)), initial=a)
 
         def step(batch):
             a.learn(lambda x: ((a(x) - b(x) - 1) ** 2).sum(axis=1), batch.inputs)

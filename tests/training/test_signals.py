@@ -70,7 +70,7 @@ def train(world, path, signal_at=None, eval_every=None, more=(), keep=2, **optio
     Return the summary, or else the exit code and the number of batches that this rank has read in that evaluation.
     """
     samples, signals, read = Watched(), Signals(), []
-    model = Sequential(a=Linear(2, 8), norm=BatchNorm(8), relu=ReLU(), b=Linear(8, 8), c=Linear(8, 2))
+    model = Sequential(a=Linear(2, 8), norm=BatchNorm(8, local=True), relu=ReLU(), b=Linear(8, 8), c=Linear(8, 2))
     trainer = mpitrain.Trainer(world, model, CLASSES, samples, AdamW, lr=0.05, global_batch=24, epochs=3, **options)
 
     def reading():

@@ -70,7 +70,7 @@ class Physics(nn.Module):
 
     def __init__(self):
         self.body = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Dropout(0.2), nn.Linear(8, 4, activation="gelu_exact"))
-        self.norm, self.spread = nn.BatchNorm(4), nn.Weight(np.full(4, -2.0))
+        self.norm, self.spread = nn.BatchNorm(4, local=True), nn.Weight(np.full(4, -2.0))
         self.head = nn.Linear(4, 3)
 
     def __call__(self, x):
