@@ -292,13 +292,14 @@ def notes_of(world: World, saved: Checkpoint) -> dict[str, Any]:
 def _changes(trainer: BaseTrainer, folder: OpenFolder, saved: Checkpoint, notes: Mapping[str, Any]) -> Iterable[Change]:
     """Return what differs between a trainer and a stored run, after an upgrade if they do not fit. Collective."""
     was, world = saved.origin.description, trainer.world
-    from mpitrain.training.upgrade.runs import changes_of_text, rolls_out_otherwise, upgrade
+    from mpitrain.training.upgrade.runs import changes_of_text, norms_begun_local, rolls_out_otherwise, upgrade
 
     other_data = was["caller"] == "program" and (
         data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
         or (trainer.description.task.rollout > 1 and rolls_out_otherwise(trainer, saved))
     )
-    if not other_data and notes.get("whole_fields") is False and "text" not in was:
+    is_old = notes.get("whole_fields") is not False or "text" in was or norms_begun_local(trainer.model, saved.origin)
+    if not other_data and not is_old:
         found = list(changes(was, folder.description_of(trainer)))
         if first_rank(world, not all(change.allowed for change in found)) is None:
             return found
