@@ -7,7 +7,7 @@ holds a lock, and must not wait for another rank meanwhile.
 import pickle
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import blake2b
@@ -33,6 +33,15 @@ def global_states() -> dict[str, bytes]:
             "np.random": pickle.dumps(np.random.get_state(legacy=False)),
         }
         return found if (torch := _of_torch()) is None else found | {"torch": torch.get_state().numpy().tobytes()}
+
+
+def set_global_states(states: Mapping[str, bytes]) -> None:
+    """Give the global generators the `states` that `global_states` has returned."""
+    with BORROWED:
+        random.setstate(pickle.loads(states["random"]))
+        np.random.set_state(pickle.loads(states["np.random"]))
+        if "torch" in states and (torch := sys.modules.get("torch")) is not None:
+            torch.set_rng_state(torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8))
 
 
 @contextmanager

@@ -1,0 +1,198 @@
+"""Put back what a trial of a program's code changes: a check must not change what it checks.
+
+The state of a model or a loss is what it can reach: attributes, closures, the globals that its functions name, the
+lists, dicts and arrays in these, and random generators. Objects of mpitrain and of libraries are not looked into.
+"""
+
+import pickle
+import random
+import sys
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import islice
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.array import namespace
+from mpitrain.base.process.global_generators import global_states, set_global_states
+from mpitrain.base.process.ownership import Owner, owner_of
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Layer
+
+MOST_OBJECTS, MOST_ITEMS = 20_000, 1_000
+"""The most objects that are followed, the nearest first; and the most items of one list or dict."""
+
+BOUND = ("values", "gradients", "running")
+"""The attributes of a layer that hold a trainer's arrays."""
+
+PLAIN = (int, float, complex, str, bytes, type(None), np.generic, ModuleType)
+
+
+def reachable(*roots: Any, through_all: bool = False) -> list[Any]:
+    """Return the objects that the program's code in some layers, functions or other `roots` can reach.
+
+    With `through_all`, follow the attributes of our own objects and those of libraries, too, as a data set needs it.
+    """
+    found: dict[int, Any] = {}
+    waiting = deque(roots)
+    while waiting and len(found) < MOST_OBJECTS:
+        if id(thing := waiting.popleft()) not in found and not isinstance(thing, PLAIN):
+            found[id(thing)] = thing
+            waiting += _parts_of(thing, through_all)
+    return list(found.values())
+
+
+def _parts_of(thing: Any, through_all: bool) -> list[Any]:
+    if isinstance(thing, partial):
+        return [thing.func, *thing.args, *thing.keywords.values()]
+    if isinstance(thing, MethodType):
+        return [thing.__self__, thing.__func__]
+    if isinstance(thing, staticmethod | classmethod | property):
+        return [thing.fget if isinstance(thing, property) else thing.__func__]
+    if isinstance(thing, CellType):
+        return _content_of(thing)
+    if isinstance(thing, dict | list | tuple | set | deque):
+        return list(islice(thing.values() if isinstance(thing, dict) else thing, MOST_ITEMS))
+    if isinstance(thing, FunctionType):
+        named = _globals_of(thing).values() if _is_programs(thing) else ()
+        return [*(thing.__closure__ or ()), thing.__defaults__, thing.__kwdefaults__, vars(thing), *named]
+    if isinstance(thing, type):
+        return [value for base in thing.__mro__ if _is_programs(base) for value in vars(base).values()]
+    parts = [layer for _, layer in descendants(thing)] if isinstance(thing, Layer) else []
+    if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
+        parts += [type(thing), *_attributes_of(thing).values()]
+    return parts
+
+
+def _is_programs(thing: Any) -> bool:
+    kind = thing if isinstance(thing, type | FunctionType) else type(thing)
+    return kind in (SimpleNamespace, Namespace) or owner_of(kind) is Owner.USER
+
+
+def _attributes_of(thing: Any) -> dict[str, Any]:
+    omitted = BOUND if isinstance(thing, Layer) else ()
+    return {name: value for name, value in getattr(thing, "__dict__", {}).items() if name not in omitted}
+
+
+def _content_of(cell: CellType) -> list[Any]:
+    with suppress(ValueError):  # a variable that has no value yet
+        return [cell.cell_contents]
+    return []
+
+
+def _globals_of(function: FunctionType) -> dict[str, Any]:
+    """Return the globals that a function names, also in its comprehensions and inner functions."""
+    names, waiting = set[str](), [function.__code__]
+    while waiting:
+        names.update((code := waiting.pop()).co_names)
+        waiting += (one for one in code.co_consts if isinstance(one, CodeType))
+    return {name: function.__globals__[name] for name in sorted(names) if name in function.__globals__}
+
+
+def _accessors_of(thing: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | None:
+    """Return the functions that get and set the state of a random generator; None for anything else."""
+    if isinstance(thing, np.random.Generator):
+        return partial(getattr, thing.bit_generator, "state"), partial(setattr, thing.bit_generator, "state")
+    if isinstance(thing, random.Random) and not isinstance(thing, random.SystemRandom):
+        return thing.getstate, thing.setstate
+    if isinstance(thing, np.random.RandomState):
+        return partial(thing.get_state, legacy=False), thing.set_state
+    if type(thing) is getattr(torch := sys.modules.get("torch"), "Generator", None):
+        return lambda: thing.get_state().numpy(), lambda state: thing.set_state(torch.from_numpy(state))  # type: ignore[union-attr]
+    return None
+
+
+class Generators:
+    """The present states of the global random generators, and of those among some `objects`."""
+
+    def __init__(self, objects: list[Any]):
+        self._global = global_states()
+        self._own = [(*pair, pickle.dumps(pair[0]())) for pair in map(_accessors_of, objects) if pair is not None]
+
+    def have_drawn(self) -> bool:
+        """Return whether any has drawn a number since."""
+        now = global_states()
+        has_drawn = any(now[name] != state for name, state in self._global.items())
+        return has_drawn or any(pickle.dumps(get()) != state for get, _, state in self._own)
+
+    def put_back(self) -> None:
+        """Give all their earlier states."""
+        set_global_states(self._global)
+        for _, set_state, state in self._own:
+            set_state(pickle.loads(state))
+
+
+class ProgramState:
+    """A copy of the state that the program's code in some `roots` can reach. It has no weights and no buffers.
+
+    Attributes:
+        objects: What the code can reach.
+        generators: The states of the random generators.
+    """
+
+    def __init__(self, *roots: Any):
+        self.objects = reachable(*roots)
+        self.generators = Generators(self.objects)
+        self._undo = [undo for thing in self.objects for undo in _undoing(thing)]
+
+    def put_back(self) -> None:
+        """Give all attributes, variables, arrays and generators their earlier values."""
+        for undo in self._undo:
+            undo()
+        self.generators.put_back()
+
+
+def _undoing(thing: Any) -> Iterator[Callable[[], Any]]:
+    """Yield functions that give one object its present content again."""
+    if isinstance(thing, np.ndarray):
+        if thing.flags.writeable and not isinstance(thing, np.memmap):
+            yield partial(np.copyto, thing, thing.copy())
+    elif hasattr(type(thing), "__array_function__") and hasattr(type(thing), "get") and namespace(thing) is not np:
+        yield partial(thing.__setitem__, ..., thing.copy())
+    elif isinstance(thing, dict | set | list | deque):
+        yield partial(_refill, thing, dict(thing) if isinstance(thing, dict) else list(thing))
+    elif isinstance(thing, CellType):
+        yield from (partial(setattr, thing, "cell_contents", content) for content in _content_of(thing))
+    elif isinstance(thing, FunctionType):
+        if _is_programs(thing):
+            yield partial(thing.__globals__.update, _globals_of(thing))
+    elif isinstance(thing, type):
+        numbers = {name: one for name, one in vars(thing).items() if isinstance(one, int | float)}
+        yield from (
+            partial(setattr, thing, *one) for one in numbers.items() if _is_programs(thing) and one[0][0] != "_"
+        )
+    elif _is_programs(thing) and isinstance(getattr(thing, "__dict__", None), dict):
+        yield partial(_set_attributes, thing, _attributes_of(thing))
+
+
+def _refill(container: Any, content: Any) -> None:
+    def identities(one: Any) -> list[int]:
+        return [*map(id, one), *map(id, one.values() if isinstance(one, dict) else ())]
+
+    if identities(container) != identities(content):
+        container.clear()
+        (container.extend if isinstance(container, list | deque) else container.update)(content)
+
+
+def _set_attributes(thing: Any, attributes: dict[str, Any]) -> None:
+    for name in _attributes_of(thing).keys() - attributes:
+        del vars(thing)[name]
+    vars(thing).update(attributes)
+
+
+@contextmanager
+def state_put_back(*roots: Any) -> Iterator[ProgramState]:
+    """Put back at the end what the program's code in some layers or functions can reach, and all random generators.
+
+    Virtual ranks share their globals. So if the block waits for other ranks, all must meet before and after it.
+    """
+    state = ProgramState(*roots)
+    try:
+        yield state
+    finally:
+        state.put_back()
