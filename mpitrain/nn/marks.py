@@ -4,7 +4,6 @@
     unreversed_mask    a recurrent layer of 0.6.0: a reversed input gets the batch's mask as it is
     unknown_rule       of an old export or pickle: that of 0.6.0, with a warning; it is stored as `unreversed_mask`
     counts_padding     up to 0.7.0: windows and statistics take in the padding, and the mask does not follow the layer
-    rank_statistics    a batch norm up to 0.7.0: the statistics are those of one rank's samples
 
 A rule travels with the weights, as an array of one zero such as `lstm.reads_padding`: a mark. So it reaches
 checkpoints, exports and `trainer.weights()`. A layer may have several marks, and has none if it follows today's rules.
@@ -25,9 +24,8 @@ READS_PADDING = "reads_padding"
 UNREVERSED_MASK = "unreversed_mask"
 UNKNOWN_RULE = "unknown_rule"
 COUNTS_PADDING = "counts_padding"
-RANK_STATISTICS = "rank_statistics"
 ALL_COUNT_PADDING = "all_count_padding"
-RULES = READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE, COUNTS_PADDING, RANK_STATISTICS, ALL_COUNT_PADDING
+RULES = READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE, COUNTS_PADDING, ALL_COUNT_PADDING
 
 MARK = np.zeros(1, np.float32)  # not empty, since programs take the maximum or the mean of each array
 
@@ -44,7 +42,7 @@ class Marked(Layer):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if "_marks" not in state:  # pickled by 0.7.0 or earlier
-            rules = {vars(self).pop("_old_rule", UNKNOWN_RULE), COUNTS_PADDING, RANK_STATISTICS}
+            rules = {vars(self).pop("_old_rule", UNKNOWN_RULE), COUNTS_PADDING}
             vars(self)["_marks"] = frozenset(rules.intersection(self._old_rules))
 
 

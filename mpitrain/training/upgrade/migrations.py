@@ -18,7 +18,7 @@ from mpitrain.base.files.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.data import NAMES, Form, load
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.marks import COUNTS_PADDING, RANK_STATISTICS, READS_PADDING, UNREVERSED_MASK
+from mpitrain.nn.marks import COUNTS_PADDING, READS_PADDING, UNREVERSED_MASK
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 from mpitrain.training.store.damage import MISSING, Damaged, checking
 from mpitrain.training.store.formats import FORMAT, Manifest
@@ -122,12 +122,10 @@ def _raise_number_to_15(manifest: Manifest) -> Manifest:
 
 
 def _add_old_rules(manifest: Manifest) -> Manifest:
-    """Say that its layers have counted padding, and that a program's batch norms took the statistics of one rank."""
+    """Say that its layers have counted padding."""
     rules = manifest["old_padding"].split()
     if (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
         rules.append(COUNTS_PADDING)
-    if manifest["description"].get("caller") == "program":
-        rules.append(RANK_STATISTICS)
     return manifest | {"format": 16, "old_padding": " ".join(rules)}
 
 

@@ -18,7 +18,6 @@ from mpitrain.nn.marks import (
     ALL_COUNT_PADDING,
     COUNTS_PADDING,
     MARK,
-    RANK_STATISTICS,
     READS_PADDING,
     UNKNOWN_RULE,
     UNREVERSED_MASK,
@@ -53,8 +52,6 @@ def implied_marks(
     for rule in rules.split():
         if rule in (READS_PADDING, UNREVERSED_MASK, UNKNOWN_RULE):
             marks += [joined(path, rule) for path in _layers_with(names, "state_weight")]
-        elif rule == RANK_STATISTICS:
-            marks += [joined(path, rule) for path in _layers_with(names, "variance") if joined(path, "gain") in names]
         elif rule == COUNTS_PADDING and description is not None:
             marks += [joined(one.get("name", ""), ALL_COUNT_PADDING) for one in learners]
     return dict.fromkeys(marks, MARK)
