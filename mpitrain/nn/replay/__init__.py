@@ -4,6 +4,7 @@
     capture.py    lists these uses as operations
     optimise.py   drops dead and repeated operations, and lets others work in place
     record.py     gives arrays fixed buffers, and runs the calls that are left
+    guards.py     notices that a layer's attributes have changed
 
     Passes._run_microbatches      on a CPU, any kind of passes may hand its microbatches to a Replay
       Replay.run_all              training/trainer/replay.py: plain, capture, check or replay, by the microbatch's shape
@@ -16,7 +17,7 @@
   `type(x)` tells a proxy from an array.
 - A layer is one call in each direction, unless it declares `captures` (nn/captured.py). Then it must hand its weights
   and gradients to `tracked`.
-- What the user's lines name is watched, or the steps stay plain (lines.py, guards.py). Do not teach the guard a further
-  type.
+- The user's code is replayed only on request, under the contract of `graphs=True`. A comparison with a plain pass finds
+  a breach. Do not teach the guard a further way to a value.
 - Ranks never agree on replays. Each decides alone, so a pass must not exchange anything but through the strategy.
 """

@@ -21,9 +21,12 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.data.samples.graph_targets import is_named
 from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
+from mpitrain.models.loss import Loss
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
 from mpitrain.ops.tape.traced import flattened, is_inexact, mapped
+from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
+from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 
@@ -169,6 +172,12 @@ class WholeBatchLoss(Pieces):
         if len(batch.targets):
             return self._shares.pop(place)
         return Scored(0.0, 0.0, mapped(lambda array: namespace(array).zeros_like(array), output))
+
+
+def needs_probe(loss: Loss, options: Options, mesh: Mesh) -> bool:
+    """Return whether to look if the loss couples samples. `Task(loss)` is left alone where it gets whole batches."""
+    is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
+    return not (loss.is_built_in or loss.sees_whole_batch) and (loss.is_taped or is_cut)
 
 
 class CouplingProbe(Pieces):

@@ -112,7 +112,7 @@ class GraphedPasses(Passes):
         self.gradients.end()
         if self._settings is None:
             self.replica.mark_trained()  # which would else change the layers after this step
-            self._settings = Settings(roots_of(self.replica), only_ours=True)
+            self._settings = Settings(roots_of(self.replica))
 
     def make_room(self) -> None:
         self.graphs.make_room()

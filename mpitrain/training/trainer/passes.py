@@ -20,9 +20,12 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
+from mpitrain.engines.agreement import first_text
+from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
+from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import mapped
 from mpitrain.parallel.gradients import GradientAccumulator, UnsummedGradients
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
@@ -30,8 +33,8 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
-from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss
-from mpitrain.training.trainer.replay import Replay
+from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss, needs_probe
+from mpitrain.training.trainer.replay import Replay, next_check
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.step_clock import StepClock
 from mpitrain.world import World
@@ -65,13 +68,14 @@ class Passes:
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
         self.world, self.partition = mesh.world, replica.partition
         self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
-        self.probe: CouplingProbe | None = None
+        self.probe = CouplingProbe(replica) if needs_probe(replica.objective, options, mesh) else None
         self.replay: Replay | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
         self._is_repeating = False  # then nobody hears of the loss, or counts operations
+        self._checks_records = False  # in this step, on all ranks
         self.is_plain = False  # for a profile: every layer runs, even if a graph could stand for all
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
 
@@ -122,7 +126,31 @@ class Passes:
         replica.terms.begin()
         if self.replay is not None and step + 1 == batches.last:
             self.replay.check_soon()
+        self._note_step(batches, step)
         self._run_microbatches(microbatches, step, counted)
+
+    def _note_step(self, batches: Batches, step: int) -> None:
+        """Note whether recorded passes are compared with plain ones in this step."""
+        self._checks_records = step + 1 == batches.last or step == next_check(step - 1)
+
+    def confirm_records(self, all_come: bool = True) -> None:
+        """Raise `UsageError` if recorded passes have used an old value. Collective if `all_come`.
+
+        Call it before weights are stored, evaluated or handed out. It checks the steps since the last check, too.
+        """
+        if not self.options.graphs:
+            return
+        with Products(self.options.precision):
+            fault = self._check_last_record()
+        if fault := first_text(self.world, fault) if all_come else fault:
+            raise UsageError(fault, agreed=all_come)
+
+    def _check_last_record(self) -> str:
+        """Compare the latest recorded pass with a plain one. Return the error of this or an earlier check, or ""."""
+        if self.replay is None:
+            return ""
+        self.replay.check_last()
+        return self.replay.fault
 
     def make_room(self) -> None:
         """Free what would keep a pass from fitting into memory, unless it runs as a CUDA graph."""
@@ -158,6 +186,8 @@ class Passes:
 
         After the first step with two samples, also judge whether the loss couples them.
         """
+        if self._checks_records:
+            self.confirm_records(all_come=not self.has_own_pace)
         if self.probe is None and not self.replica.terms.has_modules:
             return {}
         alike = self.strategy.alike
@@ -174,6 +204,8 @@ class Passes:
             self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
         else:
             self.own_sums = self.replay.run_all(microbatches, self._forward_done, step, self._scale(counted))
+            if self.replay.fault and not self.options.graphs:
+                raise UsageError(self.replay.fault)
         self.gradients.end()
 
     def _microbatch(

@@ -4,12 +4,14 @@
 
 A check runs the replay and the plain pass, and compares their bits. Each rank decides all this alone: whatever it does,
 the strategy hears the same things in the same order. In a capture and a check it hears them after the pass.
+
+Unasked, only built-in layers and losses are replayed. They read nothing but their attributes, which are watched.
 """
 
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -19,7 +21,6 @@ import numpy as np
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.capturing import with_effects
-from mpitrain.base.process.ownership import package_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
 from mpitrain.nn.container import all_layers
@@ -27,15 +28,13 @@ from mpitrain.nn.layer import Call, Finished, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.replay.capture import Capture
-from mpitrain.nn.replay.guards import Settings, Used
-from mpitrain.nn.replay.lines import Uses, watching_lines
+from mpitrain.nn.replay.guards import Settings
 from mpitrain.nn.replay.record import SHARED_BYTES, Record
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.pipeline import LossSums, Microbatch
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.replica import Replica
-from mpitrain.world import World
 
 KEPT = 8
 """Records at most. Usual are those of the first and of later microbatches, in an epoch's last step and in others."""
@@ -57,8 +56,9 @@ MOST_RENEWALS = 5
 """How often in a row the records may be dropped for a changed setting before any has been replayed."""
 
 STALE = (
-    "graphs: in step %d on rank %d the replay differs from a plain pass: something that the model or the loss reads "
-    "has changed, and up to %d steps have used its old value; the next are not replayed"
+    "graphs: after step {step} the recorded pass differs from a plain one, so earlier steps may have used an old "
+    "value: expected code that reads only its inputs, weights and attributes, no global variable, clock or generator "
+    "that changes; keep such a value in an attribute or a frozen nn.Weight, or use graphs=False"
 )
 
 
@@ -69,6 +69,11 @@ class Kept:
     record: Record
     used: int
     due: int
+
+
+def next_check(step: int) -> int:
+    """Return the first step after this one in which records are checked. It is the same on all ranks."""
+    return step - step % CHECK_EVERY + CHECK_EVERY
 
 
 def allows_graphs(run: Description) -> bool:
@@ -135,23 +140,24 @@ class Replay:
         records: By the shapes and constants of their microbatches.
         replayed: The number of microbatches that have run from a record.
         is_on: False once it has found that no record would be right.
+        fault: The error for the run, once a record that was replayed has differed from a plain pass. Else empty.
     """
 
     def __init__(self, replica: Replica, gradients: np.ndarray, rank: int, is_asked: bool):
         self._replica, self._gradients, self._rank, self._is_asked = replica, gradients, rank, is_asked
         self.replayed = self._renewals = 0
         self.is_on = True
+        self.fault = ""
         self._reports = Reports()
         self.forget()
 
     def forget(self) -> None:
         """Drop all records, and free their memory."""
         self.records: dict[Any, Kept] = {}
-        self._uses: Uses = {}  # by the lines of the user's, in all captures
         self._seen = Counter[Any]()
         self._arena: np.ndarray | None = None
         self._settings: Settings | None = None
-        self._last: tuple[Any, ...] = ()  # the latest microbatch that had a record, and the arguments of its check
+        self._last: tuple[Any, ...] = ()  # the latest microbatch that was replayed, and the arguments of its check
 
     def run_all(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
@@ -182,7 +188,7 @@ class Replay:
             kept.due = 0
 
     def check_last(self) -> None:
-        """Check the latest replay afterwards, since a run has ended early. This changes nothing of the training."""
+        """Check the latest replay afterwards, unless a check has followed it. This changes nothing of the training."""
         if not self._last or self._settings is None or self._settings.changed():
             return
         replica = self._replica
@@ -211,15 +217,16 @@ class Replay:
             return self._capture(kind, step, x, targets, call)
         inputs = [*arrays, step, call.samples]
         kept.used = step
-        if self._is_asked and not microbatch.accumulate:
-            self._last = microbatch, kept.record, inputs, partial(self._run_pass, x, targets, call), step
-        if changed or (step >= kept.due and not microbatch.accumulate):
-            kept.due = step + CHECK_EVERY
+        if changed or step >= kept.due:
+            kept.due = next_check(step)
+            self._last = ()
             for report in self._check(kept.record, inputs, partial(self._run_pass, x, targets, call), step, changed):
                 report()
             return None
         self.replayed += 1
         self._renewals = 0
+        if self._is_asked:
+            self._last = microbatch, kept.record, inputs, partial(self._run_pass, x, targets, call), step
         return kept.record.replay(inputs)
 
     def _run_pass(self, x: Any, targets: Any, call: Call) -> None:
@@ -261,19 +268,14 @@ class Replay:
         capture, settings = Capture(), Settings(roots_of(self._replica))
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
-        watching = watching_lines(self._uses, _is_world) if self._is_asked else nullcontext()
-        with self._reports.held() as reports, capture.opened(), watching:
+        with self._reports.held() as reports, capture.opened():
             self._run_pass(x, targets, call)
         if capture.fault:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
         elif changed := settings.changed():
             self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
-        elif (used := Used(roots_of(self._replica), self._uses)).opaque:
-            way_out = "give the pass what it needs of that as a number, an array or a frozen nn.Weight"
-            self._stop(f"the pass uses {used.opaque}, whose changes cannot be seen ({way_out})", step)
         else:
-            used.reached |= settings.reached
-            self._keep(kind, Record(capture, self._arena), used, step)
+            self._keep(kind, Record(capture, self._arena), settings, step)
         capture.close()
         for report in reports:
             report()
@@ -283,12 +285,14 @@ class Replay:
         records = [*(one.record for one in self.records.values()), new]
         built = {key: size for one in records for key, size in one.constants.items() if key not in settings.reached}
         if sum(built.values()) <= SPARE_BYTES + max(one.peak_bytes for one in records) / 50:
-            self.records[kind], self._settings = Kept(new, used=step, due=step + 1), settings
+            self.records[kind], self._settings = Kept(new, used=step, due=step), settings
         elif self.records:
             self._seen[kind] = -CHECK_EVERY
         else:
             size = format_size(sum(built.values()))
-            self._stop(f"a record would keep {size} of arrays that are better built once, in the model's type", step)
+            self._stop(
+                f"a record would keep {size} of arrays that are better built in __init__, in the model's type", step
+            )
 
     def _stop(self, reason: str, step: int) -> None:
         """Stop replaying before any step was stale. If replays were asked for, say why."""
@@ -307,9 +311,11 @@ class Replay:
     def _check(
         self, record: Record, inputs: list[Any], plain: Callable[[], None], step: int, changed: str
     ) -> list[partial[None]]:
-        """Run a replay and undo it, and then the plain pass, whose reports it returns. Stop if the two differ."""
+        """Run a replay and undo it, and then the plain pass, whose reports it returns. Stop if they differ."""
         replica = self._replica
         given = [*inputs, self._reports.microbatch.batch().targets, replica.buffers]
+        if self._reports.microbatch.accumulate:
+            given.append(self._gradients)
         saved = [(one, one.copy()) for one in given if isinstance(one, np.ndarray) and _is_writeable(one)]
         summands = list(replica.terms.summands)
         replayed, _ = self._outcome(partial(record.replay, inputs))
@@ -322,7 +328,7 @@ class Replay:
         elif replayed != expected:
             self.is_on = False
             self.forget()
-            logger.warning(STALE, step + 1, self._rank, min(CHECK_EVERY, self.replayed))
+            self.fault = STALE.format(step=step + 1)
         return reports
 
     def _outcome(self, work: Callable[[], None]) -> tuple[Any, list[partial[None]]]:
@@ -357,7 +363,3 @@ def roots_of(replica: Replica) -> list[tuple[str, Any]]:
 
 def _is_writeable(array: np.ndarray) -> bool:
     return (array.flags.forc or 0 not in array.strides) and array.flags.writeable  # a broadcast one would warn
-
-
-def _is_world(thing: Any) -> bool:
-    return isinstance(thing, World) or any(package_of(kind) == "mpi4py" for kind in type(thing).__mro__)
