@@ -1,0 +1,417 @@
+"""What a program's object keeps in its attributes, as plain values and arrays that a file can hold. No pickle.
+
+    self.stats = {"mean": np.zeros(3), "seen": 7}
+
+    tree      {"kind": "dict", "class": "dict", "items": [["mean", {"kind": "array", "name": "stats.mean", ...}], ...]}
+    arrays    {"stats.mean": array([0., 0., 0.])}
+
+It follows lists, tuples, sets, deques, dicts and objects of the program's classes. Anything else, such as a file or a
+layer, is *foreign*: only its place is noted, and `restored` leaves there what the program has put there.
+"""
+
+import json
+import random
+import sys
+import zlib
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from datetime import date, datetime, timedelta
+from enum import Enum
+from functools import cache
+from hashlib import blake2b
+from pathlib import PosixPath
+from types import ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.base.array import namespace, to_host
+from mpitrain.base.files.tensor_files import dtype_named
+from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.nn.layer import Layer
+from mpitrain.ops.tape.traced import Traced, constant
+
+MISSING: Any = object()
+"""Stands for an attribute that is not there, or that cannot be made again."""
+
+PLAIN = (type(None), bool, int, float, str)
+HALVES = ("float16", "bfloat16")
+CONTAINERS = (dict, list, deque, set, frozenset, tuple)
+
+AS_TEXT: dict[type, tuple[Any, Any]] = {
+    complex: (repr, complex),
+    bytes: (bytes.hex, bytes.fromhex),
+    PosixPath: (str, PosixPath),
+    date: (date.isoformat, date.fromisoformat),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    timedelta: (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds)),
+}
+"""For some immutable classes: how to turn a value into one of JSON, and back."""
+
+
+class Encoded(NamedTuple):
+    """The value of one attribute. Its `tree` names the `arrays`, and the `generators`, whose states JSON holds."""
+
+    tree: Any
+    arrays: Mapping[str, np.ndarray]
+    generators: Mapping[str, Any]
+
+    def digest(self) -> str:
+        """Return a hash of all of it."""
+        checksums = [zlib.crc32(np.ascontiguousarray(one).reshape(-1).view(np.uint8)) for one in self.arrays.values()]
+        return digest_of([self.tree, self.generators, checksums])
+
+
+def digest_of(value: Any) -> str:
+    """Return a hash of anything that JSON holds."""
+    return blake2b(json.dumps(value).encode(), digest_size=7).hexdigest()
+
+
+def generator_state(value: Any) -> Any:
+    """Return the state of a random generator of NumPy, Python or PyTorch in plain values; None for anything else."""
+    if isinstance(value, np.random.Generator | np.random.RandomState):
+        state = value.get_state(legacy=False) if hasattr(value, "get_state") else value.bit_generator.state
+        return json.loads(json.dumps(state, default=lambda array: array.tolist()))
+    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        return json.loads(json.dumps(value.getstate()))
+    if type(value) is getattr(sys.modules.get("torch"), "Generator", None):
+        return value.get_state().tolist()
+    return None
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    """Give a generator a state that `generator_state` has returned."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, np.random.RandomState):
+        generator.set_state(state)
+    elif isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(state[1]), state[2]))
+    else:
+        generator.set_state(sys.modules["torch"].ByteTensor(state))
+
+
+def _reseed(generator: Any, salt: int) -> None:
+    """Seed a generator by its own state and a `salt`, so that it does not repeat the numbers that it had given."""
+    seed = int(digest_of([generator_state(generator), salt]), 16)
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    else:
+        getattr(generator, "manual_seed", generator.seed)(seed % 2**32)
+
+
+def is_numbers(value: Any) -> bool:
+    """Return whether a value is an array of any device, or a scalar of NumPy. A file that is mapped to read is not."""
+    if isinstance(value, np.memmap):
+        return bool(value.flags.writeable)
+    return type(value) is np.ndarray or isinstance(value, np.generic) or namespace(value) is not np
+
+
+@cache
+def is_followed(kind: type, package: str) -> bool:
+    """Return whether the attributes of a class's objects are the program's state. Its classes may be in a `package`."""
+    if kind is SimpleNamespace:
+        return True
+    if issubclass(kind, Layer | type):
+        return False
+    if issubclass(kind, CONTAINERS):
+        return is_ours(kind) or package_of(kind) in ("builtins", "collections") or _is_custom(kind, package)
+    bases = [base for base in kind.__mro__[1:] if base.__module__ not in ("builtins", "abc", "typing", "enum")]
+    are_plain = all(_is_custom(base, package) or (is_ours(base) and "__init__" not in vars(base)) for base in bases)
+    return are_plain and _is_custom(kind, package)
+
+
+def _is_custom(kind: type, package: str) -> bool:
+    owner = owner_of(kind)
+    return owner is Owner.USER or (owner is Owner.LIBRARY and package_of(kind) == package)
+
+
+class Encoder:
+    """Encodes values. Afterwards `met` has their arrays and `foreign` their foreign objects, as they are.
+
+    Args:
+        package: That of the program's classes, if it is installed as a library is.
+        lasting: The addresses of arrays that the program has never replaced. They will be restored in place.
+    """
+
+    def __init__(self, package: str = "", lasting: Collection[int] = ()):
+        self._package, self._lasting = package, lasting
+        self.met: list[Any] = []
+        self.foreign: list[Any] = []
+        self._around: set[int] = set()
+
+    def encode(self, name: str, value: Any) -> Encoded:
+        """Return the value of the attribute `name`. Its arrays may share their memory with it."""
+        self._arrays, self._generators = dict[str, np.ndarray](), dict[str, Any]()
+        is_number = type(value) in (bool, float) or (type(value) is int and abs(value) < 2**63)
+        tree = self._array(name, np.array(value)) | {"as": "number"} if is_number else self._tree(name, value)
+        return Encoded(tree, self._arrays, self._generators)
+
+    def _tree(self, name: str, value: Any) -> Any:
+        kind = type(value)
+        if kind in PLAIN:
+            return value
+        if kind is Traced:
+            while type(value) is Traced:
+                value = value.value
+            return self._tree(name, value) | {"as": "traced"}
+        if is_numbers(value) and (value.dtype.kind not in "OVT" or value.dtype.name in HALVES):
+            self.met.append(value)
+            tree = self._array(name, to_host(value)) | ({"as": "scalar"} if isinstance(value, np.generic) else {})
+            return tree | {"on_device": namespace(value) is not np, "in_place": id(value) in self._lasting}
+        tree = {"class": kind.__qualname__}
+        if kind in AS_TEXT:
+            return tree | {"kind": "text", "text": AS_TEXT[kind][0](value)}
+        if (state := generator_state(value)) is not None:
+            self._generators[name] = state
+            return tree | {"kind": "generator", "name": name}
+        has_parts = isinstance(value, CONTAINERS) or hasattr(value, "__dict__") or hasattr(kind, "__slots__")
+        if id(value) in self._around or not (has_parts and is_followed(kind, self._package)):
+            self.foreign.append(value)
+            return tree | {"kind": "foreign"}
+        if isinstance(value, Enum):
+            return tree | {"kind": "enum", "name": value.name}
+        self._around.add(id(value))
+        tree |= self._parts(name, value)
+        self._around.remove(id(value))
+        return tree
+
+    def _parts(self, name: str, value: Any) -> dict[str, Any]:
+        """Return the items of a container, and the attributes of an object."""
+        tree: dict[str, Any] = {"kind": next((one.__name__ for one in CONTAINERS if isinstance(value, one)), "object")}
+        if isinstance(value, dict):
+            pairs = list(value.items())
+            tree["items"] = [[self._tree(f"{name}.key", key), self._tree(f"{name}.{key}", one)] for key, one in pairs]
+        elif isinstance(value, CONTAINERS):
+            items = sorted(value, key=repr) if isinstance(value, set | frozenset) else list(value)
+            tree["items"] = [
+                one if type(one) in PLAIN else self._tree(f"{name}.{at}", one) for at, one in enumerate(items)
+            ]
+        if isinstance(value, deque):
+            tree["longest"] = value.maxlen
+        if isinstance(value, defaultdict):
+            tree["default"] = getattr(value.default_factory, "__qualname__", "")
+        if attributes := attributes_of(value):
+            tree["attributes"] = {key: self._tree(f"{name}.{key}", one) for key, one in attributes.items()}
+        return tree
+
+    def _array(self, name: str, array: np.ndarray) -> dict[str, Any]:
+        """Note an array in a type that every reader of safetensors knows."""
+        while name in self._arrays:
+            name += "'"
+        is_number = array.dtype.kind in "biufc" or array.dtype.name in HALVES
+        tree = {"kind": "array", "name": name, "shape": list(array.shape)}
+        tree["dtype"] = array.dtype.name if is_number else array.dtype.str
+        if array.dtype.name in HALVES:
+            array = array.astype(np.float32)
+        elif array.dtype.kind == "c":
+            array = np.stack([array.real, array.imag], axis=-1)
+        if array.dtype.kind not in "biuf" or array.dtype.itemsize > 8:
+            array = np.frombuffer(array.tobytes(), np.uint8)
+            tree["as_bytes"] = True
+        if array.size:
+            self._arrays[name] = array.astype(array.dtype.name, copy=False)
+        return tree
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object, also those in slots."""
+    slots = () if isinstance(value, CONTAINERS) else getattr(type(value), "__slots__", ())
+    names = [name for name in slots if not name.startswith("__") and hasattr(value, name)]
+    return {**getattr(value, "__dict__", {}), **{name: getattr(value, name) for name in names}}
+
+
+class Decoder(NamedTuple):
+    """Makes values of what an `Encoder` has returned.
+
+    Attributes:
+        package: As for the encoder.
+        xp: The module of the device to which arrays go that were on one.
+        in_place: Whether to fill the containers, objects and lasting arrays that are there, which others may hold, too.
+        salt: If given, generators do not get their stored states, but new seeds by this number.
+    """
+
+    package: str = ""
+    xp: ModuleType = np
+    in_place: bool = True
+    salt: int | None = None
+
+    def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
+        """Return a value for a place that has its `own` now. It is `MISSING` if that lacks a foreign object."""
+        return self._value(encoded.tree, own, encoded)
+
+    def _value(self, tree: Any, own: Any, encoded: Encoded) -> Any:
+        if not isinstance(tree, dict):
+            return tree
+        if tree["kind"] == "array":
+            return self._array(tree, own, encoded)
+        if type(own).__qualname__ != tree["class"]:
+            own = MISSING
+        if tree["kind"] == "foreign":
+            return own
+        if tree["kind"] == "generator":
+            return self._generator(tree, own, encoded.generators.get(tree["name"]))
+        if tree["kind"] == "text":
+            return next(read for kind, (_, read) in AS_TEXT.items() if kind.__name__ == tree["class"])(tree["text"])
+        if (kind := _class_named(tree["class"], self.package) if own is MISSING else type(own)) is None:
+            return MISSING
+        return kind[tree["name"]] if tree["kind"] == "enum" else self._filled(tree, kind, own, encoded)
+
+    def _array(self, tree: Any, own: Any, encoded: Encoded) -> Any:
+        dtype, shape = dtype_named(tree["dtype"]), tuple(tree["shape"])
+        if tree["name"] not in encoded.arrays:
+            return np.empty(shape, dtype) if 0 in shape else own
+        array = np.array(encoded.arrays[tree["name"]], order="C")
+        if tree.get("as_bytes"):
+            array = array.astype(np.uint8).view(dtype)
+        elif dtype.kind == "c":
+            array = array.astype(np.finfo(dtype).dtype).view(dtype)
+        array = array.astype(dtype, copy=False).reshape(shape)
+        if tree.get("as") in ("number", "scalar"):
+            return array.item() if tree["as"] == "number" else array[()]
+        if self.in_place and is_numbers(own) and (own.shape, own.dtype) == (shape, dtype) and "as" not in tree:
+            if to_host(own).tobytes() == array.tobytes():  # it may be a view of the weights
+                return own
+            if tree["in_place"] and not isinstance(own, np.generic) and getattr(own.flags, "writeable", True):
+                own[...] = namespace(own).asarray(array)
+                return own
+        array = self.xp.asarray(array) if tree["on_device"] else array
+        return constant(array) if "as" in tree else array
+
+    def _generator(self, tree: Any, own: Any, state: Any) -> Any:
+        if state is not None and own is MISSING:
+            kind = getattr(np.random, state["bit_generator"], None) if isinstance(state, dict) else None
+            if kind is not None and issubclass(kind, np.random.BitGenerator):
+                own = (np.random.Generator if tree["class"] == "Generator" else np.random.RandomState)(kind(0))
+            elif tree["class"] == "Random":
+                own = random.Random(0)
+        if state is not None and own is not MISSING:
+            if self.salt is None:
+                set_generator_state(own, state)
+            else:
+                _reseed(own, self.salt)
+        return own
+
+    def _filled(self, tree: Any, kind: Any, own: Any, encoded: Encoded) -> Any:
+        """Return a container or an object. No constructor of the program runs for this."""
+        items = self._items(tree, own, encoded)
+        if tree["kind"] in ("tuple", "frozenset"):
+            if any(one is MISSING for one in items):
+                return MISSING
+            found = (tuple if tree["kind"] == "tuple" else frozenset).__new__(kind, items)
+        else:
+            found = own if self.in_place and own is not MISSING else self._empty(tree, kind, own)
+        if found is MISSING:
+            return MISSING
+        if isinstance(found, dict):
+            found.clear()
+            for key, one in items:
+                if key is not MISSING and one is not MISSING:
+                    found[key] = one
+        elif isinstance(found, list | deque | set):
+            found.clear()
+            (found.update if isinstance(found, set) else found.extend)(None if x is MISSING else x for x in items)
+        for name, part in tree.get("attributes", {}).items():
+            one = self._value(part, attributes_of(own).get(name, MISSING), encoded)
+            if one is not MISSING and not name.startswith("__"):
+                object.__setattr__(found, name, one)
+        return found
+
+    def _items(self, tree: Any, own: Any, encoded: Encoded) -> list[Any]:
+        if tree["kind"] == "dict":
+            pairs = ((self._value(key, MISSING, encoded), one) for key, one in tree["items"])
+            known = {} if own is MISSING else own
+            return [(key, self._value(one, known.get(key, MISSING), encoded)) for key, one in pairs]
+        known = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
+        return [self._value(one, known.get(at, MISSING), encoded) for at, one in enumerate(tree.get("items", ()))]
+
+    def _empty(self, tree: Any, kind: Any, own: Any) -> Any:
+        base: Any = next(
+            (one for one in kind.__mro__ if one.__module__ in ("builtins", "collections", "types")), object
+        )
+        found = base.__new__(kind)
+        if isinstance(found, deque):
+            deque.__init__(found, maxlen=tree["longest"])
+        if isinstance(found, defaultdict):
+            known = {one.__name__: one for one in (int, float, *CONTAINERS)}
+            found.default_factory = known.get(tree["default"]) if own is MISSING else own.default_factory
+            return found if found.default_factory is not None else MISSING
+        return found
+
+
+def _class_named(name: str, package: str) -> Any:
+    """Return a class that `is_followed`, among those that this process has defined; None if there is none."""
+    known = (*CONTAINERS, SimpleNamespace)
+    found = next((kind for kind in known if kind.__name__ == name), None) or _DEFINED.get((name, package))
+    if found is None:
+        named = (kind for kind in _subclasses(object, set()) if kind.__qualname__ == name)
+        found = next((kind for kind in named if is_followed(kind, package)), None)
+    if found is not None:
+        _DEFINED[name, package] = found
+    return found
+
+
+_DEFINED: dict[tuple[str, str], type] = {}
+
+
+def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
+    """Yield all subclasses of a class, the newest first."""
+    for one in reversed(type.__subclasses__(kind)):
+        if id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            yield from _subclasses(one, seen)
+
+
+class Attributes:
+    """Watches the names in a `space`, such as the attributes of an object, from now on.
+
+    Args:
+        space: The values by name.
+        omitted: The names that are no state.
+        package: As for `Encoder`.
+
+    Attributes:
+        first: The digest of each value as it was at first.
+        known_to_change: The names that count as changed, whatever their values are.
+    """
+
+    def __init__(self, space: MutableMapping[str, Any], omitted: Collection[str] = (), package: str = ""):
+        self.space, self._omitted, self.package = space, omitted, package
+        self.known_to_change: set[str] = set()
+        self._lasting: dict[int, Any] = {}
+        self._lasting = {id(array): array for array in self.walk()[1].met}
+        self.first = {name: one.digest() for name, one in self.encoded().items()}
+
+    def walk(self, names: Collection[str] | None = None) -> tuple[dict[str, Encoded], Encoder]:
+        """Return the values of some `names` as they are now, by default of all; and the encoder that has met them."""
+        encoder = Encoder(self.package, self._lasting)
+        names = [name for name in (self.space if names is None else names) if name not in self._omitted]
+        return {name: encoder.encode(name, self.space[name]) for name in names}, encoder
+
+    def encoded(self) -> dict[str, Encoded]:
+        """Return all values as they are now."""
+        return self.walk()[0]
+
+    def changed(self) -> dict[str, Encoded]:
+        """Return the values that have changed."""
+        now = self.encoded().items()
+        return {name: one for name, one in now if name in self.known_to_change or one.digest() != self.first.get(name)}
+
+    def restore(self, name: str, encoded: Encoded, **how: Any) -> None:
+        """Give a name its stored value, if that can be made again. `how` are fields of `Decoder`."""
+        if name not in self._omitted:
+            value = Decoder(self.package, **how).restored(encoded, self.space.get(name, MISSING))
+            if value is not MISSING:
+                self.space[name] = value
+
+
+def not_stored_by(thing: object) -> set[str]:
+    """Return the names in `not_stored` of an object, of its class and of the bases of that."""
+    found = set[str]()
+    for holder in (thing, *type(thing).__mro__):
+        with suppress(KeyError):
+            names = vars(holder)["not_stored"]
+            found.update([names] if isinstance(names, str) else names)
+    return found
