@@ -138,6 +138,7 @@ class BaseTrainer(FixedArguments, ABC):
                 learner.writes.begin()
             if all_come or learner.strategy.part is not None:
                 learner.writes.compare(self.done)
+        self.passes.confirm_records(all_come)
 
     @contextmanager
     def _driven_by_fit(self) -> Iterator[None]:
