@@ -59,7 +59,7 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
     if isinstance(thing, dict | list | tuple | set | deque):
         return list(islice(thing.values() if isinstance(thing, dict) else thing, MOST_ITEMS))
     if isinstance(thing, FunctionType):
-        named = _globals_of(thing).values() if _is_programs(thing) else ()
+        named = globals_of(thing).values() if _is_programs(thing) else ()
         return [*(thing.__closure__ or ()), thing.__defaults__, thing.__kwdefaults__, vars(thing), *named]
     if isinstance(thing, type):
         return [value for base in thing.__mro__ if _is_programs(base) for value in vars(base).values()]
@@ -85,7 +85,7 @@ def _content_of(cell: CellType) -> list[Any]:
     return []
 
 
-def _globals_of(function: FunctionType) -> dict[str, Any]:
+def globals_of(function: FunctionType) -> dict[str, Any]:
     """Return the globals that a function names, also in its comprehensions and inner functions."""
     names, waiting = set[str](), [function.__code__]
     while waiting:
@@ -160,7 +160,7 @@ def _undoing(thing: Any) -> Iterator[Callable[[], Any]]:
         yield from (partial(setattr, thing, "cell_contents", content) for content in _content_of(thing))
     elif isinstance(thing, FunctionType):
         if _is_programs(thing):
-            yield partial(thing.__globals__.update, _globals_of(thing))
+            yield partial(thing.__globals__.update, globals_of(thing))
     elif isinstance(thing, type):
         numbers = {name: one for name, one in vars(thing).items() if isinstance(one, int | float)}
         yield from (

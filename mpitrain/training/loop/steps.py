@@ -253,7 +253,6 @@ class TrainingLoop(Run):
                 self._life.start()
                 try:
                     has_ended = self._take_steps()
-                    self._check_last_replay()
                     if has_ended:
                         self._evaluate_at_the_end()
                 except EvaluationCutShort:
@@ -314,13 +313,6 @@ class TrainingLoop(Run):
             return self.step == end_of_epoch
         is_last = self.step == self.trainer.batches.steps
         return self.step > before and (is_last or self.step % self._every.evaluation == 0)
-
-    def _check_last_replay(self) -> None:
-        """Compare the latest replay with a plain pass, if the run ends before the step that would do that."""
-        replay = self.trainer.passes.replay
-        if replay is not None and self.step < self.trainer.batches.last:
-            with self.trainer._products:
-                replay.check_last()
 
     def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
         trainer, world, files = self.trainer, self.world, self.files
