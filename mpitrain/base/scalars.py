@@ -17,11 +17,12 @@ Taker = TypeVar("Taker", bound=Callable[..., Any])
 
 
 def native(value: Any) -> Any:
-    """Return a NumPy scalar, or an array without axes, as Python's; also within tuples and lists.
+    """Return a NumPy scalar as Python's; also within tuples and lists.
 
-    Anything else is returned as it is, and so is a tuple or a list that holds no such value.
+    Anything else is returned as it is: a tuple or a list without such a scalar, and an array without axes, into which
+    its owner may write.
     """
-    if isinstance(value, np.generic) or (type(value) is np.ndarray and not value.ndim):
+    if isinstance(value, np.generic):
         return value.item()
     if type(value) not in (tuple, list) and not (isinstance(value, tuple) and hasattr(value, "_make")):
         return value

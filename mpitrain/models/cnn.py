@@ -1,5 +1,6 @@
 """A small convolutional network in the manner of LeNet: blocks of convolution and pooling, then linear layers."""
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.errors import UsageError
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Sequential
@@ -10,6 +11,7 @@ from mpitrain.nn.layers.pooling import MaxPool2d
 from mpitrain.nn.layers.shape import Flatten
 
 
+@native_arguments
 def cnn(
     shape: tuple[int, ...], classes: int, channels: tuple[int, ...] = (32, 64), hidden: tuple[int, ...] = (128,)
 ) -> Sequential:

@@ -4,6 +4,7 @@ Convolutions with strides instead of pools, since what matters is where things a
 numbers. The paper's images are 66 x 200 pixels, through five convolutions; here are as many as fit, three by default.
 """
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
@@ -14,6 +15,7 @@ from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 
 
+@native_arguments
 def drive(
     shape: tuple[int, ...], numbers: int = 1, channels: tuple[int, ...] = (24, 36, 48), hidden: tuple[int, ...] = (64,)
 ) -> Sequential:

@@ -9,6 +9,7 @@ grow with depth (section 2.3).
 
 import math
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.models.recipe import Size
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.initialise import normal
@@ -23,6 +24,7 @@ from mpitrain.nn.layers.linear import Linear
 DEVIATION = 0.02  # of starting weights, as in GPT-2's code
 
 
+@native_arguments
 def gpt(
     size: Size,
     classes: int = 256,

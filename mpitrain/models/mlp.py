@@ -2,6 +2,7 @@
 
 import math
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
@@ -10,6 +11,7 @@ from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 
 
+@native_arguments
 def mlp(inputs: int | tuple[int, ...], classes: int, hidden: tuple[int, ...] = (128,)) -> Sequential:
     """Build a fully connected model with ReLUs between its layers.
 

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from mpitrain.base.scalars import native_arguments
+
 
 class Size(NamedTuple):
     """Of a transformer: blocks, numbers a position, attention heads, and positions at most."""
@@ -22,6 +24,7 @@ SIZES = {
 """Small and medium are those of GPT-2 (Radford et al. 2019, table 2)."""
 
 
+@native_arguments
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
     """The options that train a model well: defaults for the command line's options of the same names.

@@ -13,6 +13,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
+from mpitrain.base.scalars import native_arguments
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.initialise import lecun_normal
@@ -61,6 +62,7 @@ class Subsample(Windowed):
         return np.pad(x[:, ::2, ::2], [(0, 0)] * 3 + [(0, self.outputs - x.shape[3])])
 
 
+@native_arguments
 def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "sync") -> Sequential:
     """Build a residual model that classifies images.
 

@@ -4,12 +4,14 @@ Each id becomes a vector, and that series goes through the network of `wav.py`. 
 about two words of bytes.
 """
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.models.wav import wav
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layers.embedding import Embedding
 
 
+@native_arguments
 def textcnn(
     ids: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync", width: int = 32
 ) -> Sequential:

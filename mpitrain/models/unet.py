@@ -12,6 +12,7 @@ inputs of any size give outputs of that size.
 
 from collections.abc import Callable
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
@@ -26,6 +27,7 @@ CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d, 4: Conv3d
 """By the number of axes of one input."""
 
 
+@native_arguments
 def unet(
     shape: tuple[int, ...], outputs: int, channels: tuple[int, ...] = (16, 32, 64, 128), batch_norm: str = "sync"
 ) -> Sequential:

@@ -4,6 +4,7 @@ Three 1-D convolutions, each normalised and with a ReLU, then the mean over time
 is nothing to choose but the widths. The paper's are 128, 256, 128 with kernels of 8, 5 and 3.
 """
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
@@ -16,6 +17,7 @@ from mpitrain.nn.layers.pooling import GlobalAveragePool
 KERNELS = (7, 5, 3)  # odd ones, so that the length stays
 
 
+@native_arguments
 def wav(inputs: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync") -> Sequential:
     """Build a convolutional model that classifies sounds and other series.
 

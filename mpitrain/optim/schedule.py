@@ -7,7 +7,10 @@ All schedules take the peak `rate`, the `step` (from 0) out of `steps`, and `war
 import math
 from collections.abc import Callable
 
+from mpitrain.base.scalars import native_arguments
 
+
+@native_arguments
 def scaled(rate: float, batch: int, base: int = 256) -> float:
     """Return the learning rate for another global batch, by the linear scaling rule.
 
@@ -22,6 +25,7 @@ def scaled(rate: float, batch: int, base: int = 256) -> float:
     return rate * batch / base
 
 
+@native_arguments
 def scaled_by_root(rate: float, batch: int, base: int = 256) -> float:
     """The square root rule, which keeps the variance of a step: k times the samples have a k-th of it, which sqrt(k)
     times the length brings back (Krizhevsky 2014, section 5). It is the rule for Adam and LAMB (You et al. 2020).
@@ -29,11 +33,13 @@ def scaled_by_root(rate: float, batch: int, base: int = 256) -> float:
     return rate * math.sqrt(batch / base)
 
 
+@native_arguments
 def constant(rate: float, step: int, steps: int, warmup: int = 0) -> float:
     """`rate` to the end."""
     return _climb(rate, step, warmup) if step < warmup else rate
 
 
+@native_arguments
 def step_decay(
     rate: float, step: int, steps: int, warmup: int = 0, falls: tuple[float, ...] = (0.5, 0.75), factor: float = 0.1
 ) -> float:
@@ -43,6 +49,7 @@ def step_decay(
     return rate * factor ** sum(step >= fall * steps for fall in falls)
 
 
+@native_arguments
 def linear_decay(rate: float, step: int, steps: int, warmup: int = 0) -> float:
     """Return the learning rate of a step, on a line from `rate` down to 0 at the end.
 
@@ -57,6 +64,7 @@ def linear_decay(rate: float, step: int, steps: int, warmup: int = 0) -> float:
     return rate * (steps - step) / (steps - warmup)
 
 
+@native_arguments
 def polynomial_decay(
     rate: float, step: int, steps: int, warmup: int = 0, power: float = 2.0, last: float = 0.0
 ) -> float:
@@ -66,6 +74,7 @@ def polynomial_decay(
     return rate * (last + (1 - last) * ((steps - step) / (steps - warmup)) ** power)
 
 
+@native_arguments
 def cosine_decay(rate: float, step: int, steps: int, warmup: int = 0, last: float = 0.0) -> float:
     """Half a wave from `rate` down to `last` * rate, which it would reach at the end (Loshchilov and Hutter 2017,
     equation 5, without restarts)."""

@@ -15,6 +15,7 @@ from math import prod
 import numpy as np
 
 from mpitrain.base.array import Array, assign, namespace, to_host
+from mpitrain.base.scalars import NativeArguments
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast, widened
@@ -29,7 +30,7 @@ ROW = 4
 """Bytes of which each rank's message is a multiple: a GPU reads a float32 only at such an address."""
 
 
-class Compressor:
+class Compressor(NativeArguments):
     """Of float32 vectors of a layout. A subclass says how one is packed, and what a packed one stands for."""
 
     of_updates = False

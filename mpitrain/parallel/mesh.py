@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
@@ -138,6 +139,7 @@ def _spanned(asked: tuple[str, ...], sizes: tuple[tuple[str, int], ...]) -> tupl
     return key, all(size == 1 for side, size in sizes if side not in key)
 
 
+@native_arguments
 class Mesh:
     """The ranks of a world as a grid, with one dimension for each kind of parallelism.
 

@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.errors import UsageError
 
 SampleKind = Literal["images", "text", "texts", "series", "features", "table"]
@@ -109,6 +110,7 @@ class Table(DescribedSamples, Protocol):
         """For each column of ids a number that all of them are less than."""
 
 
+@native_arguments
 class Form(NamedTuple):
     """What a model must know of its samples. With it, the model can be built and used without the data.
 

@@ -12,7 +12,10 @@ from collections.abc import Callable
 
 import numpy as np
 
+from mpitrain.base.scalars import native_arguments
 
+
+@native_arguments
 def epoch_order(count: int, seed: int, epoch: int) -> np.ndarray:
     """Return the order of the samples in an epoch: a random permutation of range(count), as int64.
 

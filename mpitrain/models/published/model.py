@@ -12,6 +12,7 @@ import numpy as np
 
 from mpitrain.base.messages.escaping import one_line
 from mpitrain.base.messages.log import logger
+from mpitrain.base.scalars import native_arguments
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
@@ -369,6 +370,7 @@ def _check_tensor(published: Published, name: str, shape: tuple[int, ...]) -> No
         )
 
 
+@native_arguments
 def pretrained(
     name: str | os.PathLike[str],
     *,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from mpitrain.base.process.assignments import constructor_parameters
+from mpitrain.base.scalars import native
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
@@ -54,7 +55,7 @@ def describe_network(model: Layer, frozen: Collection[str] = ()) -> Network:
         {path: _describe_layer(layer) for path, layer in layers.items()},
         experts=max((layer.experts for layer in mixtures(model).values()), default=0),
         sums_statistics=any(isinstance(layer, BatchNorm) and layer._sums_over_ranks for layer in layers.values()),
-        dynamic=next((kind.__name__ for kind in modules if getattr(kind, "static", False) is not True), ""),
+        dynamic=next((kind.__name__ for kind in modules if native(getattr(kind, "static", 0)) is not True), ""),
         ranks=max((value.size for value in held if isinstance(value, World)), default=0),
         unevenly_frozen=unevenly_frozen(model, frozen),
     )
@@ -70,7 +71,7 @@ def _describe_layer(layer: Layer) -> Component:
     if isinstance(layer, BatchNorm) and layer._began_local:  # the next resume knows such a run by this gap, too
         settings.pop("local", None)
     if not layer.children():
-        shapes = {one.name: one.shape for one in layer.parameters()} | {one.name: one.shape for one in layer.buffers()}
+        shapes = {one.name: native(one.shape) for one in (*layer.parameters(), *layer.buffers())}
         return Component(type(layer).__name__, settings, shapes)
     ties = tuple(f"{user} is {owner}" for user, owner in getattr(layer, "ties", {}).items())
     return Component(type(layer).__name__, settings | {"layers": tuple(layer.children()), "ties": ties})
@@ -81,7 +82,7 @@ def settings_of(thing: object) -> dict[str, Any]:
 
     A program's own class may keep an argument under another name, or in parts. Then all its public attributes count.
     """
-    attributes = {name: value for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
+    attributes = {name: native(value) for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
     found = {}
     for name, is_built_in in constructor_parameters(type(thing)):  # type: ignore[arg-type]
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
@@ -89,7 +90,7 @@ def settings_of(thing: object) -> dict[str, Any]:
             found[name] = attributes[kept_as]
             continue
         if kept_as is None and hasattr(type(thing), name):  # a default, which only some instances replace
-            found[name] = getattr(type(thing), name)
+            found[name] = native(getattr(type(thing), name))
         if not is_built_in:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
     settings: dict[str, Any] = {}

@@ -127,7 +127,7 @@ class TaskTraits(NamedTuple):
             has_numbers=task.score is NUMBERS.score,
             has_reference=has_reference,
             samples_in_row=loss.samples_in_row,
-            global_batch=min(global_batch, getattr(samples, "count", 0)),
+            global_batch=min(global_batch, int(getattr(samples, "count", 0))),
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
             is_taped=loss.is_taped,

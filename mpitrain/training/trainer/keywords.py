@@ -17,6 +17,8 @@ import numpy as np
 
 from mpitrain.base.messages.spelling import named, spelled
 from mpitrain.base.process.assignments import parameters_of
+from mpitrain.base.process.ownership import is_ours
+from mpitrain.base.scalars import native
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import full_name
 from mpitrain.data import Stream
@@ -112,6 +114,7 @@ def translated(
         UsageError: A value is outside its range, or a word names nothing.
     """
     refuse_torch_module(model)
+    keywords = {name: native(value) for name, value in keywords.items()}
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
     for _, layer in descendants(model):
@@ -268,20 +271,21 @@ def _compressing(making: Callable[..., Strategy], compress: str) -> Callable[...
 
 
 def _plain(value: Any) -> Any:
-    """Return a NumPy number as one of Python's, and an array of integers, such as seeds, as a tuple."""
-    if not isinstance(value, np.generic | np.ndarray):
+    """Return an array without axes as a number, and one of integers, such as seeds, as a tuple."""
+    if not isinstance(value, np.ndarray):
         return value
     return value.item() if not value.ndim else tuple(value.tolist()) if value.dtype.kind in "iu" else value
 
 
 def _whole_batch(size: Any, samples: Any) -> Any:
     """Return the number of all samples for a global batch such as 1e6 or infinity. Others stay as they are."""
-    return samples.count if isinstance(size, float) and size >= getattr(samples, "count", math.nan) > 0 else size
+    is_all = isinstance(size, float) and size >= getattr(samples, "count", math.nan) > 0
+    return int(samples.count) if is_all else size
 
 
 def _takes_two_arguments(function: Callable[..., Any]) -> bool:
     try:
-        inspect.signature(function, follow_wrapped=False).bind(0, 1)
+        inspect.signature(function, follow_wrapped=is_ours(function)).bind(0, 1)
     except TypeError:
         return False
     except ValueError:  # it is compiled, and has no signature

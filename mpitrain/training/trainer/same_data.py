@@ -88,7 +88,7 @@ def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole:
         samples = samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
     digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
     if not isinstance(samples, Stream):
-        spread = np.arange(0, samples.count, -(-samples.count // 256))
+        spread = np.arange(0, samples.count, math.ceil(samples.count / 256))
         for start in range(0, len(spread), 16):  # inputs may be large
             with _seeded(options):
                 inputs, targets, *_ = samples.batch(spread[start : start + 16])
