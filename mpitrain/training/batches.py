@@ -15,14 +15,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.graph import Graph, arrays_of
-from mpitrain.base.messages.log import logger
 from mpitrain.base.process.global_generators import BORROWED, global_states, put_back, seeded
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Images, epoch_order, share
 from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import (
     IGNORED,
     Batch,
     as_batch,
+    copy_of,
     count_samples,
     count_targets,
     numbers_in_prediction,
@@ -49,6 +50,9 @@ HELD_OUT = -1
 
 COUNTED_AT_ONCE = 64
 """Held-out graphs that are read together to count their rows."""
+
+REPEATED_BATCHES, REPEATED_SAMPLES = 3, 8
+"""If ranks have had so many different batches in common, with so many samples in all, that is no chance."""
 
 
 class Prefetch:
@@ -78,12 +82,16 @@ class Prefetch:
             self._begun = step + 1, self.background(lambda: self.read(step + 1))
         return batch
 
-    def close(self) -> None:
-        """Wait for what is still being read, and forget it with its error. Nothing is running afterwards."""
+    def wait(self) -> None:
+        """Wait for what is still being read. Nothing is running afterwards."""
         if self._begun is not None:
-            (_, work), self._begun = self._begun, None
-            with suppress(Exception):  # of a step that nobody takes
-                work.wait()
+            with suppress(Exception):  # `take` raises it, if anybody takes that step
+                self._begun[1].wait()
+
+    def close(self) -> None:
+        """Wait for what is still being read, and forget it with its error."""
+        self.wait()
+        self._begun = None
 
 
 class Dealt(NamedTuple):
@@ -173,6 +181,10 @@ class Batches:
         self._held_out: list[Batch] = []
         self.slab = SlabSamples.of(samples, self.mesh)
         self._source: Any = samples if self.slab is None else self.slab.samples
+        readers = (
+            getattr(self._source, name, None) for name in ("batch", "test_batch", "batch_of_epoch", "next_batch")
+        )
+        self._may_reuse = not all(map(is_ours, filter(None, readers)))  # a program may fill the same arrays again
         self._held_out = [self._masked(self._read_held_out(slice(0, 1)))] if samples.test_count else []
         self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
@@ -206,6 +218,8 @@ class Batches:
 
     def held_out(self, part: slice) -> Batch:
         """Read some held-out samples; of fields that are split, this rank's slab."""
+        if self._may_reuse and self._ahead is not None:
+            self._ahead.wait()  # both may fill one buffer
         return _weighted(self._marked(self.checked(self._read_held_out(part))), self._held_out_rows)
 
     def example(self) -> Batch:
@@ -245,7 +259,11 @@ class Batches:
             seen = (self._held_out or self._of_step)[:1]  # an empty list of graphs does not show their shapes
             if seen and isinstance(seen[0].inputs, Graph):
                 return seen[0].rows(slice(0))
-        return with_target_mask(as_batch(found, self.name), self.ignored)
+        return with_target_mask(self._kept(as_batch(found, self.name)), self.ignored)
+
+    def _kept(self, batch: Batch) -> Batch:
+        """Return a batch that later reads cannot change."""
+        return copy_of(batch) if self._may_reuse else batch
 
     def checked(self, found: Any) -> Batch:
         """Return what the samples gave as a `Batch`, whose `target_mask` says which targets count.
@@ -259,7 +277,7 @@ class Batches:
                 f"{self.name}: a batch has a mask, expected none, since the first held-out samples have none; set the "
                 f"attribute `predictions` to None"
             )
-        return Batch(found[0], packed_targets(found[1], found[0], self.name))
+        return self._kept(Batch(found[0], packed_targets(found[1], found[0], self.name)))
 
     def count_held_out(self) -> None:
         """Count the rows of held-out graphs with named targets, once: `held_out` weighs them by that. Collective."""
@@ -493,7 +511,10 @@ def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -
 class StreamBatches(Batches):
     """The batches of a `Stream`: nothing is dealt, since each rank brings its own. Its `global_batch` is 0."""
 
-    _has_compared = False
+    def __init__(self, *arguments: Any, **options: Any):
+        super().__init__(*arguments, **options)
+        self._identical = [side for side in ("data", "shard") if self.mesh.sides[side] > 1]  # in their batches so far
+        self._sizes_seen: dict[int, int] = {}  # of those batches, by their checksums
 
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         return 0, self.samples.steps
@@ -505,9 +526,8 @@ class StreamBatches(Batches):
         self.waits = [(began, self.mesh.world.now())]
         count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts, self._named_rows = [count], None
-        if self.mesh.sides["shard"] > 1 and not self._has_compared:
-            self._has_compared = True
-            self._compare_shards(batch)
+        if self._identical:
+            self._compare_ranks(batch, step)
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
@@ -527,14 +547,26 @@ class StreamBatches(Batches):
         """Yield nothing: a stream gives each batch once."""
         return iter(())
 
-    def _compare_shards(self, batch: Batch) -> None:
-        """Warn if the shard ranks of the first replica have the same batch. Collective."""
-        is_repeated = not differs(self.mesh["shard"], zlib.crc32(pickle.dumps(batch)))
-        if is_repeated and count_samples(batch) and self.mesh.world.rank == 0:
-            logger.warning(
-                '%s: the shard ranks have the same batch, expected other samples on each; seed them by mesh.at["shard"]'
-                ", too; the training goes on",
-                self.name,
+    def _compare_ranks(self, batch: Batch, step: int) -> None:
+        """Raise `UsageError` if the data or the shard ranks have only ever had the same new batches. Collective.
+
+        A batch that never changes, such as the points of an equation, is no fault: it is all the data.
+        """
+        checksum, world = zlib.crc32(pickle.dumps(batch)), self.mesh.world
+        self._sizes_seen[checksum] = count_samples(batch)
+        sizes = [size for size in self._sizes_seen.values() if size]
+        has_many = len(sizes) >= REPEATED_BATCHES and sum(sizes) >= REPEATED_SAMPLES
+        own = [has_many, *(differs(self.mesh[side], checksum) for side in self._identical)]
+        has_many, *have_differed = world.allreduce(np.array(own, np.int32), "max")
+        self._identical = [side for side, has in zip(self._identical, have_differed, strict=True) if not has]
+        if has_many and self._identical:
+            places = " and ".join(f'mesh.at["{side}"]' for side in ("data", "shard") if self.mesh.sides[side] > 1)
+            seed = "world.rank" if self.ranks == world.size else places
+            who = " and ".join(self._identical)
+            raise UsageError(
+                f"{self.name}: the {who} ranks have had the same batches up to step "
+                f"{step + 1}, expected other samples on each; seed them by {seed}",
+                agreed=True,
             )
 
     def order(self, number: int) -> int:

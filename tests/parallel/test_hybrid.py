@@ -268,7 +268,7 @@ def test_a_program_that_forgets_the_groups_gets_warnings(caplog, is_wrong):
         Trainer(world, Holding(ranks), CLASSES, stream, lr=0.1, mesh=mesh).step()
 
     on_nodes(program, 4, 2 + is_wrong)
-    for words in "its collectives miss samples", "have the same batch", "span two nodes":
+    for words in "its collectives miss samples", "span two nodes":
         assert caplog.text.count(words) == is_wrong
 
 

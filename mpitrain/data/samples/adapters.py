@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.base.graph import Graph
 from mpitrain.base.process.global_generators import reseed
-from mpitrain.data.samples.batch import Batch, as_batch, count_samples
+from mpitrain.data.samples.batch import Batch, as_batch, copy_of, count_samples
 from mpitrain.data.samples.protocols import Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
 from mpitrain.errors import UsageError
@@ -71,9 +71,10 @@ class Items:
 
     def read(self, number: int) -> Any:
         """Return an item. In a reproducible run, its random numbers do not depend on the items before it."""
-        if type(self.dataset) not in (list, tuple):
-            reseed(number)
-        return self.dataset[number]
+        if type(self.dataset) in (list, tuple):
+            return self.dataset[number]
+        reseed(number)
+        return copy_of(self.dataset[number])
 
 
 @dataclass(frozen=True, eq=False)
@@ -106,7 +107,7 @@ class DatasetSamples:
         if not numbers:  # a rank without samples needs the shapes
             return self._batch(self.train, slice(1)).rows(slice(0))
         if self.collate is not None:
-            return as_batch(self.collate([items.read(number) for number in numbers]), self.name)
+            return copy_of(as_batch(self.collate([items.read(number) for number in numbers]), self.name))
         found = [items.read(number) for number in numbers]
         if self.length is None and (pairs := self._stacked_pairs(found)) is not None:
             return as_batch(pairs, self.name)
@@ -207,7 +208,8 @@ class Stream:
 
     Attributes:
         next_batch: Called on every rank with the number of the step, from 0. It returns this rank's `Batch`, or
-            `(inputs, targets)`. All stages of one pipeline must return the same.
+            `(inputs, targets)`. All stages of one pipeline must return the same, and data and shard ranks different
+            ones, unless the batch never changes.
         steps: How many steps count as one epoch.
         held_out: A batch to evaluate with, the same on all ranks. Without it, a run has only training results.
         example: Some inputs, from which the trainer learns their shape. Needed if nothing is held out.
@@ -224,6 +226,7 @@ class Stream:
     def __post_init__(self) -> None:
         if self.steps < 1:
             raise UsageError(f"{self.name}: steps {self.steps}: expected 1 or more")
+        object.__setattr__(self, "held_out", copy_of(self.held_out))  # `next_batch` may fill the same arrays
         if not self.test_count and self.example is None:
             raise UsageError(f"{self.name}: expected a held_out batch, or an example of inputs that shows their shape")
 

@@ -1,6 +1,7 @@
 """A batch with its masks: which positions of the inputs are real, and which targets count for the loss."""
 
 import math
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -79,6 +80,21 @@ def as_batch(found: Any, name: str) -> Batch:
             f"first axes of that"
         )
     return batch
+
+
+def copy_of(part: Any) -> Any:
+    """Return a batch, an item or a part of one with new arrays, so that the program may fill its own ones again."""
+    if isinstance(part, Batch):
+        return Batch(*map(copy_of, part))
+    if type(part) in (tuple, list):
+        return type(part)(map(copy_of, part))
+    if type(part) is dict:
+        return {name: copy_of(one) for name, one in part.items()}
+    if isinstance(part, Graph):
+        return deepcopy(part)
+    if isinstance(part, np.ndarray) and getattr(part, "mode", None) != "r":  # a mapped file may be huge
+        return deepcopy(part) if part.dtype.hasobject else part.copy("K")
+    return part
 
 
 NO_TARGETS = np.dtype([("no targets", np.uint8)])
