@@ -38,7 +38,7 @@ def counts(logits, labels):
     return [np.sum((predicted == 1) & (labels == 1)), np.sum(predicted != labels)]
 
 
-f1 = Metric("f1", counts, lambda total: 2 * total[0] / (2 * total[0] + total[1]))
+f1 = Metric("f1", counts, lambda total: 2 * total[0] / (2 * total[0] + total[1]), higher_is_better=True)
 points = np.random.default_rng(0).normal(5, 2, (4000, 4)).astype(np.float32)
 rare = ((points[:, 0] - 5) * (points[:, 1] - 5) > 4).astype(np.int64)  # one in ten
 samples = Features("rare", 2, points[1000:], rare[1000:], points[:1000], rare[:1000])  # trained on, held out

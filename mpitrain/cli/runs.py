@@ -235,6 +235,8 @@ def _judgement(trial: Found, balanced: bool = False) -> Judgement:
     if not isinstance(judge := summary.get("judged_by"), dict):
         return Judgement(str(summary.get("score", "")), trial.result)
     value, sign = _number(summary, f"test_{judge.get('key')}"), -1 if judge.get("higher_is_better") else 1
+    if judge.get("higher_is_better") is None:
+        value = _loss(trial)
     worse, batch = math.inf if value is None else sign * value, int(_number(judge, "batch") or 0)
     return Judgement(str(judge.get("label")), str(judge.get("shown")), worse, batch)
 

@@ -28,7 +28,7 @@ def tagging(tags: Sequence[str]) -> Task:
     if not marks_entities(tags):
         return CLASSES
     count = partial(_count_entities, tuple(tags))
-    f1 = JudgingMetric("f1", count, lambda total: 2 * total[0] / max(1, total[1]), whole=True)
+    f1 = JudgingMetric("f1", count, lambda total: 2 * total[0] / max(1, total[1]), higher_is_better=True, whole=True)
     return CLASSES.with_metrics(f1)
 
 
@@ -55,7 +55,7 @@ def embedding(texts: int = 2, scale: float = 20.0) -> Task:
         scale: The factor of the similarities. The model gives vectors of length 1.
     """
     loss = _InfoNce(texts, scale)
-    task = Task.from_function(loss, loss.recall)
+    task = Task.from_function(loss, loss.recall, higher_is_better=True)
     in_rows = replace(task._loss, sees_whole_batch=True, samples_in_row=texts)
     return task._replace(loss=in_rows, score=task.score._replace(text=".2%"))
 
@@ -108,7 +108,7 @@ def preference(beta: float = 0.1) -> Task:
     def preferred(ratios: Array, _: None) -> Array:
         return (1 + np.sign(ratios[:, 0] - ratios[:, 1])) / 2
 
-    task = Task.from_function(loss, preferred)
+    task = Task.from_function(loss, preferred, higher_is_better=True)
     return task._replace(score=task.score._replace(label="share in the right order", text=".2%"))
 
 

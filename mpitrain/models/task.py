@@ -60,7 +60,7 @@ class _MetricFields(NamedTuple):
     name: str
     sums: Callable[[Any, Any], Any]
     value: Callable[[np.ndarray], float]
-    higher_is_better: bool = True
+    higher_is_better: bool | None = None
 
 
 class Metric(_MetricFields):
@@ -75,7 +75,7 @@ class Metric(_MetricFields):
             It returns a number or an array, always of one shape. Ignored targets are left out, and each pixel of a
             field or position of a sequence is one row.
         value: Computes the metric from the total of all those sums.
-        higher_is_better: Which way is better, for callbacks.
+        higher_is_better: Which way is better. If omitted, a callback that watches the metric needs a `mode`.
         whole: Give `sums` whole fields or sequences instead of rows, with the samples on the first axis. A target that
             does not count is then NaN, or as a label `IGNORED`.
     """
@@ -91,7 +91,7 @@ class Metric(_MetricFields):
         name: str,
         sums: Callable[[Any, Any], Any],
         value: Callable[[np.ndarray], float],
-        higher_is_better: bool = True,
+        higher_is_better: bool | None = None,
         *,
         whole: bool = False,
     ) -> Self:
@@ -120,7 +120,7 @@ def _right_of_each_class(logits: np.ndarray, labels: np.ndarray) -> list[np.ndar
 
 
 BALANCED_ACCURACY = JudgingMetric(
-    "balanced_accuracy", _right_of_each_class, lambda total: np.nanmean(total[0] / total[1])
+    "balanced_accuracy", _right_of_each_class, lambda total: np.nanmean(total[0] / total[1]), higher_is_better=True
 )
 """The mean recall of the classes that are held out."""
 
@@ -199,7 +199,7 @@ class Task(NamedTuple):
         loss: Callable[..., Any],
         score: Callable[..., Any] | None = None,
         *,
-        higher_is_better: bool = True,
+        higher_is_better: bool | None = None,
         ignored: int = IGNORED,
         positionwise: bool = False,
     ) -> "Task":
@@ -210,8 +210,9 @@ class Task(NamedTuple):
         Args:
             loss: Takes the outputs and the targets of some samples, and returns a number for each sample; or for each
                 position or target, in the first axes of the targets. The mean of those that count is minimised.
-            score: A function of the same kind, whose mean is the main result. It gives the result its name.
-            higher_is_better: Which way of that score is better, for callbacks.
+            score: A function of the same kind, whose mean is the main result. It gives the result its name. One
+                that is named `accuracy` is the built-in result of that name, of which higher is better.
+            higher_is_better: Which way of that score is better. If omitted, a callback that watches it needs a `mode`.
             ignored: The label of targets that do not count.
             positionwise: Says that each number depends on one position alone, so that sequence ranks may be used.
 
@@ -230,7 +231,7 @@ class Task(NamedTuple):
             key = name_of_function(score)
             key = key if key.isidentifier() and key != LOSS.key else "score"
             main = Score(key, key.replace("_", " "), lambda loss, mean: mean, ".4g", higher_is_better=higher_is_better)
-        main = ACCURACY if main.key == ACCURACY.key else main
+        main = ACCURACY if main.key == ACCURACY.key and higher_is_better is not False else main
         taped = Loss(FunctionLoss(loss, score), name_of_function(loss), is_taped=True)
         return cls(taped, main, ignored=ignored, positionwise=positionwise)
 
@@ -312,8 +313,8 @@ class Task(NamedTuple):
 
     def higher_is_better(self, name: str) -> bool | None:
         """Return whether a higher value of the result `name` is better; None if the task does not know."""
-        known = {metric.name: metric.higher_is_better for metric in self.metrics}
-        return {**known, self.score.key: self.score.higher_is_better, "loss": False, "train_loss": False}.get(name)
+        known = {metric.name: metric.higher_is_better for metric in self.metrics}  # they replace results of their name
+        return {"loss": False, "train_loss": False, self.score.key: self.score.higher_is_better, **known}.get(name)
 
     @property
     def ignored_label(self) -> int | None:

@@ -41,5 +41,5 @@ def counts(logits, labels):
     return [np.sum((predicted == 1) & (labels == 1)), np.sum(predicted == 1) + np.sum(labels == 1)]
 
 
-F1 = Metric("f1", counts, lambda total: 2 * total[0] / total[1])
+F1 = Metric("f1", counts, lambda total: 2 * total[0] / total[1], higher_is_better=True)
 TASK = CLASSES.with_metrics(F1)

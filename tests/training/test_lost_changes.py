@@ -230,7 +230,7 @@ def test_a_buffer_that_is_assigned_is_stored(options):
     assert dict(trainer.weights())["counter.count"] == 3
 
 
-def test_a_metric_cannot_change_the_data_and_an_error_that_counts_as_a_gain_gets_a_warning(tmp_path, capsys):
+def test_a_metric_cannot_change_the_data():
     def sums(outputs, targets):
         outputs *= 10
         targets *= 10
@@ -238,6 +238,4 @@ def test_a_metric_cannot_change_the_data_and_an_error_that_counts_as_a_gain_gets
 
     task = NUMBERS.with_metrics(Metric("error", sums, lambda total: total[0] / total[1]))
     trainer = Trainer(SoloWorld(), build(), task, SAMPLES, lr=0.02, global_batch=24, epochs=4)
-    fit(trainer, tmp_path, callbacks=[KeepBest("error")])
-    assert capsys.readouterr().err.count("error counts as better if it is higher, but has fallen with the loss") == 1
     assert trainer.evaluate().loss == trainer.evaluate().loss

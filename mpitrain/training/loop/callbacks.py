@@ -8,8 +8,6 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-import numpy as np
-
 from mpitrain.base.files import FAULTS
 from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import agreed, from_rank_0
@@ -60,14 +58,8 @@ class Standing(NamedTuple):
     loss: float | None
 
 
-TREND = 3
-"""So many evaluations show that a result falls with the loss."""
-
-
 class Monitor(Callback):
     """A callback that watches one of the results, and knows its best value so far. The loss breaks ties."""
-
-    _first: list[tuple[float, float]] | None = None  # result and loss of the first evaluations, while they are noted
 
     def __init__(self, metric: str = "loss", *, mode: Literal["min", "max"] | None = None):
         if mode not in (None, "min", "max"):
@@ -79,36 +71,25 @@ class Monitor(Callback):
         task = run.trainer.task
         higher = task.higher_is_better(self.metric) if self.mode is None else self.mode == "max"
         if higher is None:
+            remedy = "for another result, say which way is better: mode='min' or mode='max'"
             known = ", ".join(name for name in run.result_names if task.higher_is_better(name) is not None)
-            raise UsageError(
-                f"{type(self).__name__}({self.metric!r}): expected one of {known}; for another result, say which way "
-                f"is better: mode='min' or mode='max'",
-                agreed=True,
-            )
+            fault = f"expected one of {known}; {remedy}"
+            if self.metric in run.result_names:
+                fault = (
+                    f"{self.metric} has no direction, expected higher_is_better=True or False for its Metric or "
+                    f"Task.from_function; or give this callback mode='max' or mode='min'"
+                )
+            raise UsageError(f"{type(self).__name__}({self.metric!r}): {fault}", agreed=True)
         self._sign = 1 if higher else -1
-        is_default = higher and self.mode is None
-        self._first = [] if is_default and run.world.rank == 0 and not run.step else None
 
     def _standing(self, results: Mapping[str, float]) -> Standing:
         if self.metric not in results:
             raise UsageError(
                 f"{type(self).__name__}({self.metric!r}): expected one of {', '.join(results)}; a callback that logs "
-                f"it "
-                f"must come earlier in the list",
+                f"it must come earlier in the list",
                 agreed=True,
             )
-        standing = Standing(results[self.metric], results.get("loss"))
-        if self._first is not None and standing.loss is not None:
-            self._first.append((standing.value, standing.loss))
-            if len(self._first) == TREND:
-                if (np.diff(self._first, axis=0) < 0).all():
-                    logger.warning(
-                        "%s: %s counts as better if it is higher, but has fallen with the loss in each evaluation; if "
-                        "it is an error, give its Metric or Task higher_is_better=False",
-                        *(type(self).__name__, self.metric),
-                    )
-                self._first = None
-        return standing
+        return Standing(results[self.metric], results.get("loss"))
 
     def _is_better(self, new: Standing, best: Standing | None, margin: float = 0.0) -> bool:
         if not math.isfinite(new.value):
@@ -143,7 +124,7 @@ class EarlyStopping(Monitor):
         metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
         patience: Stop after this many evaluations in a row that are no better than the best one.
         min_delta: An improvement must be larger than this; so must that of the loss, where it breaks a tie.
-        mode: "min" or "max": which way is better. Needed only for results that the task does not know.
+        mode: "min" or "max": which way is better. Needed unless the task knows the result's direction.
     """
 
     def __init__(
@@ -196,7 +177,7 @@ class KeepBest(Monitor):
 
     Args:
         metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
-        mode: "min" or "max": which way is better. Needed only for results that the task does not know.
+        mode: "min" or "max": which way is better. Needed unless the task knows the result's direction.
     """
 
     _about: Mapping[str, Any] = {}

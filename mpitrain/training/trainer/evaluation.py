@@ -397,7 +397,11 @@ class MetricSums:
                 metric.sums
             ):  # it may write into its arguments, which may be the held-out data themselves
                 given = mapped(lambda one: one.copy() if isinstance(one, np.ndarray) else one, given)
-            sums = np.array(metric.sums(*given), np.float64)
+            if (sums := _as_numbers(returned := metric.sums(*given))) is None:
+                raise UsageError(
+                    f"metric {metric.name}: its sums are {type(returned).__name__}, expected a number, or numbers that "
+                    f"make one array"
+                )
             self.shapes.add((metric.name, sums.shape))
             if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:
                 self.sums[metric.name][part] += sums.ravel()
@@ -424,5 +428,24 @@ class MetricSums:
             if metric._reads_batch:
                 self.total_of_batches = total
             with np.errstate(divide="ignore", invalid="ignore"):  # 0 / 0 is NaN: not defined yet
-                found[metric.name] = float(metric.value(total))
+                found[metric.name] = _single_number(metric.name, metric.value(total))
         return found
+
+
+def _as_numbers(returned: Any) -> np.ndarray | None:
+    """Return what a metric's function has returned as an array of float64; None if it is no such numbers."""
+    try:
+        return None if returned is None else np.array(returned, np.float64)
+    except (TypeError, ValueError):
+        return None
+
+
+def _single_number(name: str, returned: Any) -> float:
+    """Return the value that the metric of this `name` has `returned`. Raise `UsageError` unless it is one number."""
+    if (numbers := _as_numbers(returned)) is None or numbers.size != 1:
+        found = type(returned).__name__ if numbers is None else f"numbers of shape {numbers.shape}"
+        raise UsageError(
+            f"metric {name}: its value returns {found}, expected one number; make a Metric for each, or a mean",
+            agreed=True,
+        )
+    return float(numbers.item())

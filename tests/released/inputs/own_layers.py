@@ -104,7 +104,7 @@ def counts(logits, labels):
     return [np.sum((predicted == 1) & (labels == 1)), np.sum(predicted != labels)]
 
 
-f1 = Metric("f1", counts, lambda total: 2 * total[0] / (2 * total[0] + total[1]))
+f1 = Metric("f1", counts, lambda total: 2 * total[0] / (2 * total[0] + total[1]), higher_is_better=True)
 points = np.random.RandomState(0).uniform(-1, 1, (2000, 2)).astype(np.float32)  # NumPy never changes this generator
 inside = (np.hypot(*points.T) < 0.8).astype(np.int64)
 samples = Features("disc", 2, points[1000:], inside[1000:], points[:1000], inside[:1000])
