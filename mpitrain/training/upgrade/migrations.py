@@ -122,7 +122,11 @@ def _raise_number_to_15(manifest: Manifest) -> Manifest:
 
 
 def _add_old_rules(manifest: Manifest) -> Manifest:
-    """Say that its layers have counted padding."""
+    """Say that its layers have counted padding. Sizes that were NumPy's integers were stored as texts."""
+    manifest = manifest | {"description": deepcopy(manifest["description"])}
+    for learner in manifest["description"].get("learners", ()):
+        for shapes in (layer.get("shapes", {}) for layer in learner["network"].values()):
+            shapes |= {name: list(map(int, shape)) for name, shape in shapes.items()}
     rules = manifest["old_padding"].split()
     if (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
         rules.append(COUNTS_PADDING)
