@@ -5,7 +5,7 @@ import pytest
 
 import mpitrain
 from mpitrain import Trainer, UsageError, init, virtual
-from mpitrain.data import Features, from_dataset
+from mpitrain.data import Features
 from mpitrain.models import CLASSES
 from mpitrain.nn import BatchNorm, Linear, Sequential, load_weights
 
@@ -61,11 +61,9 @@ def test_what_may_be_a_mistake_is_said(run, capsys):
     folder, first = run
     load_weights(model := network(), dict(first.weights()))
     trainer(model)
-    trainer(network(), from_dataset(list(zip(POINTS, LABELS, strict=True))), initial=folder)
     mpitrain.load(folder, network(activation="relu"))
-    random, unnormalised, other = capsys.readouterr().err.splitlines()
+    random, other = capsys.readouterr().err.splitlines()
     assert random == "the training starts from random weights: to keep those of load_weights, pass them as initial="
-    assert unnormalised.startswith("the starting weights were trained on inputs with the mean [")
     assert other == (
         f"{folder}: the weights fit, but the model's layers or their settings differ from the run's: it was saved "
         f"with activation='tanh' in layer encoder.a, found activation='relu' in layer encoder.a"

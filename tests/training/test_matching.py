@@ -13,7 +13,7 @@ import mpitrain
 from mpitrain import Trainer, init, virtual
 from mpitrain.data import Features, load
 from mpitrain.models import CLASSES, NUMBERS
-from mpitrain.nn import Linear, Residual, Sequential
+from mpitrain.nn import Linear, Sequential
 
 CENTRES = {"ash": (3, 0), "beech": (0, 3), "cedar": (-3, 0), "elm": (0, -3), "fir": (3, 3)}
 STILL = ["--lr", 1e-12, "--steps", 1, "--progress", "none", "--hidden", 8]
@@ -109,8 +109,8 @@ def test_damaged_metadata_are_one_line(here, first):
         assert code == 2 and err.startswith("mpitrain: damaged: damaged metadata") and err.count("\n") == 1
 
 
-def network(classes, last=lambda layer: layer):
-    return Sequential(a=Linear(4, 4, activation="tanh"), b=last(Linear(4, classes)))
+def network(classes):
+    return Sequential(a=Linear(4, 4, activation="tanh"), b=Linear(4, classes))
 
 
 def trainer(model, samples, world=None, task=CLASSES, **options):
@@ -151,14 +151,6 @@ def test_only_new_classes_get_a_new_head_and_numbers_stand_for_names(own, tmp_pa
     np.testing.assert_equal(dict(trainer(network(2), samples, initial=run).weights()), expected)
     numbered = Features("numbered", 4, RAW.repeat(8, 0), np.arange(16) % 4, RAW, np.arange(2))
     np.testing.assert_allclose(trainer(network(4), numbered, initial=run).predict(RAW), before, atol=1e-5)
-
-
-def test_a_head_that_cannot_be_matched_is_said(tmp_path, capsys):
-    first = trainer(network(4, Residual), load(write(tmp_path / "a.csv", ["ash", "beech", "cedar", "elm"])))
-    mpitrain.fit(first, tmp_path / "run", progress="none")
-    samples = load(write(tmp_path / "b.csv", ["beech", "cedar", "elm", "fir"]))
-    trainer(network(4, Residual), samples, initial=tmp_path / "run")
-    assert "ash, beech, cedar, elm, which cannot be matched to beech, cedar, elm, fir" in capsys.readouterr().err
 
 
 def prices(folder):

@@ -5,17 +5,19 @@ Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSO
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from pathlib import Path
 
 from mpitrain.base.files import parsing
 from mpitrain.base.files.tensor_files import map_safetensors
+from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.training.store.damage import reading
 
 FIELDS = (
     "kind", "shape", "mean", "deviation", "value_range", "columns", "classes", "targets", "target_mean",
-    "target_deviation", "rate", "tokenizer",
+    "target_deviation", "rate", "tokenizer", "vocabulary", "inputs", "field_axes",
 )  # fmt: skip
 
 RUN_FORMAT = "run_format"
@@ -29,6 +31,7 @@ def metadata_of(schema: Schema) -> dict[str, str]:
     """Return the metadata for weights that were trained on data of this schema, without values that are too long."""
     fields = {name: getattr(schema, name) for name in FIELDS}
     fields["columns"] = [column._asdict() for column in schema.columns]
+    fields["field_axes"] = asdict(schema.field_axes or FieldAxes())
     return {name: text for name, value in fields.items() if len(text := json.dumps(value)) <= LONGEST}
 
 
@@ -63,7 +66,7 @@ def exported_schema(path: Path) -> Schema | None:
         for means, deviations in ((schema.mean, schema.deviation), (schema.target_mean, schema.target_deviation)):
             if not all(abs(mean) < 1e300 and 0 < one < 1e300 for mean, one in zip(means, deviations, strict=True)):
                 raise ValueError("a mean is not finite, or a deviation is not positive")
-        names = (*schema.classes, *schema.targets, *(column.name for column in schema.columns))
+        names = (*schema.classes, *schema.targets, *schema.inputs, *(column.name for column in schema.columns))
         if not all(isinstance(name, str) for name in names):
             raise ValueError("a name is not text")
         return schema
