@@ -104,6 +104,7 @@ def _train(trials: Sequence[Trial], signals: TrialSignals, world: World) -> bool
             print(f"{trial.name}: {result['folder']}", flush=True)
 
     everybody = Groups(world, world.size, signals)
+    everybody.watch(trials, trials[0].config.run_dir)
     everybody.check(trials)
     try:
         everybody.train(trials, None, ended)

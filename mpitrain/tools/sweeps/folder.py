@@ -2,6 +2,7 @@
 
 runs/rates/
     sweep.json            the options, and the names and values of all trials
+    sources.json          checksums of the files that the trials read; see sources.py
     lr=0.1,seed=1/        a run; see run_folder.py
         diverged.txt      why it has ended, if it has diverged: the sweep does not try it again
     .tickets-8f1c/        while the sweep is running: which trials are taken
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from mpitrain.base.files import parsing, read, read_json
 from mpitrain.errors import UsageError
+from mpitrain.tools.sweeps.sources import SourceState
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.run_folder import SWEEP, RunFolder, cannot_write, write_whole
 
@@ -62,6 +64,7 @@ class SweepFolder:
 
     def __init__(self, path: Path):
         self.path, self.record = path, path / SWEEP
+        self.sources = path / "sources.json"
 
     def read(self) -> SweepRecord:
         """Return what the sweep is. `UsageError` if the file is damaged, or of a newer version."""
@@ -78,6 +81,19 @@ class SweepFolder:
 
     def write(self, record: SweepRecord) -> None:
         write_whole(self.record, [json.dumps({"format": FORMAT} | record._asdict(), indent=2).encode(), b"\n"])
+
+    def read_sources(self) -> dict[str, SourceState]:
+        """Return the states of the sources on which the trials have begun; none for a sweep up to 0.7.0."""
+        if not self.sources.exists():
+            return {}
+        text = read(self.sources, "the checksums of a sweep's data")
+        with parsing(f"{self.sources}: damaged", "expected checksums; remove it", TypeError, AttributeError):
+            return {path: SourceState(*state) for path, state in read_json(text).items()}
+
+    def write_sources(self, states: Mapping[str, SourceState]) -> None:
+        """Store the states of the trials' sources, if they read any files."""
+        if states:
+            write_whole(self.sources, [json.dumps(states, indent=2).encode(), b"\n"])
 
     def check_takes(self, record: SweepRecord) -> None:
         """Raise `UsageError` unless this sweep can start here, or continues the one that is here."""

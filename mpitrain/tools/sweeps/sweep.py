@@ -10,15 +10,20 @@ from pathlib import Path
 import numpy as np
 
 from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import agreed, text_of, texts
+from mpitrain.engines.agreement import agreed, from_rank_0, text_of, texts
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.tools.sweeps.folder import SweepFolder, SweepRecord
 from mpitrain.tools.sweeps.search import Axis, combinations, named
+from mpitrain.tools.sweeps.sources import data_of
 from mpitrain.tools.sweeps.trials import Groups, Result, Trial, TrialSignals
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.reading import samples_for
+from mpitrain.training.pretrained.config import with_model
+from mpitrain.training.store.checkpoint import newest, read_schema
 from mpitrain.training.store.folder_lock import unwatch_lock, watch_lock
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.trainer.same_data import data_differ, known_by
 from mpitrain.world import World
 
 OF_THE_JOB = (
@@ -86,9 +91,12 @@ class Sweep:
             at_the_end.callback(unwatch_lock, self.folder.path)
             states = world.bcast(np.array(states)).tolist()
             new, saved = ([t for t, s in zip(self.trials, states, strict=True) if s == one] for one in (NEW, SAVED))
+            begun = [trial for trial, state in zip(self.trials, states, strict=True) if state != NEW]
+            if new or saved:
+                self._check_sources(world, groups, begun)
             groups.check(new)
             left = [*agreed(world, lambda: [_continued(trial) for trial in saved]), *new]
-            tickets = agreed(world, lambda: self._begin(world, len(left), groups.count) if world.rank == 0 else "")
+            tickets = agreed(world, lambda: self._begin(world, len(left), groups) if world.rank == 0 else "")
             groups.train(left, Path(text_of(world, tickets)), partial(self._note, failed))
         groups.close()
         return [line for text in texts(world, "\n".join(failed)) for line in text.splitlines()]
@@ -103,13 +111,33 @@ class Sweep:
             for name in self.record.trials
         ]
 
-    def _begin(self, world: World, left: int, groups: int) -> str:
+    def _check_sources(self, world: World, groups: Groups, begun: Sequence[Trial]) -> None:
+        """Raise `UsageError` if the trials that are left would read other files than those that have `begun`."""
+        folder, configs = self.folder, [trial.config for trial in begun]
+        known = from_rank_0(world, lambda: list(folder.read_sources()) if begun else [])
+        groups.watch(self.trials, folder.path, folder.read_sources if begun else dict)
+        changed = from_rank_0(world, lambda: str(groups.sources.changed(configs) or ""))
+        remedy = f"; if the change does not concern the samples, remove {folder.sources}" if changed else ""
+        paths = from_rank_0(world, lambda: [_saved_data(trial) for trial in begun])
+        unknown = {path: trial for path, trial in zip(paths, begun, strict=True) if path and path not in known}
+        for path, trial in unknown.items():
+            if not changed and _has_other_samples(world, trial):
+                changed = path
+        if changed:
+            raise UsageError(
+                f"--folder {folder.path}: {changed} has changed since its trials began, expected the same for all, "
+                f"whose results are compared; restore it, or choose another folder{remedy}",
+                agreed=True,
+            )
+
+    def _begin(self, world: World, left: int, groups: Groups) -> str:
         """Store the sweep, say what starts, and return the folder for the tickets."""
         self.folder.write(self.record)
+        self.folder.write_sources(groups.sources.states)
         count, size = len(self.trials), self.ranks_per_trial
         if self.job.progress != "none" and left:
             trials = f"{count} trial{'s' * (count > 1)}" if left == count else f"{left} of {count} trials are left"
-            at_once = f"{min(groups, left)} at a time, each on {size} rank{'s' * (size > 1)}"
+            at_once = f"{min(groups.count, left)} at a time, each on {size} rank{'s' * (size > 1)}"
             logger.info("%s in %s: %s", trials, self.folder.path, at_once)
         if left and (idle := world.size % size):
             logger.warning("--ranks-per-trial %d leaves %d of %d ranks without work", size, idle, world.size)
@@ -129,6 +157,23 @@ class Sweep:
         if self.job.progress != "none":
             sys.stderr.write(f"{trial.name}: {text}\n")  # in one piece, between the lines of other ranks
             sys.stderr.flush()
+
+
+def _saved_data(trial: Trial) -> str:
+    """Return the path of a trial's data; "" if there is none, or no checkpoint that knows them."""
+    assert trial.folder is not None
+    return str(data_of(trial.config) or "") if RunFolder(trial.folder).saved_steps else ""
+
+
+def _has_other_samples(world: World, trial: Trial) -> bool:
+    """Return whether the samples of a trial have another fingerprint than its checkpoint has stored. Collective."""
+    assert trial.folder is not None
+    saved = newest(world, RunFolder(trial.folder))
+    if saved is None:
+        return False
+    config = with_model(world, trial.config, trial.folder)
+    samples = samples_for(world, config, trial.folder, agreed(world, lambda: read_schema(saved)))
+    return data_differ(world, samples, known_by(world, samples, None, config), saved.origin.data, config)
 
 
 def _continued(trial: Trial) -> Trial:

@@ -21,10 +21,11 @@ import numpy as np
 from mpitrain.base.messages.log import logger
 from mpitrain.data.account import log_account
 from mpitrain.data.catalogue import notes_of
-from mpitrain.engines.agreement import texts
+from mpitrain.engines.agreement import agreed, from_rank_0, texts
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.machine_faults import report_machine_fault
+from mpitrain.tools.sweeps.sources import Sources, SourceState
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import check_start, run_training
@@ -95,6 +96,24 @@ class Groups:
         self.count, self.number = world.size // size, world.rank // size
         self.own = world if size == world.size else world.split(self.number if self.number < self.count else None)
         self._progressed = False
+        self.sources = Sources({}, Path())
+
+    def watch(self, trials: Sequence[Trial], results: Path, known: Callable[[], dict[str, SourceState]] = dict) -> None:
+        """Let a trial fail from now on if its sources have changed. Collective.
+
+        Args:
+            trials: The same on all ranks.
+            results: The folder of their runs.
+            known: Returns, on rank 0, the states that some of the sources must have instead of their present ones.
+        """
+
+        def states() -> dict[str, SourceState]:
+            sources = Sources(known(), results)
+            sources.add(trial.config for trial in trials)
+            return sources.states
+
+        found = from_rank_0(self.world, states)
+        self.sources = Sources({path: SourceState(*state) for path, state in found.items()}, results)
 
     def check(self, trials: Sequence[Trial]) -> None:
         """Raise `UsageError` on all ranks if one of these new trials could not start. Collective.
@@ -159,6 +178,7 @@ class Groups:
         assert group is not None
         result: Result | None
         try:
+            agreed(group, lambda: self._check_sources(trial) if group.rank == 0 else None)
             result = run_training(group, trial.config, None, self.signals, trial.folder)
         except (Diverged, UsageError) as error:
             if report_machine_fault(error):
@@ -170,6 +190,13 @@ class Groups:
         self._progressed |= result is not None or not self.signals.stuck
         if result is not None and group.rank == 0:
             ended(trial, result)
+
+    def _check_sources(self, trial: Trial) -> None:
+        if (source := self.sources.changed([trial.config])) is not None:
+            raise UsageError(
+                f"{source} has changed since the first trial began, expected the same for all, whose results are "
+                f"compared; restore it, and start the command again"
+            )
 
     def _is_known_to_group(self, error: Diverged | UsageError) -> bool:
         return error.agreed or (self.own is not None and self.own.size == 1)
