@@ -13,6 +13,7 @@ import numpy as np
 from mpitrain.base.files.tensor_files import release_pages
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.scalars import native_arguments
 from mpitrain.data.text.prompts import Prompting, Record, record_of
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, different_texts, text_of
@@ -39,6 +40,7 @@ TURN_SECONDS = 2.0
 Answered = Iterator[tuple[Record, str]]
 
 
+@native_arguments
 def generate(
     path: str | Path,
     prompts: Iterable[str | Sequence[Mapping[str, Any]] | Mapping[str, Any]],

@@ -17,6 +17,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.messages.log import logger
+from mpitrain.base.scalars import native_arguments
 from mpitrain.data.samples.settings import Settings, is_number
 from mpitrain.errors import UsageError
 from mpitrain.models.published.model import Pretrained
@@ -184,6 +185,7 @@ def has_only_built_in(model: Layer) -> bool:
     return all(is_built_in(layer) for _, layer in descendants(model))
 
 
+@native_arguments
 def generate(
     model: Sequential, ids: Sequence[int], *, temperature: float = 0.8, top: int | None = None, seed: int = 0
 ) -> Iterator[int]:
