@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.scalars import native_arguments
 from mpitrain.data.samples.batch import IGNORED, SAME_TEXT
 from mpitrain.data.samples.entities import entities, marks_entities
 from mpitrain.data.samples.letters import text_of_letters, transcribed
@@ -44,6 +45,7 @@ def _count_entities(tags: Sequence[str], logits: np.ndarray, targets: np.ndarray
 # Embeddings.
 
 
+@native_arguments
 def embedding(texts: int = 2, scale: float = 20.0) -> Task:
     """Return the task of finding each anchor's positive among the texts of all ranks (InfoNCE; Henderson et al. 2017).
 
@@ -92,6 +94,7 @@ class _InfoNce:
 # Preferences.
 
 
+@native_arguments
 def preference(beta: float = 0.1) -> Task:
     """Return the task of direct preference optimisation (Rafailov et al. 2023, equation 7).
 

@@ -17,6 +17,7 @@ import numpy as np
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.base.process.global_generators import BORROWED, global_states, put_back, seeded
 from mpitrain.base.process.ownership import is_ours
+from mpitrain.base.scalars import native
 from mpitrain.data import Images, epoch_order, share
 from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import (
@@ -189,7 +190,7 @@ class Batches:
         self._held_out = self._held_out if self.slab is None else list(map(self.slab.outline, self._held_out))
         self.pixels = pixels_in([(one.inputs, one.targets) for one in self._held_out])  # of a held-out sample
         has_graphs = any(isinstance(batch.inputs, Graph) for batch in self._held_out)
-        self.predictions: int | None = None if has_graphs else getattr(samples, "predictions", None)
+        self.predictions: int | None = None if has_graphs else native(getattr(samples, "predictions", None))
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
         self._trims = getattr(type(samples), "trimmable", False) and sides["pipeline"] == sides["tensor"] == 1
@@ -203,8 +204,8 @@ class Batches:
 
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         """Return the samples of a step, and the steps of an epoch."""
-        global_batch = min(global_batch, self.samples.count)
-        return global_batch, math.ceil(self.samples.count / global_batch)
+        count = int(self.samples.count)
+        return min(global_batch, count), math.ceil(count / global_batch)
 
     def _begins_with_masks(self) -> bool:
         count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
@@ -283,7 +284,7 @@ class Batches:
         """Count the rows of held-out graphs with named targets, once: `held_out` weighs them by that. Collective."""
         if self._held_out_rows is not None or not is_named(self._held_out[0].targets):
             return
-        own = share(self.samples.test_count, self.mesh.place(OWN_SAMPLES), self.ranks)
+        own = share(int(self.samples.test_count), self.mesh.place(OWN_SAMPLES), self.ranks)
         counts = count_named_rows(self._held_out[0].targets[:0])
         for start in own[::COUNTED_AT_ONCE]:
             batch = self._masked(self._read_held_out(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
@@ -321,7 +322,7 @@ class Batches:
 
     def count(self, step: int) -> int:
         """Return the samples of all ranks in a step: fewer in the last of an epoch."""
-        return min(self.global_batch, self.samples.count - step % self.steps_an_epoch * self.global_batch)
+        return min(self.global_batch, int(self.samples.count) - step % self.steps_an_epoch * self.global_batch)
 
     def stand_in(self, place: int) -> None:
         """From now on this rank gets the samples of that place. Nothing is read ahead: nobody knows the next place."""

@@ -9,6 +9,7 @@ import numpy as np
 
 from mpitrain.base.graph import Graph
 from mpitrain.base.process.global_generators import reseed
+from mpitrain.base.scalars import native, native_arguments
 from mpitrain.data.samples.batch import Batch, as_batch, copy_of, count_samples
 from mpitrain.data.samples.protocols import Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
@@ -46,7 +47,9 @@ def from_dataset(
     """
     if length is not None and collate is not None:
         raise UsageError(f"{name}: length and collate: expected one of them; pad in collate, and return the mask")
-    if isinstance(held_out, int | float):
+    length = native(length)
+    if isinstance(held_out, int | float | np.number):
+        held_out = native(held_out)
         count = round(held_out * len(dataset))
         if not 0 < held_out < 1 or not 0 < count < len(dataset):
             raise UsageError(
@@ -199,6 +202,7 @@ def _stacked(rows: Sequence[Any]) -> Any:
     return tuple(map(_stacked, zip(*rows, strict=True))) if isinstance(rows[0], tuple) else np.stack(rows)
 
 
+@native_arguments
 @dataclass(frozen=True, eq=False)
 class Stream:
     """Samples that each rank makes or receives while it trains: from a game, a simulation or a socket.

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.scalars import NativeArguments
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import LIBRARY
@@ -62,7 +63,7 @@ class Exchanged(NamedTuple):
         return self.overlapped + self.ended - self.arrived
 
 
-class Strategy:
+class Strategy(NativeArguments):
     """The base class of strategies, which decide how replicas exchange gradients or parameters, and update them.
 
     In each step the trainer calls `begin`, `scored`, `finished` for each unit, and `step`, on every rank. A subclass

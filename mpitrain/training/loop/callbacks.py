@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mpitrain.base.files import FAULTS
 from mpitrain.base.messages.log import logger
+from mpitrain.base.scalars import NativeArguments
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.training.store.checkpoint import omitted_names, write_best
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from mpitrain.training.loop.run import Run
 
 
-class Callback:
+class Callback(NativeArguments):
     """The base class of callbacks. Override the methods that you need, and give an instance to `fit`.
 
     Each method is called on every rank, for the callbacks in their order. So it may make collective calls, such as
