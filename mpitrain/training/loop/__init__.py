@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.base.messages.log import logger, notes_hidden
+from mpitrain.base.scalars import native
 from mpitrain.data.account import log_account
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -73,6 +74,7 @@ def fit(
         UsageError: The folder holds another run, or an argument is wrong.
     """
     world, callbacks = trainer.world, list(callbacks)
+    eval_every, keep = native((eval_every, keep))
     options = Options(eval_every=eval_every, save_every=str(save_every), keep=keep, progress=progress)
     agreed(world, lambda: check_ranges(options))
     if current_attempt() is not None and world.rank == 0:
