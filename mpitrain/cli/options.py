@@ -168,6 +168,9 @@ def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]
     if given.virtual is not None and stored.get("virtual") == given.virtual and launched and launched.size != 1:
         notes.append(f"{as_typed(given, 'virtual')} of the run is dropped: it continues on real ranks")
         given = replace(given, virtual=None, network=None)
+    if given.engine == stored.get("engine") == "solo" and launched and launched.size != 1:
+        notes.append(f"{as_typed(given, 'engine')} of the run is dropped: it continues on several ranks")
+        given = replace(given, engine="auto")
     config, dropped = without_obsolete(given, run)
     notes += dropped
     if not stored and not given.is_published and Path(given.model, "config.json").exists():

@@ -6,7 +6,7 @@ values one option takes is part of its declaration, in options.py.
 
 import re
 from collections.abc import Callable, Iterator
-from math import inf, prod
+from math import gcd, inf, prod
 from typing import Any, NamedTuple
 
 from mpitrain.base.messages.spelling import named, spelled, worded
@@ -190,11 +190,18 @@ def _sums_statistics(run: Description) -> bool:
     return has_peers and any(one.network.sums_statistics for one in run.learners)
 
 
-def _without_data_side(run: Description) -> str | None:
-    """Return the mesh in which the data side takes the ranks that are left, if that fits. Else the mesh as it is."""
-    others = {side: size for side, size in run.options.sides.items() if side != "data"}
+def _mesh_that_fits(run: Description) -> str | None:
+    """Return the mesh in which each dimension keeps its largest divisor that the ranks allow, and data takes the rest.
+
+    A model that can be cut in so many parts can also be cut in a divisor of them.
+    """
     assert run.ranks is not None
-    return run.options.mesh if misfit(others, run.ranks.size) else shown(others) or None
+    left, kept = run.ranks.size, {}
+    for side, size in run.options.sides.items():
+        if side != "data":
+            kept[side] = gcd(size, left)
+            left //= kept[side]
+    return shown(kept) or None
 
 
 def _slow_ranks_left(run: Description) -> str | None:
@@ -547,7 +554,7 @@ RULES = (
         MESH,
         OTHER_RANKS,
         lambda run: misfit(run.options.sides, run.ranks.size if run.ranks else 0),
-        instead=_without_data_side,
+        instead=_mesh_that_fits,
     ),
     excludes(REPRODUCIBLE, COMPRESS, "no compression with {it}: each rank would round its own gradient"),
     excludes(REPRODUCIBLE, STRATEGY, "sync with {it}: the results of others depend on the ranks"),
