@@ -50,6 +50,13 @@ AS_TEXT: dict[type, tuple[Any, Any]] = {
 """For some immutable classes: how to turn a value into one of JSON, and back."""
 
 
+class Digest(NamedTuple):
+    """Hashes of the value of an attribute: of the states of its `generators`, and of all its other `values`."""
+
+    values: str
+    generators: str
+
+
 class Encoded(NamedTuple):
     """The value of one attribute. Its `tree` names the `arrays`, and the `generators`, whose states JSON holds."""
 
@@ -57,10 +64,20 @@ class Encoded(NamedTuple):
     arrays: Mapping[str, np.ndarray]
     generators: Mapping[str, Any]
 
-    def digest(self) -> str:
-        """Return a hash of all of it."""
+    @property
+    def has_arrays(self) -> bool:
+        """Whether the value is or holds an array, not just a number of Python."""
+        return bool(self.arrays) and self.tree.get("as") != "number"
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the value is a foreign object, of which nothing is stored."""
+        return isinstance(self.tree, dict) and self.tree["kind"] == "foreign"
+
+    def digest(self) -> Digest:
+        """Return the hashes by which to know the value again."""
         checksums = [zlib.crc32(np.ascontiguousarray(one).reshape(-1).view(np.uint8)) for one in self.arrays.values()]
-        return digest_of([self.tree, self.generators, checksums])
+        return Digest(digest_of([self.tree, checksums]), digest_of(self.generators))
 
 
 def digest_of(value: Any) -> str:
@@ -128,7 +145,7 @@ def _is_custom(kind: type, package: str) -> bool:
 
 
 class Encoder:
-    """Encodes values. Afterwards `met` has their arrays and `foreign` their foreign objects, as they are.
+    """Encodes values. Afterwards it has the `arrays`, `generators` and `foreign` objects in them, as they are.
 
     Args:
         package: That of the program's classes, if it is installed as a library is.
@@ -137,7 +154,9 @@ class Encoder:
 
     def __init__(self, package: str = "", lasting: Collection[int] = ()):
         self._package, self._lasting = package, lasting
-        self.met: list[Any] = []
+        self.arrays: list[Any] = []
+        self.generators: list[Any] = []
+        self.has_traced = False
         self.foreign: list[Any] = []
         self._around: set[int] = set()
 
@@ -153,17 +172,19 @@ class Encoder:
         if kind in PLAIN:
             return value
         if kind is Traced:
+            self.has_traced = True
             while type(value) is Traced:
                 value = value.value
             return self._tree(name, value) | {"as": "traced"}
         if is_numbers(value) and (value.dtype.kind not in "OVT" or value.dtype.name in HALVES):
-            self.met.append(value)
+            self.arrays.append(value)
             tree = self._array(name, to_host(value)) | ({"as": "scalar"} if isinstance(value, np.generic) else {})
             return tree | {"on_device": namespace(value) is not np, "in_place": id(value) in self._lasting}
         tree = {"class": kind.__qualname__}
         if kind in AS_TEXT:
             return tree | {"kind": "text", "text": AS_TEXT[kind][0](value)}
         if (state := generator_state(value)) is not None:
+            self.generators.append(value)
             self._generators[name] = state
             return tree | {"kind": "generator", "name": name}
         has_parts = isinstance(value, CONTAINERS) or hasattr(value, "__dict__") or hasattr(kind, "__slots__")
@@ -229,13 +250,11 @@ class Decoder(NamedTuple):
         package: As for the encoder.
         xp: The module of the device to which arrays go that were on one.
         in_place: Whether to fill the containers, objects and lasting arrays that are there, which others may hold, too.
-        salt: If given, generators do not get their stored states, but new seeds by this number.
     """
 
     package: str = ""
     xp: ModuleType = np
     in_place: bool = True
-    salt: int | None = None
 
     def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
         """Return a value for a place that has its `own` now. It is `MISSING` if that lacks a foreign object."""
@@ -276,7 +295,8 @@ class Decoder(NamedTuple):
             if tree["in_place"] and not isinstance(own, np.generic) and getattr(own.flags, "writeable", True):
                 own[...] = namespace(own).asarray(array)
                 return own
-        array = self.xp.asarray(array) if tree["on_device"] else array
+        if tree["on_device"]:
+            array = (self.xp if namespace(own) is np else namespace(own)).asarray(array)
         return constant(array) if "as" in tree else array
 
     def _generator(self, tree: Any, own: Any, state: Any) -> Any:
@@ -287,10 +307,7 @@ class Decoder(NamedTuple):
             elif tree["class"] == "Random":
                 own = random.Random(0)
         if state is not None and own is not MISSING:
-            if self.salt is None:
-                set_generator_state(own, state)
-            else:
-                _reseed(own, self.salt)
+            set_generator_state(own, state)
         return own
 
     def _filled(self, tree: Any, kind: Any, own: Any, encoded: Encoded) -> Any:
@@ -374,6 +391,8 @@ class Attributes:
 
     Attributes:
         first: The digest of each value as it was at first.
+        lengths: The length of each list, likewise.
+        foreign: The foreign objects that it had at first.
         known_to_change: The names that count as changed, whatever their values are.
     """
 
@@ -381,37 +400,59 @@ class Attributes:
         self.space, self._omitted, self.package = space, omitted, package
         self.known_to_change: set[str] = set()
         self._lasting: dict[int, Any] = {}
-        self._lasting = {id(array): array for array in self.walk()[1].met}
-        self.first = {name: one.digest() for name, one in self.encoded().items()}
+        met = self.walked()
+        self._lasting, self.foreign = {id(array): array for array in met.arrays}, met.foreign
+        encoded = self.encoded()
+        self.first = {name: one.digest() for name, one in encoded.items()}
+        self.lengths = {name: len(space[name]) for name in encoded if isinstance(space[name], list | deque)}
+        self._empty = {name: one for name, one in encoded.items() if not one.has_arrays}
 
-    def walk(self, names: Collection[str] | None = None) -> tuple[dict[str, Encoded], Encoder]:
-        """Return the values of some `names` as they are now, by default of all; and the encoder that has met them."""
-        encoder = Encoder(self.package, self._lasting)
-        names = [name for name in (self.space if names is None else names) if name not in self._omitted]
-        return {name: encoder.encode(name, self.space[name]) for name in names}, encoder
+    def names(self) -> list[str]:
+        """Return the names that have a value now."""
+        return [name for name in self.space if name not in self._omitted]
 
-    def encoded(self) -> dict[str, Encoded]:
-        """Return all values as they are now."""
-        return self.walk()[0]
+    def encoded(self, names: Collection[str] | None = None, encoder: Encoder | None = None) -> dict[str, Encoded]:
+        """Return the values of some `names` as they are now; by default of all."""
+        encoder = encoder or Encoder(self.package, self._lasting)
+        return {name: encoder.encode(name, self.space[name]) for name in (self.names() if names is None else names)}
+
+    def walked(self, names: Collection[str] | None = None) -> Encoder:
+        """Return an encoder that has met all that is in the values of some `names`; by default of all."""
+        self.encoded(names, encoder := Encoder(self.package))
+        return encoder
 
     def changed(self) -> dict[str, Encoded]:
         """Return the values that have changed."""
         now = self.encoded().items()
         return {name: one for name, one in now if name in self.known_to_change or one.digest() != self.first.get(name)}
 
-    def restore(self, name: str, encoded: Encoded, **how: Any) -> None:
-        """Give a name its stored value, if that can be made again. `how` are fields of `Decoder`."""
+    def restore(self, name: str, encoded: Encoded, xp: ModuleType = np) -> None:
+        """Give a name its stored value, if that can be made again. Arrays that were on a device go to `xp`."""
         if name not in self._omitted:
-            value = Decoder(self.package, **how).restored(encoded, self.space.get(name, MISSING))
+            value = Decoder(self.package, xp).restored(encoded, self.space.get(name, MISSING))
             if value is not MISSING:
                 self.space[name] = value
+
+    def reseed(self, names: Collection[str], salt: int) -> None:
+        """Seed the generators of some `names` by their states and a `salt`, so that they repeat nothing."""
+        for generator in self.walked([name for name in self.names() if name in names]).generators:
+            _reseed(generator, salt)
+
+    def forget_traced(self) -> None:
+        """Give each name that had no arrays at first, and now has results of a module's code, its first value again."""
+        for name in self.names():
+            if name not in self.known_to_change and self.walked([name]).has_traced:
+                if name in self._empty:
+                    self.restore(name, self._empty[name])
+                elif name not in self.first:
+                    del self.space[name]
 
 
 def not_stored_by(thing: object) -> set[str]:
     """Return the names in `not_stored` of an object, of its class and of the bases of that."""
     found = set[str]()
     for holder in (thing, *type(thing).__mro__):
-        with suppress(KeyError):
+        with suppress(KeyError, TypeError):
             names = vars(holder)["not_stored"]
             found.update([names] if isinstance(names, str) else names)
     return found

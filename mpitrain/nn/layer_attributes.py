@@ -118,11 +118,19 @@ def take_attributes(model: Layer, weights: Mapping[str, Any], drawn: Collection[
     for path, layer in list(holders.items()) if drawn else ():
         if layer.parameters() and all(joined(path, one.name) in drawn for one in layer.parameters()):
             del holders[path]
-    give_attributes(holders, weights)
+    give_attributes(holders, weights, np, False, {})
 
 
-def give_attributes(holders: Mapping[str, Layer], weights: Mapping[str, Any], xp: Any = np, own: bool = False) -> None:
-    """Do the work of `take_attributes` for some `holders` by path. With `own`, each rank will get its values later."""
+def give_attributes(
+    holders: Mapping[str, Layer], weights: Mapping[str, Any], xp: Any, own: bool, copies: Mapping[str, Any]
+) -> None:
+    """Do the work of `take_attributes` for some `holders` by path.
+
+    Args:
+        xp: The module of the device to which arrays go that were on one.
+        own: Whether each rank will get the values that it had of its own.
+        copies: By path, the attributes of the layers that compute in the place of the holders.
+    """
     for path, name, (value, is_constant, own_values), _ in _stored_in(weights):
         if (layer := holders.get(path)) is None or name in omitted_names(layer) or name.startswith("__"):
             continue
@@ -131,16 +139,26 @@ def give_attributes(holders: Mapping[str, Layer], weights: Mapping[str, Any], xp
                 f"{joined(path, name)}: each rank has trained its own, expected the same ranks and the run's folder to "
                 f'go on; to keep the values that this model has, give {type(layer).__name__} not_stored = ("{name}",)'
             )
-        present, package = vars(layer).get(name, MISSING), package_of(type(layer))
-        if own_values or (is_constant and _has_other_shapes(Encoder(package).encode(name, present), value)):
+        if own_values:
             continue
+        space, package = copies.get(path, vars(layer)), package_of(type(layer))
+        present = space.get(name, MISSING)
+        if is_constant and (given := Encoder(package).encode(name, present)).has_arrays:
+            if not _needs_stored_arrays(given, value):
+                continue
+            value = given._replace(arrays=value.arrays, generators={})  # the rest of it is the program's to say
         with parsing(f"{joined(path, name)}: damaged", "expected the shape that it was stored with", *DAMAGE):
-            restored = Decoder(package, xp).restored(value, present)
+            restored = Decoder(package, xp, in_place=not is_constant).restored(value, present)
         if restored is not MISSING:
-            vars(layer)[name] = restored
+            space[name] = vars(layer)[name] = restored
             note_changing(layer, () if is_constant else [name])
 
 
-def _has_other_shapes(own: Encoded, stored: Encoded) -> bool:
-    """Return whether a model was built with another constant than the stored one, such as a table for longer inputs."""
-    return [np.shape(one) for one in own.arrays.values()] != [np.shape(one) for one in stored.arrays.values()]
+def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
+    """Return whether a constant has other numbers than the stored one, in the same shapes.
+
+    With other shapes the model was built for other inputs, such as a longer sequence, and keeps its own.
+    """
+    shapes = [{name: np.shape(array) for name, array in one.arrays.items()} for one in (given, stored)]
+    pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
+    return shapes[0] == shapes[1] and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
