@@ -14,7 +14,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import Loan
 from mpitrain.nn.container import descendants, joined, leaves
-from mpitrain.nn.hooks import drop_own_forwards, hooked
+from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import sketched
 from mpitrain.nn.modules.layer_step import LayerStep, shapes_for_flops
@@ -38,7 +38,6 @@ def watching(layers: Mapping[str, Layer], saw: Saw) -> AbstractContextManager[No
         saw(path, x, y, context)
         return y, context
 
-    drop_own_forwards(layers.values())
     return hooked(layers.items(), forward=forward)
 
 

@@ -28,26 +28,26 @@ class WeightNotes(NamedTuple):
         shared: The parameters whose gradient a later layer has already written (tied weights).
         as_stored: The values, if some are frozen: those may be of a half type. See `as_stored`.
         dtype: With those, the type in which the layer computes.
-        loaded: Of a whole network: `load_weights` has bound it, and no trainer since.
-        schema: If `mpitrain.load` has bound them, the `Schema` of that run's data. The next trainer starts from them.
-        stored: Weights in files, from which every trainer starts; see stored_weights.py.
+        is_replica: They are those of one replica among several that train models of their own.
+        schema: If a trainer or `mpitrain.load` has bound them, the `Schema` of that run's data.
+        stored: The weights that it was given in files; see stored_weights.py.
         scaling: Of a whole network: the `Scaling` of its training data, for `predict`.
         precision: Of a whole network: that in which `predict` computes.
         input_shapes: Of a whole network: the shape and the type of each input of one sample of its trainer.
-        trained: A trainer has taken steps with them.
+        share: If a trainer has bound them, what it keeps of them on this rank; see trainer/start.py.
     """
 
     frozen: frozenset[str] = frozenset()
     shared: frozenset[str] = frozenset()
     as_stored: Mapping[str, Array] | None = None
     dtype: Any = None
-    loaded: bool = False
+    is_replica: bool = False
     schema: Any = None
     stored: Mapping[str, Any] | None = None
     scaling: Any = None
     precision: str = "fp32"
     input_shapes: tuple[tuple[tuple[int, ...], str], ...] = ()
-    trained: bool = False
+    share: Any = None
 
 
 NO_NOTES = WeightNotes()

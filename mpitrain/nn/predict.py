@@ -12,6 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
 from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.hooks import check_calls
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
 from mpitrain.nn.modules.outline import all_with_conditions
@@ -63,6 +64,7 @@ def check_precision(precision: str, on_host: bool) -> None:
 
 def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:
     """Do the work of `Layer.predict`."""
+    check_calls(model)
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch is not None and batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")

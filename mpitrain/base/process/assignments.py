@@ -1,4 +1,4 @@
-"""An assignment such as `dropout.p = 0` takes effect, or gets a warning.
+"""An assignment such as `dropout.p = 0` takes effect, or raises in that line.
 
 Most arguments of a constructor are kept under their own names, and read in each pass. Others are used up, as the
 `stride` of a convolution is by its window. To set one of those would only change what the object prints.
@@ -6,12 +6,32 @@ Most arguments of a constructor are kept under their own names, and read in each
 
 import inspect
 import sys
-import warnings
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from weakref import WeakValueDictionary
 
 from mpitrain.base.process.ownership import is_ours
+from mpitrain.errors import UsageError
+
+CLOSE_IT = "a trainer is under way with it; call trainer.close() first, and then make a new trainer"
+
+
+class Holder(Protocol):
+    """A trainer, which has read its model and its learners once."""
+
+    @property
+    def _is_under_way(self) -> bool: ...
+
+
+HOLDERS: WeakValueDictionary[int, Holder] = WeakValueDictionary()
+"""The latest trainer of each layer and learner, by the id of that object."""
+
+
+def is_in_training(thing: object) -> bool:
+    """Return whether a layer or a learner belongs to a trainer that has steps left to take."""
+    holder = HOLDERS.get(id(thing))
+    return holder is not None and holder._is_under_way
 
 
 def parameters_of(making: Callable[..., Any]) -> set[str]:
@@ -45,7 +65,7 @@ def _our_arguments(kind: type) -> frozenset[str]:
 
 
 class CheckedAttributes:
-    """A base class that warns if a program sets an argument of one of our constructors in vain."""
+    """A base class that raises `UsageError` if a program sets an argument of one of our constructors in vain."""
 
     _fixed_arguments: ClassVar[tuple[str, ...]] = ()  # they are attributes, but others were derived from them
     _reads_records: ClassVar[bool] = True  # in each pass, such as a layer's `window`: so they may be replaced
@@ -60,6 +80,10 @@ class CheckedAttributes:
             return f"only the constructor reads it; make a new {type(self).__name__} with that argument"
         return ""
 
+    def _why_unread(self, name: str, value: Any) -> str:
+        """Return why it has no effect to set an attribute that is no argument, and the remedy; "" if it may have."""
+        return ""
+
     def _set_argument(self, name: str, value: Any) -> None:
         """Set an argument, and all that follows from it."""
         super().__setattr__(name, value)
@@ -67,18 +91,18 @@ class CheckedAttributes:
     if not TYPE_CHECKING:  # mypy would allow any attribute
 
         def __setattr__(self, name: str, value: Any) -> None:
-            if not self._takes_argument(name):
-                return super().__setattr__(name, value)
-            caller, level = sys._getframe(1), 2
+            caller = sys._getframe(1)
             while caller.f_code.co_name == "__setattr__" and caller.f_back is not None:
-                caller, level = caller.f_back, level + 1
-            is_record = hasattr(value, "_fields") and type(value) is type(getattr(self, name, None))
-            if is_ours(caller) or (is_record and self._reads_records):
+                caller = caller.f_back
+            if is_ours(caller):
                 return super().__setattr__(name, value)
-            # The methods of a subclass may keep an attribute of that name for themselves.
-            if (why := self._why_in_vain(name)) and caller.f_locals.get("self") is not self:
-                if not (type(value) is int and type(old := getattr(self, name, None)) is int and value == old):
-                    warnings.warn(f"{type(self).__name__}.{name} = ... has no effect: {why}", stacklevel=level)
-                if name in self._fixed_arguments:
+            is_argument, old = self._takes_argument(name), vars(self).get(name)
+            if is_argument and self._reads_records and hasattr(value, "_fields") and type(value) is type(old):
+                return super().__setattr__(name, value)
+            # The methods of a subclass may keep an attribute of any name for themselves.
+            if caller.f_locals.get("self") is not self:
+                if name in vars(self) and (value is old or (type(value) is type(old) is int and value == old)):
                     return None
-            return self._set_argument(name, value)
+                if why := self._why_unread(name, value) or (is_argument and self._why_in_vain(name)):
+                    raise UsageError(f"{type(self).__name__}.{name} = ... has no effect: {why}")
+            return self._set_argument(name, value) if is_argument else super().__setattr__(name, value)

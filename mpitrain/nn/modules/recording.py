@@ -3,7 +3,6 @@
 An evaluation has no tape. Its arrays are traced all the same, as constants, so that the code does the same with them.
 """
 
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
@@ -105,6 +104,7 @@ class Recording:
         self.learning: Collection[int] = ()
         self.has_reversed = False
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
+        self._publish: set[Callable[[], None]] = set()  # they bring writes into lent weights to the layers
         self._given: list[tuple[Traced, Array, Layer, str]] = []  # what it has got for them, each with its value
 
     @classmethod
@@ -195,6 +195,8 @@ class Recording:
         Raises:
             UsageError: It has weights, but belongs neither to this network nor to one beside it.
         """
+        for publish in self._publish:
+            publish()
         if self.outline is None:
             return self._outside(Member.of(layer))
         if (member := self.outline.members.get(id(layer)) or self._beside(layer)) is not None:
@@ -282,11 +284,15 @@ class Recording:
         return TracedValues(stored, partial(self._parameter, layer)) if isinstance(stored, Mapping) else stored
 
     def _parameter(self, given: Layer, name: str) -> Array:
-        """Return what the code gets for a parameter. Unless it is lent, a write into it changes only a copy."""
-        found = self._traced_parameter(given, name)
+        """Return what the code gets for a parameter. Unless it is lent, a write into it is refused in training."""
         if (lend := self.conditions.lend) is not None:
-            return lend(joined(self.member(given).layer.path, name), plain(found))
-        if self.outline is not None and self.conditions.warns and self.call.training:
+            due, self._publish = self._publish, set()  # nothing computes here
+            computed = plain(self._traced_parameter(given, name))
+            lent, publish = lend(joined(self.member(given).layer.path, name), computed)
+            self._publish = due if publish is None else due | {publish}
+            return lent
+        found = self._traced_parameter(given, name)
+        if self.outline is not None and self.call.training:
             self.watched(found, given, name)
         return found
 
@@ -303,10 +309,9 @@ class Recording:
                         f"a write into a view of {layer.path} changes only a copy: expected one into the array that "
                         f'the Weight has as values[""], such as weight.values[""][0] = 0'
                     )
-                warnings.warn(
-                    f"a write into {joined(layer.path, name)} in a module or a loss changes only a copy; to change the "
-                    f"weight, write into it in the step of a StepTrainer, or to keep this, into its .copy()",
-                    stacklevel=1,
+                raise UsageError(
+                    f"a write into {joined(layer.path, name)} in a module or a loss would change only a copy: expected "
+                    f"one into its .copy(); to change the weight, write in a callback, or in the step of a StepTrainer"
                 )
 
     def _traced_parameter(self, given: Layer, name: str) -> Traced:

@@ -39,6 +39,7 @@ class DiLoCo(OwnModels):
     kept = ("start", "velocity", "sent", "message")
     _more_vectors = 4
     recipe: ClassVar[Mapping[str, Any]] = {"optimiser": "adamw", "lr": 1e-3, "weight_decay": 0.01}
+    _anchors = ("start", "sent")  # earlier states of the masters, which follow weights that a program loads
 
     def __init__(
         self,

@@ -25,6 +25,8 @@ class LocalSGD(OwnModels):
 
     collectives = ("allreduce",)
 
+    _anchors = ("start",)  # earlier states of the masters, which follow weights that a program loads
+
     def __init__(
         self,
         world: World,

@@ -16,7 +16,7 @@ from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches import name_of
-from mpitrain.training.trainer.start import Start, loaded_weights
+from mpitrain.training.trainer.start import Start, stored_weights
 from mpitrain.world import World
 
 AT_ONCE = 256
@@ -39,7 +39,7 @@ def _grow(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
     """Give the pretrained `part` at a `path` rows for so many `tokens`, and return the start with these."""
     before, weights = part.shapes(), {**start.weights}
     part._replace_tables(part.published.grown(tokens))
-    published = loaded_weights(part)[0]
+    published = stored_weights(part)
     for name, shape in part.shapes().items():
         if name not in before and name in published:  # it was tied to a table that learns now
             weights[joined(path, name)] = published[name]

@@ -13,18 +13,21 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.messages.log import logger
+from mpitrain.base.process.assignments import HOLDERS
 from mpitrain.base.process.ownership import is_ours
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.wording import listed
-from mpitrain.engines.agreement import first_rank
-from mpitrain.errors import UsageError
+from mpitrain.errors import Diverged, UsageError
+from mpitrain.nn.container import descendants
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation
+from mpitrain.training.trainer.initial import schema_of_data
 from mpitrain.training.trainer.keywords import grouped
-from mpitrain.training.trainer.lost_changes import LOADED_IN_VAIN, FixedArguments, are_other_weights, checksum_of
+from mpitrain.training.trainer.lost_changes import FixedArguments
 from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
@@ -99,25 +102,73 @@ class BaseTrainer(FixedArguments, ABC):
         self.last_loss = math.nan
         self._last_step: StepDone | None = None
         self._gives_weights = False
-        self._gathered = -1, set[int]()  # the step after which `weights` was last called, and their checksums
-        self._has_warned_of_weights = False
+        self._is_fitting = self._was_fitted = False
+        self._first_step: int | None = None  # of this process
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
-        self._connect()
+        self._share_normalisation()
         self._is_left_to_program = True  # its code may run between any two steps
         self._watch_writes()
 
+    def _share_normalisation(self) -> None:
+        """Give all learners the normalised samples that the starting weights of some have asked for. Collective."""
+        asking = {name: one for name, one in self._learners.items() if getattr(one, "has_scaled_samples", False)}
+        if asking:
+            first = next(iter(asking.values()))
+            if len({repr(one.scaling[:2]) for one in asking.values()}) > 1:
+                raise UsageError(
+                    f"the weights of {' and '.join(asking)} were trained on data with different normalisations, "
+                    f"expected one; give those of a model that does not take the samples as arrays, by initial=",
+                    agreed=True,
+                )
+            for learner in self._learners.values():
+                learner.take(first.samples, first.shown)
+        self._connect()
+
+    @property
+    def _is_under_way(self) -> bool:
+        """Whether the trainer is expected to take more steps."""
+        return self._is_fitting or not (self.resources.closed or self._was_fitted or self.done >= self.batches.last)
+
     def _resume_layers(self) -> None:
-        """Bind the layers to their learners for a step. Warn once if that drops weights that the program has loaded."""
+        """Prepare the layers for a step: they get their learners' arrays, with all that the program has changed."""
+        self._was_fitted = False
+        if self._first_step is None:
+            self._first_step = self.done
         for learner in self._learners.values():
+            if not self._is_fitting:
+                learner.writes.refuse_lost()
             learner.replica.resume()
-            replaced, learner.replica.replaced = learner.replica.replaced, ()
-            if replaced and self.world.rank == 0 and not self._has_warned_of_weights:
-                step, checksums = self._gathered
-                if are_other_weights(replaced, checksums if step == self.done else ()):
-                    self._has_warned_of_weights = True
-                    logger.warning("step %d: %s", self.done + 1, LOADED_IN_VAIN)
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        """Let the layers compute with the trainer's weights while this lasts, also if a later one has the model."""
+        with ExitStack() as stack:
+            for learner in self._learners.values():
+                learner.replica.check_layers()
+                stack.enter_context(learner.writes.with_replaced())
+            self._settle_writes()
+            if not self._is_fitting and self.done >= self.batches.last:
+                self._check_updated()
+            for learner in self._learners.values():
+                stack.enter_context(learner.replica.resumed())
+            yield
+
+    def _check_updated(self) -> None:
+        """Raise `Diverged` if the scale of the loss has skipped each step of some learner. Collective."""
+        for name, learner in self._learners.items():
+            if learner.update.loss_scale is None or not learner.learns:
+                continue
+            own = np.array([learner._has_updated, learner.update.skipped], np.int64)
+            updated, skipped = self.world.allreduce(own, "max" if self.pace is None else "sum").tolist()
+            if skipped and not updated and (self._first_step == 0 or skipped >= self.done):
+                whose = f" of {name}" if name else ""
+                raise Diverged(
+                    f"fp16: each step{whose} was skipped, since its gradient was not finite, so "
+                    f"the weights are the initial ones: expected more steps, in which the scale of the loss can fall; "
+                    f"or use bf16"
+                )
 
     def _watch_writes(self, meets: bool = True) -> None:
         """Look out for writes into the weights, until the next step or `_end_watch`. Collective if it `meets`."""
@@ -129,6 +180,8 @@ class BaseTrainer(FixedArguments, ABC):
     def _end_watch(self) -> None:
         """Adopt the writes since `_watch_writes`. Collective."""
         for learner in self._learners.values():
+            if learner.writes.is_open:
+                learner.replica.check_layers()
             learner.writes.end()
 
     def _settle_writes(self, all_come: bool = True) -> None:
@@ -137,20 +190,22 @@ class BaseTrainer(FixedArguments, ABC):
             if learner.writes.pause():
                 learner.writes.begin()
             if all_come or learner.strategy.part is not None:
-                learner.writes.compare(self.done)
+                learner.writes.compare(self.done, unseen=all_come and not self._is_fitting)
+            elif not self._is_fitting:
+                learner.writes.refuse_lost()
         self.passes.confirm_records(all_come)
 
     @contextmanager
     def _driven_by_fit(self) -> Iterator[None]:
         """Watch no longer between all steps while this lasts, unless a subclass may write there. Collective."""
         self._end_watch()
-        self._settle_writes()
-        was_left = self._is_left_to_program
+        was_left, self._is_fitting = self._is_left_to_program, True
         self._is_left_to_program = was_left and not is_ours(type(self))
         try:
+            self._settle_writes()
             yield
         finally:
-            self._is_left_to_program = was_left
+            self._is_left_to_program, self._is_fitting, self._was_fitted = was_left, False, True
             if was_left:  # after an error, other ranks may not come here
                 self._watch_writes(meets=sys.exception() is None)
 
@@ -169,6 +224,10 @@ class BaseTrainer(FixedArguments, ABC):
             name for one in learners for name in (one.frozen if one.learns else one.layout.parameters)
         )
         vars(self).pop("description", None)
+        for one in learners:
+            one.writes.hold(one.model, schema_of_data(schema_in(one.samples), one.form), one.statistics_differ)
+            held = [*(layer for _, layer in descendants(one.model)), getattr(one, "learner", one)]
+            HOLDERS.update({id(thing): self for thing in held})
 
     @abstractmethod
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
@@ -186,9 +245,13 @@ class BaseTrainer(FixedArguments, ABC):
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
         shown = known_by(self.world, samples, self.mesh, self.options)
+        is_watched = self._main.writes.is_open
+        self._end_watch()
         for learner in self._learners.values():
             learner.take(samples, shown)
         self._connect()
+        if is_watched:
+            self._watch_writes()
 
     def _note_rates(self, *rates: float) -> None:
         """Add the learning rates of a step to the hash that `fit` compares between the ranks."""
@@ -197,16 +260,8 @@ class BaseTrainer(FixedArguments, ABC):
     def _count_steps(self, done: int, together: bool = True) -> None:
         """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
         self.done = done
-        for learner in self._learners.values():
-            learner.replica.mark_trained()
-            has_skipped = learner.has_skipped_all(done)
-            if together and done == self.batches.last and learner.options.precision == "fp16":
-                has_skipped = first_rank(self.world, has_skipped) is not None
-            if has_skipped and self.world.rank == 0:
-                logger.warning(
-                    "fp16: each step was skipped, since its gradient was not finite, so the weights are the initial "
-                    "ones: expected more steps, in which the scale of the loss can fall; or use bf16"
-                )
+        if self._is_fitting and together and done == self.batches.last:
+            self._check_updated()
         if self._is_left_to_program:
             self._watch_writes()
         if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):
@@ -271,20 +326,20 @@ class BaseTrainer(FixedArguments, ABC):
 
     def parameters(self) -> Iterator[tuple[str, Array]]:
         """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
-        self._settle_writes(all_come=False)
-        blocks = chain.from_iterable(one.parameter_blocks() for one in self._learners.values())
-        return ((name, self.device.xp.asarray(array)) for name, array in join_blocks(blocks, self._shapes))
+        with ExitStack() as stack:
+            for learner in self._learners.values():
+                stack.enter_context(learner.writes.with_replaced())
+            self._settle_writes(all_come=False)
+            blocks = chain.from_iterable(one.parameter_blocks() for one in self._learners.values())
+            yield from ((name, self.device.xp.asarray(array)) for name, array in join_blocks(blocks, self._shapes))
 
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
         """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
 
         Every rank must take all of them, as `dict(trainer.weights())` does.
         """
-        checksums: set[int] = set()
-        self._gathered = self.done, checksums
         for name, array in join_blocks(self._weight_blocks(), self._shapes):
-            if self.world.rank == 0:
-                checksums.add(checksum_of(array))
+            self._learners.get(name.partition(".")[0], self._main).writes.note_given(name, array)
             yield name, array
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
@@ -332,9 +387,12 @@ class BaseTrainer(FixedArguments, ABC):
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Give all replicas the weights that are evaluated, with the mean of their statistics, while this lasts."""
-        self._settle_writes(all_come=False)
         with ExitStack() as stack:
             for learner in self._learners.values():
+                stack.enter_context(learner.writes.with_replaced())
+            self._settle_writes(all_come=False)
+            for learner in self._learners.values():
+                stack.enter_context(learner.writes.giving())
                 stack.enter_context(learner.consensus(self._statistics_differ_in(learner)))
             yield
 
@@ -348,7 +406,8 @@ class BaseTrainer(FixedArguments, ABC):
         `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
         """
         for learner in self._learners.values():
-            learner.writes.end(meets=False)
+            if learner.writes.pause(meets=False):
+                learner.writes.begin(meets=False)
             learner.batches.close()
         if self.passes.replay is not None:
             self.passes.replay.forget()

@@ -1,4 +1,4 @@
-"""The weights that a trainer starts from: given ones, those of a run or a file, or those that `load` has bound."""
+"""The weights that a trainer starts from: given ones, those of a run or a file, or those that the model has."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -13,7 +13,8 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models.published import is_pretrained
-from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.container import descendants, leaves
+from mpitrain.nn.hooks import check_calls
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes
 from mpitrain.nn.marks import take_marks
@@ -25,16 +26,11 @@ from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.matching import Matching, scaled_as
-from mpitrain.training.trainer.start import Start, loaded_weights
+from mpitrain.training.trainer.start import Start, schema_of_weights, weights_of
 from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
 from mpitrain.world import World
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
-
-OTHER_NORMALISATION = (
-    "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
-    "are; if the model takes them, give the samples that run's normalisation"
-)
 
 
 class Without(Mapping[str, Array]):
@@ -69,17 +65,19 @@ def start_of(
     """Return what the network starts from, unless `initial` says so already. Its tables of tokens may grow. Collective.
 
     If it `matches`, the weights of a run are matched to the samples; see matching.py. That needs a network which takes
-    the inputs and predicts the targets.
+    the inputs and predicts the targets. Else the samples only get that run's normalisation.
 
     Raises:
-        UsageError: The `initial` weights cannot be read, or do not fit the network.
+        UsageError: The `initial` weights cannot be read, or do not fit the network. Or the ranks' models differ.
     """
     if isinstance(initial, Start):
         return initial
+    agreed(world, lambda: check_calls(model, is_called=not matches))
     parts = [(path, part) for path, part in descendants(model) if is_pretrained(part)]
     for _, part in parts:
         part._shrink_tables()
-    start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
+    own = {} if initial is not None else weights_of(world, model, agreed(world, lambda: _drawn(model, reinitialise)))
+    start = agreed(world, lambda: _own_start(model, initial, own, reinitialise, samples, matches))
     for path, part in parts:
         from mpitrain.training.pretrained.tables import with_grown_tables
 
@@ -88,26 +86,39 @@ def start_of(
     return start
 
 
-def _own_start(model: Layer, initial: Initial, reinitialise: str | Sequence[str], samples: Any, matches: bool) -> Start:
-    weights, before = loaded_weights(model) if initial is None else _read(initial)
+def _drawn(model: Layer, reinitialise: str | Sequence[str]) -> set[str]:
+    """Return the parameters that the patterns name, and the buffers of their layers."""
+    drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
+    layers = {name.rpartition(".")[0] for name in drawn}
+    return drawn | {buffer.name for buffer in model.buffers() if buffer.name.rpartition(".")[0] in layers}
+
+
+def _own_start(
+    model: Layer,
+    initial: Initial,
+    own: Mapping[str, Array],
+    reinitialise: str | Sequence[str],
+    samples: Any,
+    matches: bool,
+) -> Start:
+    """Return the start from the `initial` weights, or else from the model's `own`."""
+    weights, before = (own, schema_of_weights(model)) if initial is None else _read(initial)
     if initial is not None:
         take_shapes(model, weights)
     layout, where = Layout.of(model), "initial" if isinstance(initial, Mapping) else str(initial)
     weights = with_own_adapters(model, completed(model, weights, where))
-    drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
-    layers = {name.rpartition(".")[0] for name in drawn}
-    drawn |= {buffer.name for buffer in layout.buffers if buffer.name.rpartition(".")[0] in layers}
+    drawn = _drawn(model, reinitialise)
     start = Start(Without(weights, drawn) if drawn else weights, samples)
     if before is not None and start.weights and not matches:
-        if scaled_as(samples, before) is not None:
-            start = start._replace(warnings=[OTHER_NORMALISATION])
+        if (scaled := scaled_as(samples, before)) is not None:
+            start = start._replace(samples=scaled, notes=["the samples are normalised as in the run of its weights"])
     elif before is not None and start.weights and layout.parameters:
         matched = Matching(model, start.weights, before, samples)
         drawn |= matched.drawn
         weights = Without({**weights, **matched.changed}, drawn)
         start = Start(weights, matched.samples, matched.notes, matched.warnings)
     if initial is None:
-        return _with_notes_on_loaded(model, start, drawn)
+        return _with_note(model, start)
     kept = layout.only(layout.parameters.keys() - drawn)
     kept = replace(kept, buffers=tuple(buffer for buffer in layout.buffers if buffer.name not in drawn))
     try:
@@ -146,35 +157,23 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
 
 
 def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
-    """Return what is known of the data of a run: its stored schema, or as much as their `form` says."""
-    schema = read_schema(checkpoint)
+    """Return what is known of the data of a stored run."""
+    return schema_of_data(read_schema(checkpoint), form)
+
+
+def schema_of_data(schema: Schema | None, form: Form | None) -> Schema:
+    """Return what is known of some data: their `schema`, or as much as their `form` says."""
     if schema is None:
         return Schema(kind="features") if form is None else Schema.of_form(form)
     return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema
 
 
-def _with_notes_on_loaded(model: Layer, start: Start, drawn: Collection[str]) -> Start:
-    """Add what a trainer without `initial` does with the weights that its network has."""
-    names = [parameter.name for parameter in model.parameters()]
-    if lost := next(_dropped(model, start, drawn), ""):
-        start = start._replace(warnings=[lost, *start.warnings])
+def _with_note(model: Layer, start: Start) -> Start:
+    """Add the note that a trainer without `initial` starts from the weights that its model has."""
     if any(notes_on(layer).stored for _, layer in leaves(model)):
-        return start  # as everybody expects of a published model
+        return start  # as everybody expects of a pretrained model
+    names = [parameter.name for parameter in model.parameters()]
     if taken := sum(name in start.weights for name in names):
-        note = f"the training starts from the loaded weights, for {taken} of {len(names)} parameters"
+        note = f"the training starts from the weights that the model has, for {taken} of {len(names)} parameters"
         return start._replace(notes=[note, *start.notes])
     return start
-
-
-def _dropped(model: Layer, start: Start, drawn: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each part that loses trained or loaded weights, unless they are to be `drawn` anew."""
-    for path, layer in descendants(model):
-        notes, part = notes_on(layer), f" for {path}" * bool(path)
-        names = {joined(path, one.name) for one in layer.parameters()} if notes.trained or notes.loaded else set()
-        if notes.trained and names.difference(drawn):
-            yield (
-                f"this trainer starts anew{part}, not from the weights that an earlier one has trained, unless it "
-                f"continues a run's folder: to keep them, pass initial=dict(earlier.weights()), or that folder"
-            )
-        elif names.difference(drawn) and not any(name in start.weights for name in names):
-            yield f"the training starts from random weights{part}: to keep those of load_weights, pass them as initial="

@@ -7,6 +7,7 @@ from os import PathLike
 from typing import Any, Protocol
 
 from mpitrain.base.array import Array
+from mpitrain.base.process.assignments import CLOSE_IT, is_in_training
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.modules.random_numbers import RandomNumbers
@@ -15,6 +16,7 @@ from mpitrain.ops.tape.refusals import refusal
 from mpitrain.optim import Optimiser
 from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import initial_weights, refuse_keyword, refuse_torch_module
+from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.option_groups import Optimisation
 
 OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
@@ -76,6 +78,13 @@ class Learner:
         self.network, self.optimiser, self.lr = network, optimiser, lr
         self.initial, self.reinitialise = initial_weights(initial, init_weights), reinitialise
         self.optimisation = Optimisation(**options)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in vars(self) and value is not vars(self)[name] and is_in_training(self):
+            raise UsageError(f"Learner.{name} = ... has no effect: {RATE if name == 'lr' else CLOSE_IT}")
+        if name in OF_A_LEARNER:
+            raise UsageError(f"Learner.{name} = ... has no effect: only the constructor reads it; make a new Learner")
+        super().__setattr__(name, value)
 
     def __call__(self, *inputs: Any, **options: Any) -> Any:
         """Call the network with these `inputs` and `options`."""

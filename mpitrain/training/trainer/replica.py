@@ -1,15 +1,16 @@
 """One rank's copy of the network: its layers, the vectors they work on, and a batch's way through them."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from operator import is_
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace
 from mpitrain.base.graph import Graph, map_arrays
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.graph_targets import is_named, weights_of
@@ -32,7 +33,7 @@ from mpitrain.nn.modules.module import Module
 from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
 from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
 from mpitrain.nn.modules.recording import in_a_loss
-from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
+from mpitrain.nn.notes import NO_NOTES, annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import announce_mask, packed, skippable
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import widened_copy
@@ -47,9 +48,6 @@ from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.training.trainer.terms import Terms
-
-Replaced = Sequence[tuple[Mapping[str, Array], Mapping[str, Array]]]
-"""For some layers: the `values` of the trainer, and those that the layer had instead."""
 
 
 class LayerBinding(NamedTuple):
@@ -67,6 +65,29 @@ class LayerBinding(NamedTuple):
         """Return what the layer is bound to now."""
         follows = vars(layer).get("_follows_custom_code")
         return cls(layer, layer.values, layer.gradients, layer.running, layer.path, follows)
+
+    def restore(self) -> None:
+        """Bind the layer to this again."""
+        layer, values, gradients, running, path, follows_custom_code = self
+        own = vars(layer)
+        own["values"] = values
+        if not (layer.gradients is gradients and layer.running is running and layer.path is path):
+            layer.gradients, layer.running, layer.path = gradients, running, path
+        if follows_custom_code is not None:
+            own["_follows_custom_code"] = follows_custom_code
+
+
+@contextmanager
+def restored_after_error(models: Iterable[Any]) -> Iterator[None]:
+    """Give some models back the weights that they have now, if a `with` block fails."""
+    layers = (layer for model in models if isinstance(model, Layer) for _, layer in descendants(model))
+    bindings = [LayerBinding.of(layer) for layer in layers]
+    try:
+        yield
+    except BaseException:
+        for binding in bindings:
+            binding.restore()
+        raise
 
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
@@ -172,8 +193,6 @@ class Replica:
     """
 
     counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
-    _is_trained = False
-    replaced: Replaced = ()
     skips_unused = False  # see `skip_unused`
     slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
 
@@ -186,6 +205,7 @@ class Replica:
         self.missed: dict[str, set[str]] = {}  # see `Conditions`
         self._complete_parts: Sequence[Layer] = ()  # of the stage, before `skip_unused`
         self._bindings: list[LayerBinding] = []
+        self.shown: list[tuple[Layer, Mapping[str, Array]]] = []  # the `values` of layers between steps, if others
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
         self.frozen = frozen
@@ -256,7 +276,7 @@ class Replica:
         partition refuse to compute from now on.
         """
         layers = {id(layer): layer for _, layer in descendants(self.model)}
-        working = dict(descendants(self.model))
+        working, self._working = dict(descendants(self.model)), frozenset(layers)
         for path, layer in descendants(whole):
             if id(layer) in layers:
                 continue
@@ -268,39 +288,37 @@ class Replica:
                 else:
                     layer.values.is_divided = path in working
                 annotate(layer, stored=stored)
-            annotate(layer, loaded=False, schema=None, trained=False)
             layers[id(layer)] = layer
         annotate(whole, scaling=scaling)
-        self._whole, self._addresses = whole, frozenset(layers)
-        self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
+        self._addresses, self._layers = frozenset(layers), list(layers.values())
+        self._containers = [(path, one, [*one.children().values()]) for path, one in descendants(whole)]
+        self._containers = [one for one in self._containers if one[2]]
+        self.remember()
+
+    def remember(self) -> None:
+        """Take what the layers are bound to now for this replica's arrays."""
+        self._bindings = [LayerBinding.of(layer) for layer in self._layers]
         self._learning = [bound for bound in self._bindings if bound.gradients]
-        self._arrays: list[tuple[Any, str, Array]] = [
-            (bound.layer, name, array)
-            for bound in self._learning
-            if isinstance(bound.values, dict)
-            for name, array in bound.values.items()
+        shown = {id(layer): values for layer, values in self.shown}
+        self._holders = [
+            (bound.layer, bound.values, shown.get(id(bound.layer), bound.values))
+            for bound in self._bindings
+            if getattr(bound.values, "notes", NO_NOTES).share is not None
         ]
 
-    def adopt_replaced(self) -> None:
-        """Copy each array that the program has put into a layer's `values` into the weight whose place it has taken."""
-        plain = (one for one in self._arrays if isinstance(one[0].values, dict))
-        replaced = [(layer, name, own) for layer, name, own in plain if layer.values.get(name, own) is not own]
-        if replaced and self.is_rebound:  # by `load_weights`, or by another trainer
-            return
-        for layer, name, own in replaced:
-            if (shape := np.shape(layer.values[name])) != own.shape:
-                raise UsageError(f"{layer.path}: values[{name!r}] was set to shape {shape}, expected {own.shape}")
-            own[...] = self.device.xp.asarray(layer.values[name])
-            layer.values[name] = own
+    def computes_with(self, layer: Layer) -> bool:
+        """Return whether a layer of the whole network is itself in this rank's partition."""
+        return id(layer) in self._working
 
-    def mark_trained(self) -> None:
-        """Note with the layers that their weights are trained, so that the next trainer does not drop them unawares."""
-        if not self._is_trained and not self.is_rebound:
-            self._is_trained = True
-            for bound in self._bindings:
-                if bound.layer.parameters():
-                    annotate(bound.layer, trained=True)
-            self._bindings = [bound._replace(values=bound.layer.values) for bound in self._bindings]
+    def check_layers(self) -> None:
+        """Raise `UsageError` if the program has given the network other layers than this replica trains."""
+        for path, container, layers in self._containers:
+            now = container.children().values()
+            if len(now) != len(layers) or not all(map(is_, now, layers)):
+                raise UsageError(
+                    f"{path or 'the model'} has other layers than when the trainer was made: expected the same; make a "
+                    f"new trainer, which starts from the weights that the model has"
+                )
 
     def use(self, whole: Layer, task: Task, scaling: Scaling) -> None:
         """Take the task and the scaling of some samples, and `own` the layers of the `whole` network."""
@@ -309,34 +327,41 @@ class Replica:
         self.own(whole, scaling)
 
     def resume(self) -> None:
-        """Bind the layers to this replica again. Note in `replaced` if the program has bound them to others."""
-        replaced = []
-        for layer, values, gradients, running, path, follows_custom_code in self._bindings:
-            is_bound = vars(layer).get("values") is values and layer.gradients is gradients
-            if not (is_bound and layer.running is running and layer.path is path):
-                replaced.append((values, vars(layer).get("values", {})))
-                layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
-            if follows_custom_code is not None:
-                vars(layer)["_follows_custom_code"] = follows_custom_code
-        self.replaced = replaced or self.replaced
+        """Bind the layers to the arrays that this replica computes with."""
+        for binding in self._bindings:
+            binding.restore()
 
-    def check_loaded(self) -> None:
-        """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
-        if not notes_on(self._whole).loaded or self.frozen.is_divided:
-            return
-        for bound in self._learning:
-            for name, own in () if isinstance(bound.values, Guarded) else bound.values.items():
-                loaded = to_host(bound.layer.values[name]).astype(own.dtype).astype(np.float32)
-                if not np.array_equal(loaded, to_host(own).astype(np.float32), equal_nan=True):
-                    raise UsageError(
-                        "evaluate() uses the trainer's weights, but load_weights has given the model others: to "
-                        "evaluate those, make a Trainer with initial=weights"
-                    )
+    def show(self) -> None:
+        """Let the layers have the values that are `shown` to the program between steps."""
+        for layer, values in self.shown:
+            vars(layer)["values"] = values
+
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        """Do as `resume` for a `with` block. Afterwards the layers have what they had before."""
+        bindings = [LayerBinding.of(layer) for layer in self._layers]
+        self.resume()
+        try:
+            yield
+        finally:
+            for binding in bindings:
+                binding.restore()
+
+    def rebound(self) -> list[Layer]:
+        """Return the layers that have been bound to other weights since `resume`."""
+        found = ((layer, vars(layer).get("values"), own, shown) for layer, own, shown in self._holders)
+        return [layer for layer, values, own, shown in found if values is not own and values is not shown]
 
     @property
     def is_rebound(self) -> bool:
-        """Whether the layers have been bound to other arrays since `resume`."""
-        return any(values and vars(layer).get("values") is not values for layer, values, *_ in self._bindings)
+        """Whether any layer has been bound to other weights since `resume`."""
+        return bool(self.rebound())
+
+    def check_loaded(self) -> None:
+        """Do nothing."""
+
+    def mark_trained(self) -> None:
+        """Do nothing."""
 
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""

@@ -1,14 +1,30 @@
-"""What a trainer starts from, and the weights that a model has before any trainer gets it."""
+"""What a trainer starts from, and the weights that a model has before it gets it.
 
-from collections.abc import Mapping, Sequence
+A model has its weights in its layers' `values`, in files, or in pieces on the ranks of an earlier trainer. Those pieces
+are put together in the world of the new trainer, so it does not matter whether the earlier one is open, closed or gone.
+"""
+
+import json
+import math
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from mpitrain.base.array import Array
+import numpy as np
+
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.data.samples.schema import Schema
-from mpitrain.nn.container import joined, leaves
-from mpitrain.nn.layer import Layer
+from mpitrain.engines.agreement import differs, first_text, text_of
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import descendants, joined, leaves, owners_of
+from mpitrain.nn.layer import Guarded, Layer
 from mpitrain.nn.marks import marks_of
 from mpitrain.nn.notes import notes_on
+from mpitrain.nn.stored_weights import ValuesOnDemand
+from mpitrain.ops.cast import cast, converted, is_half, wide_type
+from mpitrain.ops.changes import checksum
+from mpitrain.parallel.pieces import Joined, Piece
+from mpitrain.world import World
 
 
 class Start(NamedTuple):
@@ -23,13 +39,212 @@ class Start(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-def loaded_weights(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
-    """Return the weights that `load` or `pretrained` has given to layers, and the schema of the first's run."""
-    weights, schema = dict[str, Array](), None
-    for path, layer in leaves(model):
+class Share(NamedTuple):
+    """What a trainer keeps of one layer's weights on this rank. It is one of the layer's `WeightNotes`.
+
+    Attributes:
+        pieces: Parameters and buffers by name, where the layer's own arrays lack numbers or precision.
+        is_divided: Whether other ranks have other pieces.
+        dtype: The type to which the layer's `values` are rounded; None if they cannot be read.
+        buffers_differ: Whether each rank keeps running statistics of its own.
+    """
+
+    pieces: Mapping[str, Piece]
+    is_divided: bool = False
+    dtype: Any = None
+    buffers_differ: bool = False
+
+
+def share_of(layer: Layer) -> Share | None:
+    """Return what a trainer keeps of a layer's weights; None if they are not a trainer's."""
+    share = notes_on(layer).share
+    return share if isinstance(share, Share) else None
+
+
+def own_parameters(layer: Layer) -> list[str]:
+    """Return the names of the parameters of a layer that belong to no layer in it."""
+    children = layer.children()
+    return [one.name for one in layer.parameters() if one.name.partition(".")[0] not in children]
+
+
+def own_buffers(layer: Layer) -> list[str]:
+    """Return the names of the buffers of a layer that belong to no layer in it."""
+    children = layer.children()
+    return [one.name for one in layer.buffers() if one.name.partition(".")[0] not in children]
+
+
+def stored_weights(model: Layer) -> dict[str, Array]:
+    """Return the weights that `pretrained` has found for the layers in files."""
+    stored = ((path, notes_on(layer).stored or {}) for path, layer in leaves(model))
+    return {joined(path, name): array for path, own in stored for name, array in own.items()}
+
+
+def schema_of_weights(model: Layer) -> Schema | None:
+    """Return the schema of the data that the first layer with weights was trained on, if that is known."""
+    for _, layer in leaves(model):
         notes = notes_on(layer)
-        own = notes.stored or {}
-        if notes.schema is not None and layer.values:
-            own, schema = {**layer.values, **layer.running, **marks_of(layer)}, schema if weights else notes.schema
-        weights |= {joined(path, name): array for name, array in own.items()}
-    return weights, schema
+        if notes.stored and isinstance(layer.values, ValuesOnDemand):
+            return None
+        if notes.schema is not None and layer.parameters():
+            schema: Schema = notes.schema
+            return schema
+    return None
+
+
+class _Found(NamedTuple):
+    """One array of a model on this rank.
+
+    Attributes:
+        array: What its layer gives; None if that cannot be read.
+        share: What a trainer keeps of the layer.
+        piece: What that has of this array.
+        is_own: Whether each rank may have other numbers, so that their mean counts.
+        is_in_file: Whether it is as a file has it.
+    """
+
+    array: Array | None
+    share: Share | None = None
+    piece: Piece | None = None
+    is_own: bool = False
+    is_in_file: bool = False
+
+    @property
+    def needs_others(self) -> bool:
+        return self.is_own or (self.piece is not None and self.share is not None and self.share.is_divided)
+
+
+def _found_in(model: Layer, layers: Collection[int] | None) -> Iterator[tuple[str, _Found]]:
+    """Yield each parameter and buffer for which a model has numbers: of all its layers, or of those with these ids."""
+    for path, layer in descendants(model):
+        values, notes, share = vars(layer).get("values"), notes_on(layer), share_of(layer)
+        if not isinstance(values, Mapping) or (layers is not None and id(layer) not in layers):
+            continue
+        pieces = {} if share is None else share.pieces
+        if isinstance(values, ValuesOnDemand):
+            values = {**(notes.stored or {}), **values.written()}
+        elif isinstance(values, Guarded) or (pieces and share is not None and share.dtype is None):
+            values = {}
+        elif notes.as_stored is not None:
+            values = notes.as_stored
+        for name in own_parameters(layer):
+            if name in values or name in pieces:
+                array = values.get(name)
+                is_own = notes.is_replica and name not in notes.frozen
+                is_in_file = array is not None and array is (notes.stored or {}).get(name)
+                yield joined(path, name), _Found(array, share, pieces.get(name), is_own, is_in_file)
+        for name in own_buffers(layer):
+            if name in pieces or name in layer.running:
+                array = None if name in pieces else layer.running[name]
+                is_own = share is not None and share.buffers_differ
+                yield joined(path, name), _Found(array, share, pieces.get(name), is_own)
+
+
+def weights_of(
+    world: World, model: Layer, but: Collection[str] = (), layers: Collection[int] | None = None
+) -> dict[str, Array]:
+    """Return the weights that a model has, in full precision, on the host. Layers that have none are omitted.
+
+    Of replicas with models of their own, and of the running statistics of ranks, it is the mean. It is collective, but
+    with `layers` only if their weights lie on several ranks.
+
+    Args:
+        world: The ranks that ask together.
+        model: The model.
+        but: The names of the weights that are not needed.
+        layers: The ids of the only layers to look at. Their weights are not compared between the ranks.
+
+    Raises:
+        UsageError: The ranks have different weights, or some numbers are on none of them.
+    """
+    owners, found = owners_of(model), dict[str, _Found]()
+    for name, one in _found_in(model, layers):
+        if (owner := owners.get(name, name)) not in but:
+            found.setdefault(owner, one)
+    weights = {name: _on_this_rank(one) for name, one in found.items() if not one.needs_others}
+    if layers is None:
+        read = {name for name in weights if world.size > 1 and not found[name].is_in_file}
+        _compare(
+            world, {name: checksum([np.ascontiguousarray(weights[name])]) if name in read else 0 for name in found}
+        )
+    for name, one in found.items():
+        if one.needs_others:
+            weights[name] = _gathered(world, name, one)
+    return weights | (marks_of(model) if weights and layers is None else {})
+
+
+def checksum_of(weight: Array) -> int:
+    """Return a checksum of a weight, by which it is known again after `load_weights`."""
+    return checksum([np.ascontiguousarray(to_host(weight), np.float32)])
+
+
+def _compare(world: World, checksums: Mapping[str, int]) -> None:
+    """Raise `UsageError` unless all ranks have weights of the same names and `checksums`. Collective."""
+    text = json.dumps(checksums)
+    if world.size > 1 and differs(world, zlib.crc32(text.encode())):
+        first = json.loads(text_of(world, text))
+        name = next((name for name in first | dict(checksums) if first.get(name) != checksums.get(name)), None)
+        raise _different(first_text(world, "" if name is None else f"{name} (first on rank {world.rank})"))
+
+
+def _different(where: str) -> UsageError:
+    return UsageError(
+        f"the ranks' models have different weights in {where}: expected the same on all; load, draw or write them "
+        f'alike on each rank, or draw them anew by reinitialise="*"',
+        agreed=True,
+    )
+
+
+def _on_this_rank(found: _Found) -> Array:
+    """Return an array of which this rank has all numbers."""
+    if found.piece is None:
+        return _on_host(found.array)
+    return _with_writes(to_host(found.piece.array).reshape(found.piece.shape), found)
+
+
+def _on_host(array: Any) -> Array:
+    """Return an array on the host. One in a file stays there."""
+    return array if namespace(array) is np else to_host(array)
+
+
+def _with_writes(exact: np.ndarray, found: _Found) -> np.ndarray:
+    """Return the `exact` numbers of a parameter, but those of its layer where the program has changed these."""
+    if found.array is None or found.share is None or is_half(exact.dtype) or not exact.size:
+        return exact
+    shown = np.asarray(to_host(found.array)).astype(exact.dtype, copy=False)
+    rounded = converted(cast(exact, np.empty(exact.shape, found.share.dtype)), exact.dtype)
+    return np.where(shown == rounded, exact, shown)
+
+
+def _gathered(world: World, name: str, found: _Found) -> np.ndarray:
+    """Return an array of which other ranks have other parts, or other versions. Collective."""
+    piece = found.piece
+    if piece is None or found.share is None or not found.share.is_divided:
+        whole = np.asarray(_on_this_rank(found))
+        piece, found = Piece(whole.reshape(-1), whole.shape), found._replace(array=None)
+    own, dtype = to_host(piece.array), wide_type(piece.array.dtype)
+    bounds = np.full((2, *piece.shape), -np.inf, dtype)  # the highest that any rank has, and minus the lowest
+    has = np.zeros(piece.shape, dtype)
+    box = tuple(slice(0, side) for side in piece.shape)
+    if own.size:
+        own = converted(own, dtype)
+        for numbers, block in (own, bounds[0, ...]), (-own, bounds[1, ...]), (np.ones_like(own), has):
+            Joined([piece._replace(array=numbers)]).copy(box, block)
+    total = np.where(has > 0, bounds[0], 0).astype(np.float64) if found.is_own else None
+    if math.prod(piece.shape):
+        world.allreduce(bounds.reshape(-1), "max")
+    exact, lowest = bounds[0, ...], -bounds[1, ...]
+    if (is_missing := exact < lowest).any():
+        if found.array is None:
+            raise UsageError(
+                f"{name}: an earlier trainer has left parts of this weight on ranks that are not here, expected all of "
+                f'it; give initial= that run\'s folder or dict(trainer.weights()), or draw it anew by reinitialise="*"',
+                agreed=True,
+            )
+        exact = np.where(is_missing, to_host(found.array).astype(dtype), exact)
+    if (differ := ~is_missing & (exact > lowest)).any():
+        if total is None:
+            raise _different(name)
+        total, count = world.allreduce(np.stack([total, has]).reshape(-1)).reshape(2, *piece.shape)
+        exact = np.where(differ, total / np.maximum(count, 1), exact).astype(dtype)
+    exact = exact.astype(piece.array.dtype)
+    return exact if found.is_own else _with_writes(exact, found)

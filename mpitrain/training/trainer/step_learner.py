@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
@@ -116,8 +115,7 @@ class StepLearner(BoundLearner):
     ):
         self.name, self.network, self._learns = name, learner.network, learner.optimiser is not None
         self._last_loss = math.nan
-        self._learner: Learner | None = learner
-        self._known_rate = learner.lr
+        self.learner, self._known_rate = learner, learner.lr
         own = learner.optimisation
         try:  # on the network itself, so that errors have the names that the program knows
             start = start_of(world, self.network, initial, learner.reinitialise, samples, matches=False)
@@ -126,10 +124,11 @@ class StepLearner(BoundLearner):
                 select(self.network, checked_group(group)[0], "groups")
         except UsageError as error:
             raise UsageError(f"learner {name}: {error}", error.agreed) from None
+        self.has_scaled_samples = start.samples is not samples
         weights = {joined(name, key): start.weights[key] for key in start.weights}
         notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
         own = replace(own, groups=[one._replace(patterns=_below(name, one.patterns)) for one in own.groups])
-        keywords = {**keywords, **vars(own), "initial": Start(weights, samples, notes, warnings)}
+        keywords = {**keywords, **vars(own), "initial": Start(weights, start.samples, notes, warnings)}
         keywords |= {"optimiser": learner.optimiser, "lr": learner.lr} if self.learns else WITHOUT_UPDATES
         objective = Objective(**{name: self.network})
         run, given = agreed(world, lambda: translated(world, objective, Task(_no_loss), samples, keywords))
@@ -140,12 +139,13 @@ class StepLearner(BoundLearner):
     def learns(self) -> bool:
         return self._learns
 
+    def check_rate(self) -> None:
+        """Raise `UsageError` if the program has set the `lr` of the learner since the trainer has read it."""
+        if self.learner.lr != self._known_rate:
+            raise UsageError(f"{self.name}.lr was set after the trainer was made, which has no effect: {RATE}")
+
     def warn_of_new_rate(self) -> None:
-        """Warn once if the program has set the `lr` of the learner since the trainer has read it."""
-        if self._learner is not None and self._learner.lr != self._known_rate:
-            self._learner = None
-            if self.world.rank == 0:
-                logger.warning("%s.lr = ... has no effect on a trainer that exists: %s", self.name, RATE)
+        self.check_rate()
 
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         super().take(samples, shown)
@@ -184,6 +184,7 @@ class StepLearner(BoundLearner):
         self.replica.check_bound()
         wait_for_passes(self.world)
         exchanged, updated = strategy.step(lr)
+        self.writes.masters.refresh()
         self.check_vectors()
         mean = exchanged.loss_sum / (samples or 1)
         if self.has_diverged(mean, updated):
@@ -234,10 +235,14 @@ class StepLearner(BoundLearner):
         if decay < 1:
             copy_marks(leader.network, self.network)
         self.strategy.publish()
+        self.writes.masters.refresh()
 
     def adopt_writes(self) -> None:
-        """Give the masters each number that the program has written into the vector with which the layers compute."""
-        if self.strategy.masters is not self.strategy.values and self.options.weights != "shared":
+        """Bring what the program's step has written into the masters, and into the arrays that layers compute with."""
+        if self.writes.lends:
+            self.writes.masters.adopt(self.writes.masters.written())
+            self.writes.masters.commit()
+        elif self.strategy.masters is not self.strategy.values and self.options.weights != "shared":
             adopt_values(self.strategy)
 
     def _arrays(self) -> dict[str, Array]:

@@ -1,11 +1,11 @@
 """Writes into weights by a program's step, as clipping and pruning make them.
 
-The step gets the arrays that the layers compute with, so any write shows at once. Before each update and at the step's
-end, the ranks compare what they have written. `StepLearner.adopt_writes` brings it into the masters.
+The step gets the weights in full precision (masters.py), and a write shows in the next call of a layer. Before each
+update and at the step's end, the ranks compare what they have written.
 """
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from mpitrain.base.array import Array, to_host
@@ -29,17 +29,25 @@ class LentWeights:
         self._learners, self._obstacle = learners, obstacle
         self._lent: dict[str, Lent] = {}
 
-    def lend(self, name: str, array: Array) -> Array:
-        """Return what the code gets for the parameter of this `name`, with which the layers compute as `array`."""
+    def lend(self, name: str, array: Array) -> tuple[Array, Callable[[], None] | None]:
+        """Return what the code gets for the parameter of this `name`, with which the layers compute as `array`.
+
+        If they would not see a write into that, a function comes with it that brings it to them.
+        """
+        learner = self._learners[name.partition(".")[0]]
         if name not in self._lent:
-            learner, obstacle = self._learners[name.partition(".")[0]], self._obstacle
-            if owners_of(learner.model).get(name, name) in learner.frozen:
+            owner, obstacle = owners_of(learner.model).get(name, name), self._obstacle
+            if owner in learner.frozen:
                 obstacle = "it is frozen: expected a parameter that learns; for other values, give initial="
             elif learner.options.weights == "shared":
                 obstacle = obstacle or "the ranks share its memory: expected another strategy than SharedWeights"
+            if learner.writes.lends and not obstacle:
+                array = learner.writes.masters.lend(owner)
             self._lent[name] = Lent(array, array.copy(), obstacle)
         weight, copy, obstacle = self._lent[name]
-        return copy if obstacle else weight
+        if obstacle:
+            return copy, None
+        return weight, learner.adopt_writes if learner.writes.lends else None
 
     def refresh(self) -> None:
         """Take the weights as they are now for unwritten, after an update."""
