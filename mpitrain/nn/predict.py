@@ -8,6 +8,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.graph import Graph, as_graph, map_arrays, row_counts
+from mpitrain.base.scalars import native_arguments
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
@@ -62,6 +63,7 @@ def check_precision(precision: str, on_host: bool) -> None:
         raise UsageError(f"precision {precision!r}: expected {' or '.join(known)} on a {'CPU' if on_host else 'GPU'}")
 
 
+@native_arguments
 def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) -> Any:
     """Do the work of `Layer.predict`."""
     check_calls(model)

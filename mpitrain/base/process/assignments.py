@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from weakref import WeakValueDictionary
 
 from mpitrain.base.process.ownership import is_ours
+from mpitrain.base.scalars import NativeArguments
 from mpitrain.errors import UsageError
 
 CLOSE_IT = "a trainer is under way with it; call trainer.close() first, and then make a new trainer"
@@ -64,7 +65,7 @@ def _our_arguments(kind: type) -> frozenset[str]:
     return frozenset(name for name, is_built_in in constructor_parameters(kind) if is_built_in)
 
 
-class CheckedAttributes:
+class CheckedAttributes(NativeArguments):
     """A base class that raises `UsageError` if a program sets an argument of one of our constructors in vain."""
 
     _fixed_arguments: ClassVar[tuple[str, ...]] = ()  # they are attributes, but others were derived from them
