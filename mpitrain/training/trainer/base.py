@@ -107,24 +107,9 @@ class BaseTrainer(FixedArguments, ABC):
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
-        self._share_normalisation()
+        self._connect()
         self._is_left_to_program = True  # its code may run between any two steps
         self._watch_writes()
-
-    def _share_normalisation(self) -> None:
-        """Give all learners the normalised samples that the starting weights of some have asked for. Collective."""
-        asking = {name: one for name, one in self._learners.items() if getattr(one, "has_scaled_samples", False)}
-        if asking:
-            first = next(iter(asking.values()))
-            if len({repr(one.scaling[:2]) for one in asking.values()}) > 1:
-                raise UsageError(
-                    f"the weights of {' and '.join(asking)} were trained on data with different normalisations, "
-                    f"expected one; give those of a model that does not take the samples as arrays, by initial=",
-                    agreed=True,
-                )
-            for learner in self._learners.values():
-                learner.take(first.samples, first.shown)
-        self._connect()
 
     @property
     def _is_under_way(self) -> bool:

@@ -25,7 +25,7 @@ from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, o
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
-from mpitrain.training.trainer.matching import Matching, scaled_as
+from mpitrain.training.trainer.matching import Matching, check_needs_no_matching
 from mpitrain.training.trainer.start import Start, schema_of_weights, weights_of
 from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
 from mpitrain.world import World
@@ -65,7 +65,7 @@ def start_of(
     """Return what the network starts from, unless `initial` says so already. Its tables of tokens may grow. Collective.
 
     If it `matches`, the weights of a run are matched to the samples; see matching.py. That needs a network which takes
-    the inputs and predicts the targets. Else the samples only get that run's normalisation.
+    the inputs and predicts the targets. Else they must fit as they are.
 
     Raises:
         UsageError: The `initial` weights cannot be read, or do not fit the network. Or the ranks' models differ.
@@ -109,9 +109,8 @@ def _own_start(
     weights = with_own_adapters(model, completed(model, weights, where))
     drawn = _drawn(model, reinitialise)
     start = Start(Without(weights, drawn) if drawn else weights, samples)
-    if before is not None and start.weights and not matches:
-        if (scaled := scaled_as(samples, before)) is not None:
-            start = start._replace(samples=scaled, notes=["the samples are normalised as in the run of its weights"])
+    if before is not None and start.weights and layout.parameters and not matches:
+        check_needs_no_matching(model, start.weights, before, samples)
     elif before is not None and start.weights and layout.parameters:
         matched = Matching(model, start.weights, before, samples)
         drawn |= matched.drawn

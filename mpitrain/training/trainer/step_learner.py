@@ -124,11 +124,10 @@ class StepLearner(BoundLearner):
                 select(self.network, checked_group(group)[0], "groups")
         except UsageError as error:
             raise UsageError(f"learner {name}: {error}", error.agreed) from None
-        self.has_scaled_samples = start.samples is not samples
         weights = {joined(name, key): start.weights[key] for key in start.weights}
         notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
         own = replace(own, groups=[one._replace(patterns=_below(name, one.patterns)) for one in own.groups])
-        keywords = {**keywords, **vars(own), "initial": Start(weights, start.samples, notes, warnings)}
+        keywords = {**keywords, **vars(own), "initial": Start(weights, samples, notes, warnings)}
         keywords |= {"optimiser": learner.optimiser, "lr": learner.lr} if self.learns else WITHOUT_UPDATES
         objective = Objective(**{name: self.network})
         run, given = agreed(world, lambda: translated(world, objective, Task(_no_loss), samples, keywords))
