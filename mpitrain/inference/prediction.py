@@ -104,12 +104,17 @@ class Predictor:
         predict_all([member], count, at_once, write, "auto")
         return None
 
+    def close(self) -> None:
+        """Free the memory that the ranks share. A later `predict` takes it again. Collective."""
+        if self._network is not None:
+            self._network.close()
+            self._network = None
+
     def _network_for(self, example: Any) -> FrozenNetwork:
         """Return the network on the mesh. The stages of a pipeline are set up for inputs of one shape."""
         shapes = [getattr(one, "shape", None) for one in flattened(example)[0]]
         if self._network is None or (shapes != self._shapes and self._mesh.sides["pipeline"] > 1):
-            if self._network is not None:
-                self._network.close()
+            self.close()
             self._network, self._shapes = self._make(example), shapes
         return self._network
 

@@ -4,6 +4,8 @@ Only a checkpoint of format 1 needs the data, for their shape and their normalis
 """
 
 from collections.abc import Mapping
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -19,18 +21,18 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.prediction import Predictor
+from mpitrain.inference.same_function import Comparison
+from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.predict import check_precision
+from mpitrain.nn.predict import check_precision, predict
 from mpitrain.parallel.planning.job import Arrangement
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network
-from mpitrain.training.description.forward import describe_edits, sketch_forward
-from mpitrain.training.description.network import describe_network
+from mpitrain.training.description.changes import StoredRun, learners_of
 from mpitrain.training.pretrained.config import with_model_of
 from mpitrain.training.store.checkpoint import (
     Checkpoint,
@@ -45,7 +47,6 @@ from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
-from mpitrain.training.upgrade.run_texts import is_network_of
 from mpitrain.training.upgrade.tables import resize
 from mpitrain.training.upgrade.weights import with_marks
 from mpitrain.world import World
@@ -90,14 +91,17 @@ def load(  # type: ignore[misc]
         model with some of its layers, starts from these weights. With a `world`, a `Predictor`.
 
     Raises:
-        UsageError: The folder has no such weights, or they belong to another model.
+        UsageError: The folder has no such weights, or the model computes something else with them than the run's did.
     """
     check_precision(precision, on_host=True)
     if world is None and mesh is not None:
         raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the model")
     ranks = world or SoloWorld()
     warn_without_integers(ranks, precision)
-    saved = saved_network(ranks, Path(path), model, best, name)
+    saved = saved_network(ranks, Path(path), model, best, name, tries=True)
+    if (comparison := saved.comparison) is not None and comparison.needs_trial:
+        last = saved_network(ranks, Path(path), model, name=name, tries=True) if best else saved
+        comparison.judge(ranks, partial(last.outputs, world, mesh))
     if world is not None:
         return Predictor(world, saved.model, saved.weights, Scaling.of(saved.form, saved.schema), mesh, precision)
     model, schema = saved.bound(), saved.schema
@@ -108,13 +112,17 @@ def load(  # type: ignore[misc]
 
 
 class SavedNetwork(NamedTuple):
-    """The network of a run, and lazy `weights` that fit it. Only a run of the command line has a `config`."""
+    """The network of a run, and lazy `weights` that fit it.
+
+    Only a run of the command line has a `config`, and only that of a program a `comparison` that is yet to be tried.
+    """
 
     model: Layer
     weights: Mapping[str, Any]
     checkpoint: Checkpoint
     form: Form | None
     config: Config | None
+    comparison: Comparison | None
 
     @property
     def schema(self) -> Schema:
@@ -135,11 +143,28 @@ class SavedNetwork(NamedTuple):
         layout.bind(model, values, values)  # no backward runs, so gradients need no memory of their own
         return model
 
+    def outputs(self, world: World | None, mesh: str | None, inputs: Any, mask: np.ndarray | None) -> Any:
+        """Return the outputs for some normalised inputs: in this process, or on a `mesh` of the ranks of a `world`."""
+        model = unrolled(self.model, self.schema.forecast)
+        if world is None:
+            annotate(self.bound(), scaling=None, precision="fp32")
+            return predict(model, inputs, mask, None)
+        with closing(Predictor(world, model, self.weights, Scaling(), mesh, "fp32")) as predictor:
+            return predictor.predict(inputs, mask)
+
 
 def saved_network(
-    world: World, run: Path, model: Layer | None = None, best: bool = False, name: str | None = None
+    world: World,
+    run: Path,
+    model: Layer | None = None,
+    best: bool = False,
+    name: str | None = None,
+    tries: bool = False,
 ) -> SavedNetwork:
-    """Return the network of a run. The arguments are those of `load`. Collective."""
+    """Return the network of a run. The arguments are those of `load`. Collective.
+
+    A model with other layers than the run's is refused, unless the caller `tries` whether it computes the same.
+    """
 
     def options() -> Config | None:
         if run.is_file():
@@ -152,7 +177,10 @@ def saved_network(
         return None if is_of_program else with_model_of(configuration(options_of(run), RunFolder(run).config), run)
 
     config, checkpoint = agreed(world, options), newest_in(run, world)
-    return agreed(world, lambda: _with_weights(run, checkpoint, config, model, best, name))
+    saved = agreed(world, lambda: _with_weights(run, checkpoint, config, model, best, name))
+    if saved.comparison is not None and not (tries and saved.comparison.needs_trial):
+        agreed(world, saved.comparison.refuse_other_layers)
+    return saved
 
 
 def _with_weights(
@@ -180,11 +208,10 @@ def _with_weights(
     adapt_network(model, weights)
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
     take_marks(model, weights)
-    if config is None:
-        _warn_of_other_layers(model, name, checkpoint, run, best)
+    comparison = Comparison(model, name, checkpoint, run, best) if config is None else None
     if not name:
         annotate(model, input_shapes=run_notes(checkpoint.state.find("run")).get("inputs", ()))
-    return SavedNetwork(model, weights, checkpoint, form, config)
+    return SavedNetwork(model, weights, checkpoint, form, config, comparison)
 
 
 def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
@@ -196,41 +223,6 @@ def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
         expected = f"name= with one of {', '.join(names)}" if names else "no name: the run has one model"
         raise UsageError(f"{run}: name={name!r}, expected {expected}")
     return str(name)
-
-
-def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: Path, best: bool) -> None:
-    """Say so if the network, whose weights fit, differs from the one that the run has trained."""
-    stored, how = checkpoint.origin.description, None
-    if "text" in stored and not is_network_of(stored["text"], model):
-        how = ""
-    if (learner := learners_of(stored).get(name)) is not None:
-        last = run_notes(checkpoint.state.find("run")).get("last_settings", {}).get(name, {})
-        trained = {
-            path: one | {"settings": _as_trained(one.get("settings", {}), last.get(path, {}), one["kind"], best)}
-            for path, one in learner["network"].items()
-        }
-        found = network_changes(trained, stored_network(describe_network(model)))
-        how = next((f": it was saved with {was}, found {now}" for was, now, _ in found), None)
-    if how is not None:
-        logger.warning(
-            "%s: the weights fit, but the model's layers or their settings differ from the run's%s", run, how
-        )
-    elif not name:
-        # A callback may have set single values, such as a temperature; and arrays since the best evaluation.
-        omitted = ("value", "array") if best else ("value",)
-        forward = {key: sketch for key, sketch in sketch_forward(model).items() if sketch[0] not in omitted}
-        if edits := describe_edits(run_notes(checkpoint.state.find("run")), name, forward, continues=False):
-            logger.warning("%s: %s", run, edits)
-
-
-def _as_trained(first: Mapping[str, Any], last: Mapping[str, Any], kind: str, best: bool) -> dict[str, Any]:
-    """Return the settings that a layer must have, if a callback has changed them from `first` to `last`.
-
-    Nobody knows which the `best` weights had. And a probability of dropout does not matter once the training is over.
-    """
-    changed = {name for name in first if last.get(name, first[name]) != first[name]}
-    unknown = {name for name in changed if best or name == "dropout" or kind == "Dropout"}
-    return {name: last.get(name, value) for name, value in first.items() if name not in unknown}
 
 
 def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:

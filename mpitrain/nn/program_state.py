@@ -13,14 +13,25 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from pathlib import PurePath
+from types import (
+    BuiltinFunctionType,
+    CellType,
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.array import namespace
 from mpitrain.base.process.global_generators import global_states, set_global_states
-from mpitrain.base.process.ownership import Owner, owner_of
+from mpitrain.base.process.ownership import Owner, is_ours, owner_of
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 
@@ -50,6 +61,8 @@ def reachable(*roots: Any, through_all: bool = False) -> list[Any]:
 def _parts_of(thing: Any, through_all: bool) -> list[Any]:
     if isinstance(thing, partial):
         return [thing.func, *thing.args, *thing.keywords.values()]
+    if isinstance(thing, BuiltinFunctionType):  # such as the `append` of a list
+        return [thing.__self__]
     if isinstance(thing, MethodType):
         return [thing.__self__, thing.__func__]
     if isinstance(thing, staticmethod | classmethod | property):
@@ -62,7 +75,8 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
         named = globals_of(thing).values() if _is_programs(thing) else ()
         return [*(thing.__closure__ or ()), thing.__defaults__, thing.__kwdefaults__, vars(thing), *named]
     if isinstance(thing, type):
-        return [value for base in thing.__mro__ if _is_programs(base) for value in vars(base).values()]
+        members = (member for base in thing.__mro__ if _is_programs(base) for member in vars(base).items())
+        return [value for name, value in members if name[:2] != "__" or isinstance(value, FunctionType)]
     parts = [layer for _, layer in descendants(thing)] if isinstance(thing, Layer) else []
     if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
         parts += [type(thing), *_attributes_of(thing).values()]
@@ -108,11 +122,11 @@ def _accessors_of(thing: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] 
 
 
 class Generators:
-    """The present states of the global random generators, and of those among some `objects`."""
+    """The present states of the global random generators, and of those among some `objects`. With None, of none."""
 
-    def __init__(self, objects: list[Any]):
-        self._global = global_states()
-        self._own = [(*pair, pickle.dumps(pair[0]())) for pair in map(_accessors_of, objects) if pair is not None]
+    def __init__(self, objects: list[Any] | None):
+        self._global = {} if objects is None else global_states()
+        self._own = [(*pair, pickle.dumps(pair[0]())) for pair in map(_accessors_of, objects or ()) if pair]
 
     def have_drawn(self) -> bool:
         """Return whether any has drawn a number since."""
@@ -122,7 +136,8 @@ class Generators:
 
     def put_back(self) -> None:
         """Give all their earlier states."""
-        set_global_states(self._global)
+        if self._global:
+            set_global_states(self._global)
         for _, set_state, state in self._own:
             set_state(pickle.loads(state))
 
@@ -132,12 +147,12 @@ class ProgramState:
 
     Attributes:
         objects: What the code can reach.
-        generators: The states of the random generators.
+        generators: The states of the random generators; of none, unless it was made `with_generators`.
     """
 
-    def __init__(self, *roots: Any):
+    def __init__(self, *roots: Any, with_generators: bool = True):
         self.objects = reachable(*roots)
-        self.generators = Generators(self.objects)
+        self.generators = Generators(self.objects if with_generators else None)
         self._undo = [undo for thing in self.objects for undo in _undoing(thing)]
 
     def put_back(self) -> None:
@@ -145,6 +160,16 @@ class ProgramState:
         for undo in self._undo:
             undo()
         self.generators.put_back()
+
+
+def is_restorable(objects: list[Any]) -> bool:
+    """Return whether a `ProgramState` can put back all of some objects: not an iterator, or an object of a library."""
+    known = (FunctionType, BuiltinFunctionType, MethodType, partial, type, CellType, np.ufunc, type(np.sum), np.ndarray)
+    known += (dict, list, tuple, set, frozenset, deque, range, slice, staticmethod, classmethod, property, PurePath)
+    return all(
+        isinstance(one, (*known, GetSetDescriptorType, MemberDescriptorType)) or is_ours(type(one)) or _is_programs(one)
+        for one in objects
+    )
 
 
 def _undoing(thing: Any) -> Iterator[Callable[[], Any]]:

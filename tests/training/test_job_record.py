@@ -22,7 +22,7 @@ from mpitrain.cli import main
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.launch import slurm
 from mpitrain.launch.record import JobRecord
-from mpitrain.training.loop import signals, unnamed
+from mpitrain.training.loop import edits, signals
 from mpitrain.training.store import folder_lock
 
 POINTS = np.random.default_rng(0).standard_normal((24, 3)).astype(np.float32)
@@ -107,13 +107,23 @@ def test_a_training_continues_its_own_folder_and_passes_over_that_of_another_los
     own = train(penalised(0), callbacks=[Ending(0)])
     assert [own["parameters_sha256"], other["parameters_sha256"]] == expected
     assert own["folder"] == str(first) != other["folder"]
-    assert "cannot try" not in caplog.text
 
 
 @pytest.mark.parametrize("settings", [None, {"penalty": 0}])
-def test_the_result_of_a_finished_run_gets_a_warning_unless_settings_name_it(start, caplog, settings):
-    folders = [start(number) or on(1, settings=settings)["folder"] for number in (0, 1)]
-    assert folders[0] == folders[1] and ("fit returns the result of" in caplog.text) == (settings is None)
+def test_the_result_of_a_finished_run_is_taken_with_the_same_callbacks_or_with_settings(start, settings):
+    starts = enumerate([[], [], [KeepBest()]])
+    first, same, other = (start(at) or on(1, callbacks=some, settings=settings)["folder"] for at, some in starts)
+    assert first == same and (first == other) == (settings is not None)
+
+
+def test_a_training_that_may_be_another_is_refused_until_settings_name_it(start):
+    for settings in None, {"penalty": 0}:
+        start(0)
+        on(1, callbacks=[Ending(2)], settings=settings)
+    start(1)
+    with pytest.raises(UsageError, match=r"cannot tell whether runs/.* has this training: .* or settings="):
+        on(1, callbacks=[Ending(0)], epochs=3)
+    assert on(1, callbacks=[Ending(0)], epochs=3, settings={"penalty": 0})["resumed_at"] == 2
 
 
 @pytest.mark.thorough
@@ -124,7 +134,7 @@ def test_a_training_continues_on_other_ranks(start):
     assert on(3, callbacks=[Ending(0)], precision="bf16")["resumed_at"] == 2
 
 
-def test_a_loss_that_a_callback_changes_continues_with_a_warning(start, caplog):
+def test_a_loss_that_a_callback_changes_continues(start):
     def train(end):
         penalty = 0.0
 
@@ -140,7 +150,7 @@ def test_a_loss_that_a_callback_changes_continues_with_a_warning(start, caplog):
     start(0)
     train(2)
     start(1)
-    assert train(0)["resumed_at"] == 2 and caplog.text.count("whose loss it cannot try") == 1
+    assert train(0)["resumed_at"] == 2
 
 
 class Noisy:
@@ -475,7 +485,8 @@ def test_the_histories_find_a_training_that_takes_over_another(tmp_path):
     trainings = [{"kind": "unnamed", "differs": "module"}] * 2
     plan = {"trainings": trainings, "interruptions": [(12, "SIGKILL")], "skips": True, "edits": False}
     program = (
-        f"import job_histories, {unnamed.__name__} as unnamed\nunnamed._is_close = lambda *_: True\n"
+        f"import job_histories, {edits.__name__} as edits\nedits.is_same = lambda *_: True\n"
+        f"edits.ProgramTrials.other_result = lambda *_: ''\n"
         f"print(job_histories.outcome_of({plan}, {str(tmp_path)!r}))"
     )
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.base.messages.spelling import spelled
+from mpitrain.nn.container import joined
 from mpitrain.training.description.fields import OnResume
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import OPTIONS, Options
@@ -149,8 +150,24 @@ def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
 
 def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     """Yield what differs between two stored networks. A missing layer shows in the `layers` of its container."""
+    old, new = _without_identities(old), _without_identities(new)
     for path in filter(new.__contains__, old):
         yield from component_changes(f"layer {path}" if path else "the model", old[path], new[path])
+
+
+def _without_identities(network: StoredRun) -> StoredRun:
+    """Return a stored network whose containers do not list the layers that do nothing, such as `Dropout(0)`."""
+    idle = {
+        path
+        for path, layer in network.items()
+        if layer["kind"] == "Identity" or (layer["kind"] == "Dropout" and not layer.get("settings", {}).get("p"))
+    }
+    found = {path: {**layer, "kind": "Identity"} if path in idle else layer for path, layer in network.items()}
+    for path, layer in network.items():
+        if isinstance(names := layer.get("settings", {}).get("layers"), list):
+            working = [name for name in names if joined(path, str(name)) not in idle]
+            found[path] = {**layer, "settings": layer["settings"] | {"layers": working}}
+    return found
 
 
 def component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:

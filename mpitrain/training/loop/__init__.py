@@ -17,11 +17,20 @@ from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.edits import ProgramTrials
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Interrupted as Interrupted
 from mpitrain.training.loop.signals import Signals, begin_training, listening_to
-from mpitrain.training.loop.start import UNNAMED_NETWORK, OpenFolder, open_folder, resume, stored_summary
+from mpitrain.training.loop.start import (
+    UNNAMED_NETWORK,
+    OpenFolder,
+    edited,
+    notes_of,
+    open_folder,
+    resume,
+    stored_summary,
+)
 from mpitrain.training.loop.steps import Periods, TrainingLoop
 from mpitrain.training.loop.unnamed import UnnamedRun
 from mpitrain.training.store.experiment import options_of_program
@@ -71,7 +80,7 @@ def fit(
         The summary, as in summary.json, and the "folder". Of a run that had ended before: its stored summary.
 
     Raises:
-        UsageError: The folder holds another run, or an argument is wrong.
+        UsageError: The folder holds another run, as of a program with another model or loss; or an argument is wrong.
     """
     world, callbacks = trainer.world, list(callbacks)
     eval_every, keep = native((eval_every, keep))
@@ -95,7 +104,7 @@ def fit(
             at_the_end.enter_context(listening_to(world, signals))
         at_the_end.enter_context(trainer._driven_by_fit())
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
-        folder = path if isinstance(path, OpenFolder) else _open(trainer, model, path, start, settings)
+        folder = _open(trainer, model, path, start, settings, callbacks)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
@@ -125,11 +134,19 @@ def _is_error(kind: type[BaseException] | None) -> bool:
     return kind is not None and issubclass(kind, Exception)
 
 
-def _open(trainer: BaseTrainer, model: str, path: Any, start: str | Path | None, settings: Any) -> OpenFolder:
-    """Open the folder `path`, or one for a training that has none. Collective."""
+def _open(
+    trainer: BaseTrainer, model: str, path: Any, start: str | Path | None, settings: Any, callbacks: list[Callback]
+) -> OpenFolder:
+    """Open the folder `path`, or one for a training that has none. The command has opened its own. Collective."""
+    if isinstance(path, OpenFolder):
+        return path
+    trials = ProgramTrials(trainer)
     if path is None:
-        return UnnamedRun(trainer, model, start, settings).open()
-    return open_folder(trainer.world, lambda: RunFolder.at(Path(path)), None if start is None else Path(start))
+        folder = UnnamedRun(trainer, trials, model, start, settings, callbacks).open()
+    else:
+        folder = open_folder(trainer.world, lambda: RunFolder.at(Path(path)), None if start is None else Path(start))
+    folder.trials = trials
+    return folder
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet: bool) -> dict[str, Any] | None:
@@ -147,7 +164,8 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
             f"an earlier checkpoint",
             agreed=True,
         )
-    if changes and not folder.has_ended_in_job(run.world, last):  # else a later stage has made the changes
+    is_passed = folder.has_ended_in_job(run.world, last)  # then a later stage may have made changes
+    if changes and not is_passed:
         raise UsageError(
             f"{run.folder} has ended at step {done}, and {' and '.join(changes)}: expected the same run; choose "
             f"another folder, or train for longer",
@@ -156,6 +174,10 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
     summary = stored_summary(run.world, folder.files)
     if summary is None and done <= last:
         return None
+    if summary and folder.trials is not None and not (is_passed and done > last):
+        trials = notes_of(run.world, folder.saved).get("trials", {})
+        if edit := folder.trials.other_result(trials, summary):
+            raise edited(folder, edit)
     if run.world.rank == 0:
         state = f"is at step {done}, the run ends at {last}: there is nothing left to do"
         if run.stopped is not None:

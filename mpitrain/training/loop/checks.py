@@ -4,33 +4,32 @@ They are compared before each evaluation, checkpoint and snapshot. So no state i
 newest one is always one to go back to.
 """
 
-import json
 import time
 from collections.abc import Callable
 from typing import NoReturn
 
 import numpy as np
 
+from mpitrain.base.array import to_host
 from mpitrain.base.messages.log import logger
 from mpitrain.base.process.ownership import is_ours
-from mpitrain.engines.agreement import differs, first_rank, first_text, from_rank_0, text_of
-from mpitrain.errors import WrongBits
+from mpitrain.engines.agreement import first_rank, first_text, from_rank_0
+from mpitrain.errors import UsageError, WrongBits
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.times import TIMES
 from mpitrain.nn.container import descendants
-from mpitrain.parallel.mesh import REPLICAS
-from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.hardware import REPEATS, Comparisons, Dissent
+from mpitrain.training.trainer.readings import is_rough
+from mpitrain.training.trainer.same_model import compare_rates
 from mpitrain.world import World
 
 MOST_BLAMED = 64
 """Ranks. If more differ at one time, the hardware is not the cause."""
 
-
-SAME_RATES = "if lr reads a clock or a rank's own loss, broadcast its result"
+SAME_START = "one model; draw them with one seed, and make each write into them on all ranks"
 
 CHECK_MEMORY = "check the memory there, and code that changes them on some ranks"
 
@@ -38,6 +37,9 @@ CHECK_CORES = "check the processors there"
 
 ROUNDING = 1e-2
 """Copies of a parameter that differ by less may have been computed by other processors, or summed in another order."""
+
+DRIFT = 1e-4
+"""Replicas that differ by less of their norm may only add in different orders. In 16 bits, `ROUNDING` holds."""
 
 
 class HardwareChecks:
@@ -52,8 +54,6 @@ class HardwareChecks:
         self._comparisons = Comparisons(trainer, keeps_gradients=may_differ)
         self._may_differ = may_differ
         networks = trainer._learners.values()
-        self._compares_replicas = True
-        self._compares_rates = may_differ and trainer.strategy.alike
         parts = [
             (one.strategy._between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
             for one in networks
@@ -65,7 +65,6 @@ class HardwareChecks:
         self._can_move_hosts = (
             attempt is not None and attempt.names_hosts and trainer.world.node_size < trainer.world.size
         )
-        self._began_apart = False
         self._passed = -1  # the step
 
     def check(self, cores: bool = True) -> None:
@@ -73,10 +72,8 @@ class HardwareChecks:
         step = self._trainer.done
         if self._passed == step:
             return
+        compare_rates(self._trainer)
         self.check_replicas()
-        if self._compares_rates and self._rates_differ(self._trainer.world):
-            self._compares_rates = False
-            self._warn(f"step {step}: the ranks have had different learning rates; the training goes on; {SAME_RATES}")
         if not self._trainer.partition.complete:
             self._check_copies()
         if cores and self._compares_cores:
@@ -84,58 +81,56 @@ class HardwareChecks:
         self._passed = step
 
     def check_replicas(self) -> None:
-        """Compare what the replicas hold. Raise `WrongBits` on all ranks if it differs without a known cause."""
-        if self._compares_replicas and (found := self._comparisons.of_replicas()) is not None:
-            what = f"the parameters or the optimiser's state of {found}"
-            self._compares_replicas = self._compares_cores = self._compares_rates = False
-            self._judge_replicas(found, f"step {self._trainer.done}: {what} differ from {_others(found)}")
-
-    def _judge_replicas(self, found: Dissent, line: str) -> None:
-        """End the run over replicas that differ, unless they may do so by design."""
-        trainer, world = self._trainer, self._trainer.world
-        drifts = any(drifting_algorithm(one.strategy) for one in trainer._learners.values())
-        if first_rank(world, drifts) is not None:  # the trainer has warned of that
+        """Compare what the replicas hold. Raise on all ranks if it differs, unless their own sums round differently."""
+        trainer = self._trainer
+        if (found := self._comparisons.of_replicas()) is None:
             return
-        if self._settings_differ() or self._began_apart:
-            self._warn(f"{line}; the training goes on, since they began with different weights or settings")
-        elif first_rank(world, self._rates_differ(trainer.mesh[REPLICAS])) is not None:
-            self._warn(f"{line}; the training goes on, since they have had different learning rates; {SAME_RATES}")
-        elif self._has_own_update:
-            self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
-        else:
+        line = f"step {trainer.done}: the parameters or the optimiser's state of {found} differ from {_others(found)}"
+        drifts = any(drifting_algorithm(one.strategy) for one in trainer._learners.values())
+        if not self._has_own_update and first_rank(trainer.world, drifts) is None:
             self._end("bits", found, line, CHECK_MEMORY)
+        self._compares_cores = False
+        if (distance := self._distance()) > (ROUNDING if is_rough(trainer.precision) else DRIFT):
+            self._before_end()
+            remedy = "let a custom strategy or optimiser compute the same on all, or give the strategy alike = False"
+            if not self._has_own_update:
+                remedy = "take an allreduce for which `mpitrain prove` says `alike yes`"
+            raise UsageError(f"{line}, by {distance:.1g} of their size, expected one model; {remedy}", agreed=True)
+
+    def _distance(self) -> float:
+        """Return the largest distance of a replica's parameters from those of the first, by their norm. Collective."""
+        trainer, distance = self._trainer, 0.0
+        for learner in (one for one in trainer._learners.values() if one.is_replicated):
+            own = np.array(to_host(learner.strategy.masters), float)
+            first = trainer.mesh[learner.partition.sides.same_state].bcast(own.copy())
+            distance = max(distance, float(np.linalg.norm(own - first) / (np.linalg.norm(first) or 1.0)))
+        return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
     def _check_copies(self, at_start: bool = False) -> None:
-        """Compare the copies of parameters within each replica. End the run, unless a cause is known. Collective."""
+        """Compare the copies of parameters within each replica. End the run, unless they differ by rounding."""
         trainer, learner, world = self._trainer, self._trainer._main, self._trainer.world
         distance, name = learner.copies(learner.partition.sharings).farthest(learner.strategy.masters)
         if not (most := world.allreduce(np.array([distance]), "max")[0]):
             return
         where = first_text(world, f"{name} on rank {world.rank}" if distance == most else "")
         line = f"step {trainer.done}: the copy of {where} differs from the first by {most:.1g} of its size"
-        if most > ROUNDING and not (at_start or self._settings_differ() or self._rates_differ(world)):
+        if most > ROUNDING and at_start:
+            raise UsageError(f"{line}, expected {SAME_START}", agreed=True)
+        if most > ROUNDING:
             self._before_end()
             raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {CHECK_MEMORY}")
         self._warn(f"{line}; the training goes on, and all copies follow the first")
         learner.hold_copies_together(every=True)
         learner.unify_copies()
 
-    def _settings_differ(self) -> bool:
-        """Return whether the ranks have described different runs. Collective."""
-        world, settings = self._trainer.world, json.dumps(stored(self._trainer.description))
-        return first_rank(world, settings != text_of(world, settings)) is not None
-
-    def _rates_differ(self, world: World) -> bool:
-        """Return whether the ranks of a `world` have had different learning rates in any step. Collective."""
-        return differs(world, self._trainer._rates_hash)
-
     def check_at_start(self) -> None:
-        """Find out before the first step what a program lets differ between its ranks by design. Collective."""
+        """Refuse a program whose ranks begin with different weights; see whether its cores compare. Collective."""
         if self._may_differ:
-            self._began_apart = self._comparisons.of_replicas() is not None
+            if self._comparisons.of_replicas() is not None and not self._trainer.done and self._distance() > 0:
+                raise UsageError(f"the ranks begin with different weights, expected {SAME_START}", agreed=True)
             if not self._trainer.partition.complete:
                 self._check_copies(at_start=True)
-            if self._compares_cores and not self._began_apart:
+            if self._compares_cores:
                 self._check_cores(at_start=True)
 
     @property

@@ -4,8 +4,8 @@
    The command line builds its trainer from that.
 2. `resume` checks that the checkpoint is of the same run, and loads it. If not, upgrade/runs.py may adapt the trainer.
 
-description/changes.py says what makes it another run. The learning rate, the clipping and the content of the data may
-change, with a warning, but only if steps are left: else the stored result would pass for that of the new ones.
+description/changes.py and edits.py say what makes it another run. The learning rate, the clipping and the training
+samples may change, but only if steps are left: else the stored result would pass for that of the new ones.
 """
 
 import os
@@ -26,8 +26,8 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
 from mpitrain.training.description.changes import Change, changes, stored
-from mpitrain.training.description.forward import describe_edits
 from mpitrain.training.description.options import Options
+from mpitrain.training.loop.edits import ProgramTrials
 from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import PROCESS, Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest, newest_in, run_notes
@@ -37,6 +37,7 @@ from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
+from mpitrain.training.trainer.held_out import held_out_checksum
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
@@ -50,8 +51,7 @@ class OpenFolder:
     """The folder of a run that is about to start or continue. `files` are locked by rank 0, which alone writes them.
 
     The command line also sets its `options`, which say all that the run is; the `signals` that it already listens to;
-    how to continue (`again`); and the modelled `network` of virtual ranks. In a job, a folder that nobody has named is
-    known by its `stored_loss` (unnamed.py).
+    how to continue (`again`); and the modelled `network` of virtual ranks. A program's run has its `trials`.
     """
 
     files: RunFolder
@@ -63,7 +63,8 @@ class OpenFolder:
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
     experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
-    stored_loss: Any = None
+    trials: ProgramTrials | None = None
+    held_out: str = ""  # a checksum of the held-out samples, whatever their normalisation
 
     @property
     def is_branching(self) -> bool:
@@ -235,6 +236,7 @@ def _checksum(checkpoint: Path) -> str:
 def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
+    folder.held_out = from_rank_0(world, lambda: held_out_checksum(trainer.samples))
     if saved is None:
         return []
     if (was := saved.origin.description).get("caller") != (now := folder.description_of(trainer))["caller"]:
@@ -248,9 +250,6 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     changed = agreed(world, lambda: folder.allowed(found))
     if folder.options is None:  # the command has given its trainer the stored choice
         _keep_chosen_mesh(trainer, saved)
-    for name, learner in trainer._learners.items() if world.rank == 0 else ():
-        if edits := describe_edits(notes, name, learner.forward, continues=True):
-            logger.warning("%s: %s; to train this one from the start, choose another folder", saved.path, edits)
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
 
@@ -270,9 +269,36 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     if left and world.rank == 0:
         logger.warning("%s: not carried over, since this strategy has none that fits: %s", saved.path, ", ".join(left))
     if data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options):
+        if not folder.is_branching and notes.get("held_out") not in (None, "", folder.held_out):
+            raise UsageError(
+                f"{folder.files.path}: other samples are held out than before, and the run may have trained on them: "
+                f"expected the same; split the data as before, with one seed, or choose another folder",
+                agreed=True,
+            )
         changed.append("the data have changed since")
         folder.new_data = True
-    return changed
+    return changed + _edits(folder, saved, notes.get("trials", {}))
+
+
+def _edits(folder: OpenFolder, saved: Checkpoint, stored: Mapping[str, Any]) -> list[str]:
+    """Return what a program has changed in a run that it has loaded. Only a branch may compute something else."""
+    if (trials := folder.trials) is None:
+        return []
+    trials.renew()
+    edits = [*trials.edits_at_start(stored, folder.new_data), *trials.edits_of_models(stored)]
+    if edits and not folder.is_branching:
+        raise edited(folder, edits[0])
+    folder.new_data |= bool(edits)  # so that earlier results are not compared with later ones
+    return edits + trials.changed_schedules(stored)
+
+
+def edited(folder: OpenFolder, edit: str) -> UsageError:
+    """Return the error for a program that is no longer the one that has trained the run in a `folder`."""
+    return UsageError(
+        f"{folder.files.path} holds a run of another program: {edit}; undo that edit, choose another folder, or train "
+        f"on from its weights by fit(trainer, NEW_FOLDER, start={str(folder.files.path)!r})",
+        agreed=True,
+    )
 
 
 def _keep_chosen_mesh(trainer: BaseTrainer, saved: Checkpoint) -> None:

@@ -23,7 +23,6 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.training.description.changes import learners_of, stored_network
-from mpitrain.training.description.forward import differing, sketch_forward
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
@@ -140,10 +139,8 @@ class TrainingLoop(Run):
     def __init__(self, trainer: BaseTrainer, folder: OpenFolder, callbacks: Sequence[Callback]):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
-        self._scratch: set[tuple[str, str]] = set()  # the arrays that a forward writes, with their learners
         self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
         self._warned: set[str] = set()
-        self._is_leaving = False  # after a signal
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
@@ -182,26 +179,18 @@ class TrainingLoop(Run):
     def checkpoint_state(self) -> dict[str, Any]:
         """Return this rank's share of a checkpoint. Collective."""
         state, totals = state_of(self.trainer), self._all_totals()
-        forwards = {name: learner.forward for name, learner in self.trainer._learners.items()}
-        step, held_out = self._held_out
-        evaluated = held_out.loss if held_out is not None and step == self.step != self._written_after else None
-        known = {} if self._opened.stored_loss is None else self._opened.stored_loss.notes(evaluated, self._is_leaving)
+        trials = self._opened.trials
+        known = {} if trials is None else {"trials": trials.notes(may_vary=self._hooks.has_custom_code)}
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
-            if any(forwards.values()):
-                last = {
-                    name: {key: one for key, one in sketches.items() if (name, key) not in self._scratch}
-                    for name, sketches in self._sketches().items()
-                }
-                due |= {"forward": forwards, "last_forward": last}
             if self._hooks.has_custom_code and (changed := self._changed_settings()):
                 due |= {"last_settings": changed}
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
-            due |= {"inputs": notes_on(self.trainer.model).input_shapes}
+            due |= {"inputs": notes_on(self.trainer.model).input_shapes, "held_out": self._opened.held_out}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
             text = json.dumps(plain | due | known).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
@@ -216,19 +205,6 @@ class TrainingLoop(Run):
             if paths := [path for path, one in first["network"].items() if path in now and now[path] != one]:
                 found[name] = {path: now[path].get("settings", {}) for path in paths}
         return found
-
-    def _sketches(self) -> dict[str, dict[str, Any]]:
-        """Return the sketches of each learner's forward as it is now; on rank 0."""
-        learners = self.trainer._learners.items()
-        return {
-            name: sketch_forward(one.model) if one.forward and self.world.rank == 0 else {} for name, one in learners
-        }
-
-    def _note_scratch(self, before: Mapping[str, Any]) -> None:
-        """Take what has changed since the sketches `before` for scratch: no callback has run meanwhile."""
-        if any(before.values()):
-            after = self._sketches()
-            self._scratch |= {(name, key) for name in after for key in differing(before[name], after[name])}
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
@@ -318,7 +294,6 @@ class TrainingLoop(Run):
         trainer, world, files = self.trainer, self.world, self.files
         self._signals, self._every = signals, every
         record_calls(world, self._opened)
-        self._note_scratch({name: one.forward for name, one in trainer._learners.items()})  # as by the trainer's trial
         frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
@@ -405,15 +380,10 @@ class TrainingLoop(Run):
         asked = self._life.ask()
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
-        is_first = self.step == self._life.first
-        before = self._sketches() if is_first else {}
         try:
             done = trainer.step(asked) if self._profile is None else self._profiled_step(self._profile, asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
-        self._note_scratch(before)
-        if is_first and self._opened.stored_loss is not None:
-            self._opened.stored_loss.watch()
         self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
@@ -564,7 +534,6 @@ class TrainingLoop(Run):
 
     def _leave(self) -> None:
         """Save the run after a signal, and say so. Collective."""
-        self._is_leaving = True
         answer = self._life.save_for_signal()
         if self.world.rank == 0:
             self._screen.close()

@@ -1,0 +1,160 @@
+"""Whether a program is still the one that has trained a stored run: by what it computes, not by its code.
+
+A checkpoint has the readings (trainer/trial.py) of the program as it `first` was, before any step or callback, and as
+it was at `last`. A callback may change a model or a loss on the way, so a program is the same if it fits either.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.process.ownership import is_ours
+from mpitrain.engines.agreement import from_rank_0
+from mpitrain.training.store.summary_file import without_added
+from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.evaluation import LARGE
+from mpitrain.training.trainer.readings import Reading, is_rough, is_same
+from mpitrain.training.trainer.trial import Trial, first_reading, has_custom_code
+
+Readings = dict[str, Reading | None]
+
+Notes = Mapping[str, Any]
+"""What a checkpoint stores of the trials, by learner."""
+
+LOSS_ROUNDING, SCORE_ROUNDING = 1e-3, 0.02
+"""By how much two evaluations of the same weights may differ. One sample may turn a score, and 16 bits do so, too."""
+
+
+class ProgramTrials:
+    """The trials of a `trainer` that has not yet loaded a checkpoint. Making it and its methods are collective."""
+
+    def __init__(self, trainer: BaseTrainer):
+        self._trainer = trainer
+        self.renew()
+        self._first = {name: self._first_readings(name) for name in self._trials}
+
+    def renew(self) -> None:
+        """Try the learners as they are now, after an upgrade has given them other parts or samples."""
+        self._trials = {name: Trial(learner) for name, learner in self._trainer._learners.items()}
+
+    def _first_readings(self, name: str) -> Readings:
+        trial, own = self._trials[name], Readings()
+        if has_custom_code(self._trainer._learners[name].model):
+            with trial.without_zeros():
+                own = {"outputs": trial.outputs(), "training": trial.training()}
+        return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates()})
+
+    def _of_all(self, own: Readings) -> Readings:
+        return {kind: first_reading(self._trainer.world, reading) for kind, reading in own.items()}
+
+    def _outputs(self) -> Readings:
+        """Return each learner's reading for the weights that are evaluated, where that is of use and costs little."""
+        trainer, own = self._trainer, Readings()
+        names = [
+            name
+            for name, one in trainer._learners.items()
+            if has_custom_code(one.model) or (one.strategy.alike and one.partition.whole.size <= LARGE)
+        ]
+        if names:
+            with ExitStack() as stack:
+                for learner in trainer._learners.values():
+                    stack.enter_context(learner.statistics_kept())
+                stack.enter_context(trainer.consensus())
+                own = {name: self._trials[name].outputs() for name in names}
+        return self._of_all(own)
+
+    @property
+    def first_notes(self) -> Notes:
+        """The part of the `notes` that is known before the first step."""
+        return {name: {"first": first} for name, first in self._first.items()}
+
+    def notes(self, may_vary: bool) -> Notes:
+        """Return what a checkpoint stores. The program `may_vary` if some code of its own runs between the steps."""
+        outputs, notes = self._outputs(), {}
+        for name, trial in self._trials.items():
+            last = self._of_all({"loss": trial.loss(), "rates": trial.rates()}) if may_vary else {}
+            notes[name] = {
+                "first": self._first[name],
+                "last": last | {"outputs": None if trial.communicates else outputs.get(name)},
+                "inputs": trial.form,
+                "precision": self._trainer.precision,
+                "may_vary": may_vary,
+            }
+        return notes
+
+    def _differs(self, stored: Notes, name: str, kind: str) -> bool:
+        """Return whether a first reading fits neither of the stored ones."""
+        now, (first, last) = self._first[name].get(kind), (stored[name].get(one, {}) for one in ("first", "last"))
+        return is_same(first.get(kind), now) is False and not is_same(last.get(kind), now)
+
+    def _begins_alike(self, stored: Notes, name: str) -> bool:
+        """Return whether the model has given the same outputs at both starts: so its weights were the same, too."""
+        return bool(is_same(stored[name]["first"].get("outputs"), self._first[name].get("outputs")))
+
+    def edits_at_start(self, stored: Notes, new_data: bool = False) -> Iterator[str]:
+        """Yield a sentence for each edit that shows without the stored weights. Class weights may follow `new_data`."""
+        for name in filter(stored.__contains__, self._trials):
+            follows_data = new_data and self._trainer.task._loss.class_weights is not None
+            if self._differs(stored, name, "loss") and not follows_data:
+                yield "the task gives other losses or scores for the same outputs"
+            if self._begins_alike(stored, name) and self._differs(stored, name, "training"):
+                yield f"{_model(name)} computes other outputs or terms in training"
+
+    def edits_of_models(self, stored: Notes) -> list[str]:
+        """Return a sentence for each model that computes something else with the stored weights, which it has now."""
+        if not any(has_custom_code(one.model) for one in self._trainer._learners.values()):
+            return []
+        return [
+            f"{_model(name)} computes other outputs with the stored weights"
+            for name, now in self._outputs().items()
+            if name in stored and "last" in stored[name] and not self._trials[name].communicates
+            if is_same(stored[name]["last"].get("outputs"), now) is False
+            if not (stored[name]["may_vary"] and self._begins_alike(stored, name))
+        ]
+
+    def changed_schedules(self, stored: Notes) -> list[str]:
+        """Return a sentence for each function as `lr` that gives other rates."""
+        names = [name for name in self._trials if name in stored and self._differs(stored, name, "rates")]
+        return [f"the function as lr{f' of {name}' if name else ''} gives other rates" for name in names]
+
+    def begin_as(self, stored: Notes) -> bool:
+        """Return False if the loss, the schedule or the training has begun otherwise. This sends nothing."""
+        return not (any(self.edits_at_start(stored)) or self.changed_schedules(stored))
+
+    def other_result(self, stored: Notes, summary: Mapping[str, Any]) -> str:
+        """Evaluate a run that has ended, and has loaded its weights. Return a sentence if its `summary` is not true."""
+        trainer, task = self._trainer, self._trainer.task
+        is_custom = trainer.description.own_step or has_custom_code(trainer.model) or not task._loss.is_built_in
+        if not trainer.held_out_count or not (is_custom or not all(is_ours(one.sums) for one in task.metrics)):
+            return ""
+        if trainer.pace is not None:  # each rank scores other samples from one evaluation to the next
+            return ""
+        may_vary = not trainer.description.own_step and any(one.get("may_vary") for one in stored.values())
+        results = {key.removeprefix("test_"): one for key, one in without_added(summary).items() if "test_" in key[:5]}
+        if not stored:  # earlier releases have computed some scores otherwise
+            results = {"loss": results.get("loss")}
+        elif may_vary:  # a callback may have changed these
+            results = {one.name: results.get(one.name) for one in task.metrics}
+
+        def differing(one: Mapping[str, Any], other: Mapping[str, float]) -> Iterator[str]:
+            for key in (key for key in other if one.get(key) is not None and math.isfinite(other[key])):
+                is_exact = stored and key == "loss" and not is_rough(trainer.precision)
+                if not np.isclose(one[key], other[key], LOSS_ROUNDING if is_exact else SCORE_ROUNDING, 1e-6):
+                    yield key
+
+        def evaluate() -> dict[str, float]:
+            metrics = trainer.evaluate().metrics
+            return dict(from_rank_0(trainer.world, lambda: dict(metrics)))
+
+        if not results or not (keys := list(differing(results, found := evaluate()))):
+            return ""
+        if any(not math.isclose(again, found[key], rel_tol=1e-6) for key, again in evaluate().items() if key in keys):
+            return ""  # the evaluation draws random numbers
+        return f"its weights had the held-out {keys[0]} {results[keys[0]]:.4g}, and have {found[keys[0]]:.4g} now"
+
+
+def _model(name: str) -> str:
+    return f"the model {name}" if name else "the model"

@@ -1,0 +1,138 @@
+"""Refuse a learner whose ranks would train different models, or whose bits its seed does not decide."""
+
+import json
+import pickle
+import zlib
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from mpitrain.base.array import to_host
+from mpitrain.base.process.assignments import constructor_parameters
+from mpitrain.base.process.global_generators import seeded
+from mpitrain.base.process.ownership import is_ours
+from mpitrain.data.wording import listed
+from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.layer import Layer, is_plain
+from mpitrain.nn.program_state import Generators, reachable
+from mpitrain.ops.changes import checksum
+from mpitrain.ops.tape.traced import is_array
+from mpitrain.training.description.changes import changes, stored
+from mpitrain.training.trainer.readings import is_same
+from mpitrain.training.trainer.trial import Trial, first_reading, has_custom_code
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer.base import BaseTrainer
+    from mpitrain.training.trainer.bound_learner import BoundLearner
+
+OF_OWN_MODELS = ("lr", "clip", "schedule", "warmup_steps")
+"""The options in which replicas may differ if each has a model of its own."""
+
+
+def check_one_model(learner: "BoundLearner") -> None:
+    """Raise `UsageError` if the ranks differ in their options, their layers, or what these compute. Collective."""
+    if learner.world.size > 1:
+        _compare_descriptions(learner)
+        if has_custom_code(learner.model):
+            _compare_outputs(learner)
+    if learner.options.reproducible:
+        _refuse_other_randomness(learner)
+
+
+def compare_rates(trainer: "BaseTrainer") -> None:
+    """Raise `UsageError` if ranks that train one model have had different learning rates. Collective."""
+    is_custom = not is_ours(type(trainer)) or any(callable(one.given.lr) for one in trainer._learners.values())
+    takes_first = trainer.update.repeats_passes  # L-BFGS takes the rate of rank 0
+    if is_custom and trainer.strategy.alike and not takes_first and differs(trainer.world, trainer._rates_hash):
+        raise UsageError(
+            f"step {trainer.done}: the ranks have had different learning rates, expected one, since they train one "
+            f"model; if lr reads a clock or a rank's own loss, broadcast its result",
+            agreed=True,
+        )
+
+
+def _compare_descriptions(learner: "BoundLearner") -> None:
+    world, own = learner.world, stored(learner.description)
+    (described,), layers = own["learners"], dict(descendants(learner.model))
+    for path, layer in described["network"].items():
+        if path in layers and not is_ours(kind := type(layers[path])):  # its own attributes may name the rank
+            ours = {name for name, is_built_in in constructor_parameters(kind) if is_built_in}  # type: ignore[arg-type]
+            settings = layer.get("settings", {}).items()
+            layer["settings"] = {name: one for name, one in settings if name.partition(".")[0] in {*ours, "layers"}}
+    if not (learner.strategy.alike and is_ours(type(learner.update.plain))):
+        described["optimiser"].pop("settings", None)
+    if not learner.strategy.alike:
+        own["options"] = {name: one for name, one in own["options"].items() if name not in OF_OWN_MODELS}
+    if not differs(world, zlib.crc32((text := json.dumps(own)).encode())):
+        return
+    found = (
+        f"rank 0 has {was} and rank {world.rank} has {now}"
+        for was, now, _ in changes(json.loads(text_of(world, text)), own)
+    )
+    if line := first_text(world, next(found, "")):
+        remedy = "; each rank gets its own samples and dropout from one seed" if "seed" in line else ""
+        raise UsageError(f"{line}, expected the same on all ranks, which train one model{remedy}", agreed=True)
+
+
+def _compare_outputs(learner: "BoundLearner") -> None:
+    world, trial = learner.world, Trial(learner)
+    with trial.without_zeros():
+        own = trial.outputs()
+    rank = first_rank(world, is_same(first_reading(world, own), own) is False)
+    if rank is None or trial.communicates:
+        return
+    replicas = learner.mesh[learner.partition.sides.same_state]
+    if first_rank(world, differs(replicas, checksum([learner.strategy.masters]))) is None:
+        constants = _constants_of(learner.model)
+        first = json.loads(text_of(world, json.dumps(constants)))
+        names = [name for name, one in constants.items() if first.get(name) != one]
+        where = first_text(world, f" (they differ in {listed(names, 5)})" if names else "")
+    elif learner.strategy.alike:
+        where = " (they differ in their first weights)"
+    else:
+        return
+    raise UsageError(
+        f"rank {rank} computes other outputs than the first for the same inputs{where}, expected one model on all "
+        f"ranks; draw its constants with one seed, as np.random.default_rng(0) does",
+        agreed=True,
+    )
+
+
+def _constants_of(model: Layer) -> dict[str, int]:
+    """Return a checksum of each number and array that a custom layer has as an attribute, for a message."""
+    return {
+        joined(path, name): zlib.crc32(repr(one).encode() if is_plain(one) else np.asarray(to_host(one)).tobytes())
+        for path, layer in descendants(model)
+        for name, one in vars(layer).items()
+        if not is_ours(type(layer)) and (is_plain(one) or is_array(one))
+    }
+
+
+def _refuse_other_randomness(learner: "BoundLearner") -> None:
+    trial, fault = Trial(learner), ""
+    if first_rank(learner.world, _draws_unseeded(learner.samples)) is not None:
+        fault = f"{learner.batches.name} draws from a generator of its own; draw from np.random, random or torch"
+    elif has_custom_code(learner.model) and not trial.repeats():
+        fault = (
+            "the model gives other results for the same batch; draw from self.random or call.seed, and keep what it "
+            "changes in buffers"
+        )
+    elif not learner.replica.objective.is_built_in and trial.loss() is None and trial.draws:
+        fault = "the loss draws random numbers; draw them in the model, from self.random"
+    if fault:
+        raise UsageError(f"reproducible=True: expected only numbers that the seed decides, but {fault}", agreed=True)
+
+
+def _draws_unseeded(samples: Any) -> bool:
+    """Return whether the first training samples depend on another generator than the global ones."""
+
+    def read() -> bytes:
+        with seeded((0,)):
+            return pickle.dumps(tuple(samples.batch(np.arange(min(2, samples.count)))))
+
+    generators = Generators(reachable(samples, through_all=True))
+    is_steady = read() == read() and not generators.have_drawn()
+    generators.put_back()
+    return not is_steady

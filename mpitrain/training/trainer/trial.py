@@ -1,0 +1,295 @@
+"""Try a learner's model, loss and schedule, to tell whether two ranks, or two starts of a program, have the same.
+
+    outputs     of the model in an evaluation, for seeded inputs
+    training    the same in training, with the terms that it adds to the loss
+    loss        and its gradient, for seeded outputs and the first held-out targets
+    rates       of a function as lr, for some steps
+
+Each replica computes all of it. A trial puts back what the program's code changes (nn/program_state.py). There is no
+reading of code that draws from a generator, or that refuses the seeded inputs.
+"""
+
+import json
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from mpitrain.base.array import namespace
+from mpitrain.base.process.ownership import is_ours
+from mpitrain.data.samples.batch import Batch, count_samples
+from mpitrain.engines.agreement import first_rank, first_text
+from mpitrain.models.function_loss import FunctionLoss
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.loss import Scored
+from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
+from mpitrain.nn.program_state import Generators, ProgramState, is_restorable, reachable
+from mpitrain.ops.indices import raise_bad_index
+from mpitrain.ops.product_precision import Products
+from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.training.trainer.evaluation import LARGE
+from mpitrain.training.trainer.readings import (
+    NUDGE,
+    ROUGH_NUDGE,
+    ROWS,
+    InputForm,
+    Reading,
+    form_of,
+    is_rough,
+    seeded_inputs,
+)
+from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer.bound_learner import BoundLearner
+
+HELD_OUT = 8
+"""The samples whose targets the loss is tried on, unless they are large."""
+
+PERIOD = 4093
+"""Seeded outputs repeat after so many numbers."""
+
+FIRST_RATES, OTHER_RATES = 48, 80
+"""A schedule is tried on its first steps, and on some that are spread over all."""
+
+IN_PLACE_OF_ZERO = 0.125
+"""Weights often start at zero, which would hide all that comes before them."""
+
+
+def has_custom_code(model: Layer) -> bool:
+    """Return whether a model has a layer of the program's own."""
+    return not all(is_ours(type(layer)) for _, layer in descendants(model))
+
+
+def worlds_among(objects: list[Any]) -> list[Any]:
+    """Return the worlds and the communicators of several ranks among some objects, and those of their meshes."""
+    found = [one for one in objects if isinstance(one, World) or hasattr(type(one), "Get_size")]
+    found += [world for one in objects if isinstance(one, Mesh) for world in one.worlds]
+    return [one for one in found if not isinstance(one, World) or one.size > 1]
+
+
+def _calls_in(world: Any) -> object:
+    """Return something that changes with each call of a world. Of any other communicator, it always changes."""
+    if (progress := getattr(world, "progress", None)) is None:
+        return object()
+    return progress.tally.collectives, progress.tally.begun
+
+
+class Trial:
+    """The trials of one `learner`. All methods are collective.
+
+    Attributes:
+        form: That of the seeded inputs.
+        communicates: Whether the model has called a world of its own in a trial. Its outputs then depend on the ranks.
+        draws: Whether some code that was tried has drawn from a generator that the run's seed does not decide.
+    """
+
+    def __init__(self, learner: "BoundLearner"):
+        self._learner, self._world = learner, learner.world
+        self._model: Layer = getattr(learner, "network", learner.model)  # of a `StepTrainer`, without its wrapper
+        self._useless: set[str] = set()  # the readings that have failed, and are not tried again
+        self._tried: set[str] = set()
+        self._held_out: Batch | None = None
+        if learner.samples.test_count:
+            example = learner.batches.example()
+            self.form: InputForm = form_of(example.inputs, example.mask)
+        else:
+            self.form = form_of(checked_inputs(learner.samples.example, None)[0], None)
+        self.communicates = self.draws = False
+
+    def outputs(self) -> Reading | None:
+        """Return the reading of the model in an evaluation, with the weights that it has now."""
+        return self._read("outputs", [self._model], partial(self._outputs, training=False))
+
+    def training(self) -> Reading | None:
+        """Return the reading of the model in training. Its random numbers may depend on how a mesh cuts it."""
+        return self._read("training", [self._model], partial(self._outputs, training=True), self._cut)
+
+    def repeats(self) -> bool:
+        """Return False if the model gives other numbers in training when it gets the same inputs again."""
+        reading = self._read("repeats", [self._model], partial(self._outputs, training=True, nudges=False))
+        is_steady = reading is None or reading.noise == 0
+        return not self.draws and first_rank(self._world, not is_steady) is None
+
+    def loss(self) -> Reading | None:
+        """Return the reading of the loss and the score, if the run has held-out samples."""
+        learner, loss = self._learner, self._learner.replica.objective
+        if self._model is not learner.model or not learner.samples.test_count:
+            return None
+        if loss.is_built_in and (self.form["rows"] < ROWS or learner.partition.whole.size > LARGE):  # which is dear
+            weights = learner.task._loss.class_weights
+            return Reading.of((weights, np.array([zlib.crc32(loss.name.encode()) % 97])), None, "fp32", "built-in")
+        code = loss.function
+        roots = [code.function, code.score] if isinstance(code, FunctionLoss) else [code]
+        if self._held_out is None:
+            with self._apart():
+                generators = Generators(reachable(learner.samples, through_all=True))
+                self._meet()
+                count = min(HELD_OUT if self.form["rows"] > 1 else 1, learner.samples.test_count)
+                self._held_out = learner.batches.held_out(slice(0, count))
+                self._meet()
+                generators.put_back()
+        conditions = f"{self._cut} {zlib.crc32(self._held_out.targets.tobytes())}"
+        if any(isinstance(one, Layer) for one in reachable(*roots)):  # so it may read the weights
+            conditions += f" {learner.squares_at_start:.3g}"
+        return self._read("loss", [self._model, *roots], self._losses, first_text(self._world, conditions))
+
+    def rates(self) -> Reading | None:
+        """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
+        schedule, steps = self._learner.given.lr, self._learner.batches.steps
+        if not callable(schedule) or first_rank(self._world, not is_restorable(reachable(schedule))) is not None:
+            return None
+        tried = sorted({*range(min(steps, FIRST_RATES)), *np.linspace(0, steps - 1, OTHER_RATES, dtype=int).tolist()})
+
+        def compute() -> tuple[Any, Any]:
+            return np.log10(np.array([float(schedule(step, steps)) for step in tried]) + 1e-12), None
+
+        return self._read("rates", [schedule], compute, f"{steps} steps", "fp32")
+
+    @contextmanager
+    def without_zeros(self) -> Iterator[None]:
+        """Give the weights that are zero another value while this lasts, unless the ranks have only shards."""
+        values = self._learner.strategy.values
+        if not is_array(values) or (self._world.size > 1 and self._learner.options.weights == "shared"):
+            yield
+            return
+        zeros = namespace(values).flatnonzero(values == 0)
+        before = values[zeros]  # some may be -0
+        values[zeros] = IN_PLACE_OF_ZERO
+        try:
+            yield
+        finally:
+            values[zeros] = before
+
+    @property
+    def _cut(self) -> str:
+        sides = self._learner.mesh.sides
+        return " ".join(str(sides[side]) for side in ("tensor", "sequence", "space", "expert"))
+
+    def _meet(self) -> None:
+        """Wait for the ranks with which this one shares its globals."""
+        if getattr(self._world, "engine", "") == "virtual":
+            self._world.barrier()
+
+    @contextmanager
+    def _apart(self) -> Iterator[None]:
+        """Keep the programs of virtual ranks out of this block."""
+        self._meet()
+        yield
+        self._meet()
+
+    def _read(
+        self, name: str, roots: list[Any], compute: Callable[[], Any], conditions: str = "", precision: str = ""
+    ) -> Reading | None:
+        """Return this rank's reading of the two results of `compute`. None if it has none, or any rank fails.
+
+        Only the first trial looks at the generators: later, a thread may be reading the next batch.
+        """
+        if name in self._useless:
+            return None
+        learner, is_first, found = self._learner, name not in self._tried, None
+        self._tried.add(name)
+        with self._apart(), learner.statistics_kept(), np.errstate(all="ignore"):
+            state = ProgramState(*roots, with_generators=is_first)
+            self._meet()
+            calls = list(map(_calls_in, worlds := worlds_among(state.objects)))
+            try:
+                found, has_failed = compute(), False
+            except Exception as error:
+                if learner.mesh.sides["pipeline"] > 1 and name not in ("loss", "rates"):  # other stages wait
+                    error.add_note("This pass tries the model on seeded inputs; on a pipeline it must take them.")
+                    raise
+                has_failed = True
+            has_called = name == "outputs" and calls != list(map(_calls_in, worlds))
+            self._meet()
+            has_drawn = state.generators.have_drawn()
+            self._meet()
+            state.put_back()
+        facts = np.array([has_failed, has_called, has_drawn], np.int32)
+        has_failed, has_called, has_drawn = map(bool, self._world.allreduce(facts, "max"))
+        self.communicates |= has_called
+        self.draws |= has_drawn
+        if has_failed or has_drawn:
+            self._useless.add(name)
+        return (
+            None
+            if name in self._useless or found is None
+            else Reading.of(*found, precision or learner.precision, conditions)
+        )
+
+    def _outputs(self, training: bool, nudges: bool = True) -> tuple[Any, Any] | None:
+        replica, found = self._learner.replica, []
+
+        def keep(output: Any, batch: Batch, call: Call) -> None:
+            terms = np.array([float(total) for _, total in sorted(replica.terms.summands, key=lambda one: one[0])])
+            found.append((replica.whole_outputs(output, call.positions), terms if training else None))
+
+        for nudge in (0.0, ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE):
+            inputs, mask = seeded_inputs(self.form, nudge if nudges else 0.0)
+            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), training, keep, has_targets=False)
+        return (found[0], found[1]) if found else None
+
+    def _losses(self) -> tuple[Any, Any] | None:
+        learner, found, errors = self._learner, list[Any](), list[Exception]()
+        predictions = learner.batches.predictions if learner.partition.ring is None else None
+
+        def results(output: Any, batch: Batch, lowest: int) -> Any:
+            generator = np.random.RandomState(0)
+
+            def seeded(like: Any) -> Any:
+                numbers = (2 * generator.randint(lowest, 64, PERIOD) + 1) / (32 if lowest else 128)
+                numbers = np.resize(numbers.astype(like.dtype), like.shape)
+                return namespace(like).asarray(numbers) if is_inexact(like.dtype) else like
+
+            scored = learner.replica.loss(mapped(seeded, output), batch, 1.0, predictions=predictions)
+            gradients = [widened_copy(one.ravel()[:PERIOD]) for one in flattened(scored.gradient)[0] if one is not None]
+            return np.array([float(scored.loss_sum), float(scored.score_sum)]), gradients[:3]
+
+        def keep(output: Any, batch: Batch, call: Call) -> None:
+            try:  # some losses take any numbers, and others only probabilities
+                found.extend([results(output, batch, lowest) for lowest in (-64, 0)] for _ in range(2))
+            except Exception as error:  # the stages of a pipeline must end their pass
+                errors.append(error)
+
+        assert self._held_out is not None
+        inputs = rows_of(self._held_out.inputs, slice(None))
+        self._pass(self._held_out._replace(inputs=inputs, targets=self._held_out.targets.copy()), False, keep, True)
+        if errors:
+            raise errors[0]
+        return (found[0], found[1]) if found else None
+
+    def _pass(self, batch: Batch, training: bool, keep: Callable[[Any, Batch, Call], None], has_targets: bool) -> None:
+        """Pass one batch through this replica, and give the output to `keep` on the ranks that have it."""
+        learner, replica, count = self._learner, self._learner.replica, count_samples(batch)
+        call = Call(training, samples=np.arange(count), forgetting=True)
+        call = call._replace(counts=(count,) * learner.partition.group.size)
+
+        def finish(output: Any, own: Batch, call: Call) -> Scored:
+            keep(output, own, call)
+            return Scored(0.0, 0.0, None)
+
+        learner.passes.make_room()
+        replica.resume()
+        replica.terms.begin()
+        try:
+            with Products(learner.precision), replica.computing_all():
+                if self._model is learner.model:
+                    replica.partition.stage.run([replica.microbatch(lambda: batch, call, finish, targets=has_targets)])
+                else:
+                    call = call._replace(mask=replica.place_mask(batch.mask, count))
+                    keep(self._model.forward(replica.place(batch.inputs), call)[0], batch, call)
+        finally:
+            replica.partition.waits()
+            replica.terms.begin()
+            raise_bad_index()
+
+
+def first_reading(world: World, own: Reading | None) -> Reading | None:
+    """Return the reading of the first rank that has one: in a pipeline, only the last stage does. Collective."""
+    text = first_text(world, "" if own is None else json.dumps(own))
+    return Reading(*json.loads(text)) if text else None
