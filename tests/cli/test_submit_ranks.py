@@ -88,4 +88,5 @@ def test_a_stored_mesh_gives_way_to_the_ranks_of_the_job(submitted, tmp_path):
     (tmp_path / "old").mkdir()
     (tmp_path / "old/config.toml").write_text('mesh = "data=4,pipeline=2"\nslow = "7:2"\n')
     assert submitted("--nodes 1-3 --ranks-per-node 2 --resume old") == ""
-    assert "on 1 of them with 3 ranks each, --mesh data=4,pipeline=2" in submitted("--ranks-per-node 3 --resume old")
+    assert submitted("--ranks-per-node 3 --resume old") == ""
+    assert "3 ranks each, --mesh pipeline=2" in submitted("--ranks-per-node 3 --resume old --mesh pipeline=2")

@@ -8,6 +8,7 @@ import pytest
 from deadlines import LIMIT
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from numpy_scalars import integers
 
 from mpitrain.nn import BatchNorm, Call, SyncBatchNorm
 from mpitrain.ops import batch_norm
@@ -28,7 +29,7 @@ def tiles_are_small():
 @given(
     axes=st.lists(st.integers(1, 4), min_size=0, max_size=2),
     batch=st.integers(1, 5),
-    channels=st.integers(1, 5),
+    channels=integers(1, 5),
 )
 @settings(max_examples=50, deadline=None)
 def test_gradients(bench, axes, batch, channels):
@@ -138,7 +139,7 @@ def test_ranks_together_are_one_with_the_whole_batch(bench, cuts):
     ranks = Ranks(len(bounds) - 1)
 
     def main(rank):
-        mine, own = slice(bounds[rank], bounds[rank + 1]), bench(SyncBatchNorm(3))
+        mine, own = slice(bounds[rank], bounds[rank + 1]), bench(BatchNorm(3))
         y, context = own.layer.forward(x[mine], Call(True, reduce=ranks.reduce(rank)))
         return y, own.layer.backward(context, dy[mine]), own.gradients, own.layer.running
 
@@ -178,7 +179,7 @@ def test_alone_it_is_a_batch_norm(bench):
     np.testing.assert_array_equal(alone.forward(x)[0], plain.forward(x)[0])
 
 
-def test_batch_norm_asks_nobody(bench):
-    norm = bench(BatchNorm(3))
+def test_a_local_one_asks_nobody(bench):
+    norm = bench(BatchNorm(3, local=True))
     y, context = norm.layer.forward(norm.draw(4, 3), Call(True, reduce=lambda _: pytest.fail("reduced")))
     norm.layer.backward(context, y)

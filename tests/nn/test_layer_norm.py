@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from numpy_scalars import integers
 
 from mpitrain.nn import LayerNorm, RMSNorm
 from mpitrain.ops import normalise
@@ -12,7 +13,7 @@ layers = pytest.mark.parametrize("layer", [LayerNorm, RMSNorm])
 both = st.sampled_from([LayerNorm, RMSNorm])
 
 
-@given(layer=both, bias=st.booleans(), batch=st.integers(1, 3), length=st.integers(1, 3), width=st.integers(2, 5))
+@given(layer=both, bias=st.booleans(), batch=integers(1, 3), length=integers(1, 3), width=integers(2, 5))
 @settings(max_examples=15, deadline=None)
 def test_gradients(bench, layer, bias, batch, length, width):
     norm = bench(layer(width, eps=0.1, bias=bias))

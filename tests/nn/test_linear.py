@@ -4,12 +4,13 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from numpy_scalars import integers
 
 from mpitrain.nn import GELU, Layout, Linear, ReLU, Sequential, Sigmoid, SiLU, Tanh
 from mpitrain.nn.initialise import he_normal
 from mpitrain.ops.matmul import FEW_ROWS
 
-sides = st.integers(1, 5)
+sides = integers(1, 5)
 LAYERS = {"relu": ReLU, "gelu": GELU, "silu": SiLU, "tanh": Tanh, "sigmoid": Sigmoid}
 
 

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from numpy_scalars import smallest
 
 from mpitrain.nn import Conv2d, ConvTranspose2d
 
@@ -24,7 +25,8 @@ sides = st.integers(1, 4)
 def made(options, inputs, outputs, height, width, bias=True):
     """The layer and the sides of its result; tries other options where there is none."""
     assume(all(more < stride for more, stride in zip(options["output_padding"], options["stride"], strict=True)))
-    layer = ConvTranspose2d(inputs * options["groups"], outputs * options["groups"], bias=bias, **options)
+    channels = inputs * options["groups"], outputs * options["groups"]
+    layer = ConvTranspose2d(*smallest(channels), bias=smallest(bias), **smallest(options))
     result = [
         (side - 1) * stride - 2 * padding + dilation * (kernel - 1) + 1 + more
         for side, stride, padding, dilation, kernel, more in zip(

@@ -27,6 +27,7 @@ from types import SimpleNamespace
 
 import numpy as np
 from combination_models import MODELS, TASKS, Drawn
+from numpy_scalars import smallest
 
 import mpitrain
 from mpitrain import UsageError, optim, parallel, virtual
@@ -238,7 +239,9 @@ def train(run, folder, steps=STEPS, start=None):
 
     def program(world):
         model = MODELS[run["model"]].build(run["ties"])
-        with mpitrain.Trainer(world, model, *arguments(run), lr=lr, steps=steps, **keywords(run)) as trainer:
+        options = {"lr": lr, "steps": steps} | keywords(run)
+        options = smallest(options) if world.size > 1 else options  # the run to compare with has Python's numbers
+        with mpitrain.Trainer(world, model, *arguments(run), **options) as trainer:
             callbacks = [Pruning()] if run["writes"] else []
             summary = mpitrain.fit(trainer, folder, callbacks=callbacks, start=start, progress="none")
             assert summary["replicas_alike"]
