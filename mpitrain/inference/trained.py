@@ -25,6 +25,7 @@ from mpitrain.inference.same_function import Comparison
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer_attributes import attribute_names, take_attributes
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import annotate
@@ -98,10 +99,12 @@ def load(  # type: ignore[misc]
         raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the model")
     ranks = world or SoloWorld()
     warn_without_integers(ranks, precision)
-    saved = saved_network(ranks, Path(path), model, best, name, tries=True)
+    read = partial(saved_network, ranks, Path(path), model, name=name, tries=True)
+    saved = read(best=best)
     if (comparison := saved.comparison) is not None and comparison.needs_trial:
-        last = saved_network(ranks, Path(path), model, name=name, tries=True) if best else saved
+        last = read(best=False) if best else saved  # a run stores the outputs of its last weights
         comparison.judge(ranks, partial(last.outputs, world, mesh))
+        saved = read(best=True) if best else saved
     if world is not None:
         return Predictor(world, saved.model, saved.weights, Scaling.of(saved.form, saved.schema), mesh, precision)
     model, schema = saved.bound(), saved.schema
@@ -208,6 +211,9 @@ def _with_weights(
     adapt_network(model, weights)
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))
     take_marks(model, weights)
+    take_attributes(model, weights)
+    for key in attribute_names(weights):
+        del weights[key]
     comparison = Comparison(model, name, checkpoint, run, best) if config is None else None
     if not name:
         annotate(model, input_shapes=run_notes(checkpoint.state.find("run")).get("inputs", ()))
