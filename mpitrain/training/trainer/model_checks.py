@@ -21,7 +21,6 @@ from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.nn.container import descendants, subclasses_in
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.modules.outline import Group, Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.training.description.forward import Sketches, differing, reach_of, sketch_forward, sketch_starts
@@ -37,15 +36,7 @@ READING += ("dataset", "datasets", "transform", "transforms", "target_transform"
 
 
 def unused_code(model: Layer, mesh: Mesh) -> Iterator[str]:
-    """Yield a warning for custom code that no pass will run, and for subclasses that the mesh cannot share."""
-    layers = dict(descendants(model))
-    for path, layer in layers.items():
-        kind, where = type(layer).__name__, path or "the model"
-        is_called = path and isinstance(layers.get(path.rpartition(".")[0]), Inlined | Group)
-        if "forward" in vars(layer) and not layer.children():
-            yield f"{where}: a trainer does not use a forward that is set on the object; write a subclass of {kind}"
-        if not (is_called or isinstance(layer, Inlined)) and type(layer).__call__ is not Layer.__call__:
-            yield f"{where}: a trainer calls {kind}.forward here, and not its __call__; put that code into a Module"
+    """Yield a warning for each subclass that the mesh cannot share."""
     for kind, layer in {type(layer).__name__: layer for layer in subclasses_in(model).values()}.items():
         declared, methods = declaration_of(layer), " and ".join(overridden_passes(layer))
         for side in ("sequence", "space"):
