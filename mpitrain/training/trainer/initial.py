@@ -16,6 +16,7 @@ from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import descendants, leaves
 from mpitrain.nn.hooks import check_calls
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer_attributes import take_attributes
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes
 from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import notes_on
@@ -124,6 +125,7 @@ def _own_start(
         kept.check(start.weights, where)
     except WrongShape as error:
         raise UsageError(f"{error}; to draw a layer anew, such as a head, name it in reinitialise") from None
+    take_attributes(model, weights, drawn)
     return start
 
 
