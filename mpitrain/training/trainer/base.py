@@ -30,6 +30,7 @@ from mpitrain.training.trainer.keywords import grouped
 from mpitrain.training.trainer.lost_changes import FixedArguments
 from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.same_data import known_by
+from mpitrain.training.trainer.same_model import compare_rates
 from mpitrain.world import World
 
 if TYPE_CHECKING:
@@ -245,6 +246,8 @@ class BaseTrainer(FixedArguments, ABC):
     def _count_steps(self, done: int, together: bool = True) -> None:
         """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
         self.done = done
+        if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
+            compare_rates(self)
         if self._is_fitting and together and done == self.batches.last:
             self._check_updated()
         if self._is_left_to_program:
