@@ -46,7 +46,7 @@ class Conditions(NamedTuple):
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
         missed: For the path of each module, the trainable parameters that none of its backwards has reached so far.
         warns: Whether this rank gives the warnings that all ranks would give.
-        lend: Takes the name and the array of a parameter that the root's code reads, and returns what that gets.
+        lend: Takes the name and the array of a parameter that the root's code reads, and does as `LentWeights.lend`.
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
         watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
@@ -63,7 +63,7 @@ class Conditions(NamedTuple):
     log: Callable[[str, Array], None] | None = None
     missed: dict[str, set[str]] | None = None
     warns: bool = True
-    lend: Callable[[str, Array], Array] | None = None
+    lend: Callable[[str, Array], tuple[Array, Callable[[], None] | None]] | None = None
     beside: tuple[Layer, ...] = ()
     resting: frozenset[str] = frozenset()
     watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
