@@ -517,13 +517,18 @@ class StreamBatches(Batches):
         self._identical = [side for side in ("data", "shard") if self.mesh.sides[side] > 1]  # in their batches so far
         self._sizes_seen: dict[int, int] = {}  # of those batches, by their checksums
 
+    reading: Any = None  # `fit` sets a function that reads in its place, and skips what a resumed run has had
+
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         return 0, self.samples.steps
+
+    def _next(self, step: int) -> Batch:
+        return self._masked(self.samples.next_batch(step))
 
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         began = self.mesh.world.now()
-        batch = self._masked(self.samples.next_batch(step))
+        batch = self._next(step) if self.reading is None else self.reading(self._next, step)
         self.waits = [(began, self.mesh.world.now())]
         count, together = count_samples(batch), self.mesh["pipeline", "sequence", "space", "tensor"]
         self._counts, self._named_rows = [count], None
