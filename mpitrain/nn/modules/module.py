@@ -11,7 +11,6 @@ Only the outermost module of a forward has a tape. The modules and `Sequential`s
 """
 
 import inspect
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from functools import cache, partial, wraps
@@ -154,6 +153,8 @@ class Module(Inlined):
 
     Attributes:
         ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.
+        not_stored: The names of attributes that no run is to store, such as a large table. It stores all other arrays,
+            and whatever else the training changes.
         static: Set it in a class whose code never branches on data. `graphs=True` needs it. On a GPU, the code must not
             draw random numbers or take arrays from the host, either.
         positionwise: Set it in a class whose code computes each position of a sequence alone. Sequence ranks need it.
@@ -190,7 +191,7 @@ class Module(Inlined):
             if _is_in_a_step():
                 raise refusal(f"{name} is a Weight, and would be replaced by an array: {write}")
             if value is not None and vars(old).get("values"):
-                warnings.warn(f"{name} was a Weight, and is now a constant that no run stores: {write}", stacklevel=2)
+                raise refusal(f"{name} is a Weight, and would be replaced by a constant that does not learn: {write}")
         has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
         is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))
         if has_layers or is_no_method or (name in ARRAYS and not isinstance(value, Mapping)):

@@ -1,10 +1,12 @@
 """The callbacks of a run as a whole: what they log and ask for on each rank, what all agree on, and their state."""
 
+import inspect
 import json
 import math
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
@@ -16,9 +18,12 @@ from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import described
 from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.stream_state import names_in
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import YIELDING, is_built_in
 from mpitrain.world import World
+
+HOOKS = ("on_start", "after_step", "after_evaluation", "on_end")
 
 
 class Hooks:
@@ -42,18 +47,12 @@ class Hooks:
         self._pending: dict[str, float] = {}
         self._calling, self._warned = "", set[str]()
         self._having = {
-            hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)]
-            for hook in ("on_start", "after_step", "after_evaluation", "on_end")
+            hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)] for hook in HOOKS
         }
         self._custom = {
             hook: [at for at in numbers if not is_ours(type(callbacks[at])) or hook in vars(callbacks[at])]
             for hook, numbers in self._having.items()
         }
-        for callback in callbacks if world.rank == 0 else ():
-            for name in (name for name in dir(type(callback)) if re.match("on_|after_|before_", name)):
-                if name not in self._having:
-                    known = ", ".join(self._having)
-                    logger.warning("%s.%s is never called: the hooks are %s", type(callback).__name__, name, known)
         own = f"[{', '.join(type(callback).__name__ for callback in callbacks)}]"
         first = text_of(world, own)
         if other := first_rank(world, own != first):
@@ -62,6 +61,9 @@ class Hooks:
                 f"on all ranks; test run.world.rank inside the callback",
                 agreed=True,
             )
+        self.by_name = _by_name(callbacks)
+        for callback in callbacks:
+            _check_hooks(type(callback))
 
     def has(self, hook: str) -> bool:
         """Return whether any callback acts at this hook."""
@@ -123,25 +125,37 @@ class Hooks:
         """Whether something was logged since the last line."""
         return bool(self._pending)
 
+    def states(self) -> dict[str, dict[str, Any]]:
+        """Return the state of each callback by its name, as `load_state` will get it. Raise if it cannot be saved."""
+        states = {}
+        for name, callback in self.by_name.items():
+            state = callback.state()
+            _check_keys(name, state)
+            arrays = {key: np.asarray(value) for key, value in state.items() if _is_stored_array(value)}
+            rest = {key: value for key, value in state.items() if key not in arrays}
+            states[name] = json.loads(json.dumps(rest, default=partial(_as_json, name))) | arrays
+        return states
+
     def state(self) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
         """Return the state of all callbacks: what JSON holds, and the arrays by their keys in a checkpoint."""
         plain, arrays = dict[str, Any](), dict[str, np.ndarray]()
-        for name, callback in zip(self._names(), self.callbacks, strict=True):
-            state = callback.state()
+        for name, state in self.states().items():
             own = {key: value for key, value in state.items() if _is_stored_array(value)}
             arrays |= {f"{CALLBACKS}/{name}/{key}": array for key, array in own.items()}
-            rest = {key: value for key, value in state.items() if key not in own}
-            _check_keys(name, state)
             if state:
-                plain[name] = json.loads(json.dumps(rest, default=partial(_as_json, name)))
+                plain[name] = {key: value for key, value in state.items() if key not in own}
         latest = {name: value for name, value in self.latest.items() if math.isfinite(value)}
         return {"callbacks": plain, "stopped": self.stopped, "logged": latest}, arrays
 
-    def load_state(self, plain: Mapping[str, Any], state: Mapping[str, Any]) -> None:
-        """Give each callback its saved state. A run stays stopped while it has the callback that stopped it:
-        that is this rank's wish again."""
-        for name, callback in zip(self._names(), self.callbacks, strict=True):
-            if name in plain.get("callbacks", {}):
+    def load_state(self, plain: Mapping[str, Any], state: Mapping[str, Any], own: Mapping[str, Any] = {}) -> None:
+        """Give each callback its saved state: this rank's `own`, or else rank 0's.
+
+        A run stays stopped while it has the callback that stopped it: that is this rank's wish again.
+        """
+        for name, callback in self.by_name.items():
+            if own.get(name):
+                callback.load_state(own[name])
+            elif name not in own and name in plain.get("callbacks", {}):
                 prefix = f"{CALLBACKS}/{name}/"
                 arrays = {key.removeprefix(prefix): np.array(state[key]) for key in state if key.startswith(prefix)}
                 callback.load_state(plain["callbacks"][name] | arrays)
@@ -153,14 +167,30 @@ class Hooks:
             for now in [own for own in self.settings if own.startswith(kind)][:1]:
                 logger.info("%s has stopped this run; it goes on, since that is now %s", stopped[0], now)
 
-    def _names(self) -> list[str]:
-        """Return the name of each callback in a checkpoint: its class, and its number among those of that class."""
-        seen, names = Counter[str](), []
-        for callback in self.callbacks:
-            kind = re.sub(r"\W", "_", type(callback).__name__)
-            names.append(f"{kind}.{seen[kind]}")
-            seen[kind] += 1
-        return names
+
+def _by_name(callbacks: Sequence[Callback]) -> dict[str, Callback]:
+    """Return each callback by its name in a checkpoint: its class, and its number among those of that class."""
+    seen, found = Counter[str](), {}
+    for callback in callbacks:
+        kind = re.sub(r"\W", "_", type(callback).__name__)
+        found[f"{kind}.{seen[kind]}"] = callback
+        seen[kind] += 1
+    return found
+
+
+def _check_hooks(kind: type) -> None:
+    """Raise `UsageError` for a method that is named like a hook, is none, and is used by no other method."""
+    members = [pair for base in kind.__mro__ if not is_ours(base) for pair in vars(base).items()]
+    functions = [(name, inspect.unwrap(getattr(one, "fget", getattr(one, "__func__", one)))) for name, one in members]
+    used = {name: names_in(one.__code__) - {name} for name, one in functions if inspect.isfunction(one)}
+    for name in (name for name in used if name not in HOOKS and inspect.isroutine(getattr(kind, name))):
+        near = get_close_matches(name, HOOKS, 1, cutoff=0.85) if not name.startswith("_") else []
+        if (near or re.match("on_|after_|before_", name)) and not any(name in names for names in used.values()):
+            raise UsageError(
+                f"callback {kind.__name__}: nothing calls {name}, expected one of the hooks {', '.join(HOOKS)}; rename "
+                f"it{f' to {near[0]}' if near else ''}, or call it from a hook",
+                agreed=True,
+            )
 
 
 def without_nan(line: dict[str, Any], warned: set[str]) -> dict[str, Any]:

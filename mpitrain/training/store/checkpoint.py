@@ -42,6 +42,7 @@ from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, te
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
+from mpitrain.nn.layer_attributes import attribute_names
 from mpitrain.nn.marks import MARK, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
@@ -85,6 +86,7 @@ STAND_IN = 1e-3
 """Not 0, so that a strategy's copy of such weights can be told from its other vectors."""
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
+ATTRIBUTES, PROGRAM = "attributes", "program"
 
 
 def vector_of(key: str) -> str:
@@ -668,8 +670,11 @@ def mean_of_rows(rows: np.ndarray) -> np.ndarray:
 
 
 class Weights(Mapping[str, np.ndarray]):
-    """The parameters and buffers in a checkpoint, by name: each is put together when it is asked for. Of replicas that
-    differ it is their mean; and the moving average, if the run has kept one and nobody wants the `latest`."""
+    """The parameters, buffers and attributes in a checkpoint, by name: each is put together when it is asked for.
+
+    Of replicas that differ it is their mean; and the moving average, if the run has kept one and nobody wants the
+    `latest`.
+    """
 
     def __init__(self, checkpoint: Checkpoint, latest: bool = False):
         self._state = checkpoint.state
@@ -681,6 +686,7 @@ class Weights(Mapping[str, np.ndarray]):
         self._averaged = vectors[self._averages[0]] if self._averages else {}  # of several networks, some may keep none
         self._values = [vector for vector in vectors if vector_of(vector) == "values"]
         self._buffers = vectors.get(STATISTICS, {})
+        self._attributes = vectors.get(ATTRIBUTES, {})
         self._frozen = vectors.get(FROZEN, {})
         self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
         self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding)
@@ -691,6 +697,8 @@ class Weights(Mapping[str, np.ndarray]):
     def _lazy(self, name: str) -> LazyArray | np.ndarray:
         if name in self._implied:
             return self._implied[name]
+        if name in self._attributes:
+            return required(self._state, f"{ATTRIBUTES}/{name}")
         if name in self._buffers:
             return mean_of_rows(np.array(required(self._state, f"{STATISTICS}/{name}")))
         found = [required(self._state, *one) for one in self._copies(name)]
@@ -723,6 +731,7 @@ class Weights(Mapping[str, np.ndarray]):
         return {
             name: self._lazy(name) if name in self._frozen else np.broadcast_to(np.float32(STAND_IN), shape)
             for name, shape in self.shapes.items()
+            if name not in self._attributes
         }
 
     def lazy(self) -> dict[str, Any]:
@@ -734,16 +743,17 @@ class Weights(Mapping[str, np.ndarray]):
         """The shape of each, by name. No parameter is read for this."""
         shapes = {name: required(self._state, *next(self._copies(name))).shape for name in self._parameters}
         shapes |= {name: required(self._state, f"{STATISTICS}/{name}").shape[1:] for name in self._buffers}
+        shapes |= {name: self._lazy(name).shape for name in self._attributes}
         return shapes | {name: mark.shape for name, mark in self._implied.items()}
 
     def __contains__(self, name: object) -> bool:
-        return name in self._parameters or name in self._buffers or name in self._implied
+        return any(name in names for names in (self._parameters, self._buffers, self._implied, self._attributes))
 
     def __iter__(self) -> Iterator[str]:
-        return chain(self._parameters, self._buffers, self._implied)
+        return chain(self._parameters, self._buffers, self._implied, self._attributes)
 
     def __len__(self) -> int:
-        return len(self._parameters) + len(self._buffers) + len(self._implied)
+        return len(self._parameters) + len(self._buffers) + len(self._implied) + len(self._attributes)
 
 
 def _in_full_precision(array: LazyArray) -> LazyArray:
@@ -850,12 +860,14 @@ def omitted_names(omitted: Omitted | None) -> Collection[str]:
 def write_weights(path: Path, arrays: Mapping[str, Any], omitted: Omitted | None = None) -> None:
     """Write a file of `arrays`, which may be lazy, in float32, for this and other programs.
 
-    The `omitted` ones are only listed.
+    The `omitted` ones are only listed. The attributes of custom layers keep their types.
     """
     arrays = arrays.lazy() if isinstance(arrays, Weights) else arrays
-    shapes = {name: tuple(array.shape) for name, array in arrays.items() if name not in omitted_names(omitted)}
+    attributes = {name: np.asarray(arrays[name]) for name in sorted(attribute_names(arrays))}
+    others = {*attributes, *omitted_names(omitted)}
+    shapes = {name: tuple(array.shape) for name, array in arrays.items() if name not in others}
     blocks = (block for name in shapes for block in blocks_of(arrays[name], np.float32))
-    write_whole(path, _in_float32(shapes, blocks, {}, omitted))
+    write_whole(path, _weights_file(shapes, blocks, attributes, {}, omitted))
 
 
 def write_best(
@@ -865,24 +877,28 @@ def write_best(
     about: Mapping[str, Any],
     omitted: Omitted | None = None,
     write: Callable[[Path, Iterable[bytes | memoryview]], None] = write_whole,
+    attributes: Mapping[str, np.ndarray] | None = None,
 ) -> None:
     """Write `weights`, whole or in blocks, in the order of `shapes`, with a note `about` their step and result.
 
-    The `omitted` ones are only listed: `weights` must not have them.
+    The `omitted` ones are only listed: `weights` must not have them. The `attributes` keep their types.
     """
     shapes = {name: shape for name, shape in shapes.items() if name not in omitted_names(omitted)}
     blocks = (array.astype(np.float32, copy=False) for _, array in weights)
-    write(path, _in_float32(shapes, blocks, {BEST: json.dumps(about)}, omitted))
+    write(path, _weights_file(shapes, blocks, attributes or {}, {BEST: json.dumps(about)}, omitted))
 
 
-def _in_float32(
+def _weights_file(
     shapes: Mapping[str, tuple[int, ...]],
     blocks: Iterable[np.ndarray],
+    attributes: Mapping[str, np.ndarray],
     about: dict[str, str],
     omitted: Omitted | None,
 ) -> Iterator[bytes | memoryview]:
-    """Return the content of a file of weights."""
+    """Return the content of a file of weights. The `blocks` are of float32."""
     kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
+    kinds |= {name: (array.dtype, array.shape) for name, array in attributes.items()}
+    blocks = chain(blocks, attributes.values())
     if omitted is not None:
         kinds = {CHECKSUM: (omitted.checksum.dtype, omitted.checksum.shape)} | kinds
         blocks, about = chain([omitted.checksum], blocks), about | {FROZEN_FILES: json.dumps(omitted.files.sizes)}

@@ -26,6 +26,7 @@ from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gather_range
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import assemble, task_for
+from mpitrain.training.trainer.attributes import LayerAttributes
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
@@ -66,12 +67,14 @@ class BoundLearner:
         largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
         squares_at_start: The sum of their squares, for the same purpose.
         first_loss: The loss of the first step in this process, likewise.
+        attributes: What the custom layers keep on `self`.
         writes: Adopts what the program writes into the weights between two steps.
     """
 
     def __init__(self, world: World, run: Description, given: Ingredients):
         self.world, self.resources = world, Resources()
         self._asked = run.options
+        self.attributes = LayerAttributes(given.model)
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
@@ -84,6 +87,7 @@ class BoundLearner:
         self.mesh, self.together = self.passes.mesh, self.passes.together
         self.replica, self.strategy = self.passes.replica, self.passes.strategy
         self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
+        self.attributes.bind(self.mesh, self.partition, self.device.xp)
         self.frozen = frozenset(self._run.learners[0].frozen)
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
@@ -233,6 +237,10 @@ class BoundLearner:
         """The shapes of the arrays that `weight_blocks` yields, in their order."""
         return self.partition.whole.shapes | {name: mark.shape for name, mark in marks_of(self.model).items()}
 
+    def attribute_weights(self) -> dict[str, np.ndarray]:
+        """Return the weights that hold the attributes of custom layers, in new memory."""
+        return {name: array.copy() for name, array in self.attributes.weights(self.shapes).items()}
+
     @property
     def is_replicated(self) -> bool:
         """Whether each replica has masters for the same parameters as this rank. They may be a shard."""
@@ -254,7 +262,7 @@ class BoundLearner:
     def average_statistics(self) -> None:
         """Replace the running statistics that differ between ranks by their mean. The others keep their bits."""
         buffers, xp = self.replica.buffers, self.device.xp
-        self.restore_statistics()
+        self.restore_buffers()
         own = buffers.copy()
         for sides, weight in ((("sequence", "space"), 1.0), (OWN_SAMPLES, self.passes.weight())):
             if (ranks := self.mesh[sides]).size > 1 and buffers.size:
@@ -276,6 +284,11 @@ class BoundLearner:
         return self.device.xp.where(self.replica.buffers == mean, own, self.replica.buffers)
 
     def restore_statistics(self) -> None:
+        """Give the layers the buffers and attributes with which this rank takes its next step."""
+        self.restore_buffers()
+        self.attributes.before_step()
+
+    def restore_buffers(self) -> None:
         """Give custom layers the buffers that they had before `average_statistics`, unless these have changed since."""
         if self._before_mean is not None:
             self.replica.buffers[...] = self.own_statistics()
@@ -288,7 +301,7 @@ class BoundLearner:
         with nullcontext() if self.strategy.alike else self.statistics_kept():
             if statistics_differ:
                 self.average_statistics()
-            with self.strategy.consensus():
+            with self.attributes.in_common(), self.strategy.consensus():
                 self.unify_copies()
                 if is_watched:
                     self.writes.begin()
@@ -302,7 +315,8 @@ class BoundLearner:
         """Put this rank's running statistics back at the end."""
         kept = self.replica.buffers.copy(), self._before_mean
         try:
-            yield
+            with self.attributes.own_kept():
+                yield
         finally:
             self.replica.buffers[...], self._before_mean = kept
 

@@ -9,7 +9,9 @@ frozen/fc1.weight                  a parameter that does not learn
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
 statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
-epoch, run, callbacks/...          what `TrainingLoop` adds
+attributes/block.mean              of a custom layer, as the weights have it (nn/layer_attributes.py)
+attributes.first, attributes.each  the same, where ranks have their own (store/rank_states.py)
+epoch, run, callbacks/, program.   what `TrainingLoop` adds
 
 What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
 each node if it is large (`portion_of`). They broadcast what they have read.
@@ -36,14 +38,33 @@ from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
-from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, mean_of_rows, vector_of
+from mpitrain.training.store.checkpoint import (
+    ATTRIBUTES,
+    CALLBACKS,
+    FROZEN,
+    PROGRAM,
+    STATISTICS,
+    mean_of_rows,
+    vector_of,
+)
+from mpitrain.training.store.rank_states import keys_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
 OF_THE_RUN = ("done", "last_loss")
 
-BESIDES = (*OF_THE_RUN, "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
+BESIDES = (
+    *OF_THE_RUN,
+    "epoch",
+    "run",
+    STATISTICS,
+    FROZEN,
+    CALLBACKS,
+    ATTRIBUTES,
+    *keys_of(ATTRIBUTES),
+    *keys_of(PROGRAM),
+)
 """What a state has besides that of the strategy."""
 
 OF_THE_UPDATE = ("optimiser.", "average.")
@@ -73,7 +94,7 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
     for name, one in trainer._learners.items():
-        own = _state_of_network(one, trainer._statistics_differ_in(one))
+        own = _state_of_network(one, trainer._statistics_differ_in(one)) | one.attributes.state(one.shapes)
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     return state
 
@@ -255,6 +276,7 @@ def load_saved(
     for name, one in trainer._learners.items():
         own = _of_learner(name, saved) if name else saved
         left.update(_load_network(one, own, numbers["done"].item(), with_constants))
+        one.attributes.load(own, numbers["done"].item())
         take_marks(one.model, weights)
         copy_marks(one.model, one.partition.model)
     trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
@@ -276,6 +298,7 @@ def loaded_on_trial(trainer: BaseTrainer, saved: SavedState) -> Iterator[None]:
             undo.callback(one.passes.continue_at, trainer.done)
             undo.callback(one.strategy.load_state, kept)
             undo.enter_context(one.statistics_kept())
+            undo.enter_context(one.attributes.put_back())
             undo.enter_context(one.replica.frozen.kept())
         load_saved(trainer, saved, with_constants=False)
         yield
@@ -301,7 +324,7 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_cons
     if with_constants or not replica.frozen.is_constant:
         _load_frozen(learner, *frozen)
     replica.mark_trained()
-    learner.restore_statistics()
+    learner.restore_buffers()
     learner.passes.continue_at(done)
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}

@@ -1,0 +1,295 @@
+"""The attributes of a model's custom layers during a training: which have changed, and what the ranks make of them.
+
+Each rank trains with its own. As with buffers, an evaluation and the stored weights have what is *common* to the ranks:
+the mean of arrays of floats, and the first rank's of anything else. A checkpoint also has each rank's own.
+
+In a model that communicates, an attribute that differs from the start does so by design, and has no common value.
+"""
+
+import json
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.base.process.ownership import package_of
+from mpitrain.engines.agreement import agreed, differs, text_of
+from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Encoded, digest_of
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer_attributes import (
+    CHANGING,
+    Stored,
+    as_weights,
+    give_attributes,
+    holders_in,
+    note_changing,
+    omitted_names,
+)
+from mpitrain.nn.put_back import state_put_back
+from mpitrain.parallel.mesh import SIDES, Mesh
+from mpitrain.parallel.partition import ModelPartition
+from mpitrain.training.store.checkpoint import ATTRIBUTES
+from mpitrain.training.store.rank_states import entries_of, read_by_rank, stored_by_rank
+from mpitrain.training.store.saved_state import SavedState
+from mpitrain.world import World
+
+
+class Swap(NamedTuple):
+    """An attribute that has its `common` value for now, with this `digest`, in the place of the rank's `own`."""
+
+    path: str
+    name: str
+    own: Any
+    common: Any
+    digest: Any
+    length: int | None  # of the common value, if that is a list that grows
+
+
+class LayerAttributes:
+    """Watches the custom layers of a `model` from now on. Attributes are known by keys such as `block/mean`."""
+
+    def __init__(self, model: Layer):
+        self._model, self._layers = model, holders_in(model)
+        self._watches = {
+            path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)))
+            for path, layer in self._layers.items()
+        }
+        held = (one for watch in self._watches.values() for one in watch.foreign)
+        self._communicates = any(isinstance(one, World | Mesh) for one in held) or any(
+            type(layer).communicates is not Layer.communicates for layer in self._layers.values()
+        )
+        self.has_layers = bool(self._layers)
+        self._swaps: list[Swap] = []
+        self._has_stepped = False
+
+    def bind(self, mesh: Mesh, partition: ModelPartition, xp: ModuleType) -> None:
+        """Take note of the ranks, of this rank's part of the model, and of the module of its device."""
+        self._mesh, self._partition, self._xp = mesh, partition, xp
+
+    def working(self) -> dict[str, Attributes]:
+        """Return the watches of the layers that compute on this rank, by path. These may be copies of the model's."""
+        found = {} if self._mesh.sides["pipeline"] > 1 else dict(self._layers)
+        for part in self._partition.stage.parts if self._layers else ():
+            for path, layer in holders_in(part).items():
+                if type(layer) is type(self._layers.get(path)):
+                    found[path] = layer
+        for path, layer in found.items():
+            self._watches[path].space = vars(layer)
+            self._watches[path].known_to_change.update(vars(self._layers[path]).get(CHANGING, ()))
+        return {path: watch for path, watch in self._watches.items() if path in found}
+
+    def before_step(self) -> None:
+        """Give this rank its own values again. Before the first step, forget what forwards have computed and kept.
+
+        None of these had a tape. So a kept function of a `Weight` would be a constant, and the `Weight` not learn.
+        """
+        self.take_own()
+        if not self._has_stepped:
+            self._has_stepped = True
+            for watch in self.working().values():
+                watch.forget_traced()
+
+    # What is common to the ranks
+
+    def _now(self) -> dict[str, Encoded]:
+        watches = self.working().items()
+        return {f"{path}/{name}": one for path, watch in watches for name, one in watch.encoded().items()}
+
+    def _common(self, now: Mapping[str, Encoded]) -> tuple[dict[str, Stored], list[str]]:
+        """Return the attributes to store of this rank's stage, and the keys of those that differ. Collective."""
+        peers, rows = self._mesh[tuple(side for side in SIDES if side != "pipeline")], {}
+        for key, one in now.items():
+            path, _, name = key.rpartition("/")
+            watch, digest = self._watches[path], one.digest().values
+            first = "" if name in watch.known_to_change or name not in watch.first else watch.first[name].values
+            rows[key] = [digest_of(one.tree), digest, first, one.has_arrays]
+        flags = {key: [False, False, False, row[1] != row[2]] for key, row in rows.items()}
+        if peers.size > 1 and differs(peers, int(digest_of(rows), 16)):
+            rows, flags = _compared(peers, rows)
+        stored, differing, averaged = {}, [], []
+        for key, (other_shape, other_values, other_start, has_changed) in flags.items():
+            if other_start and other_values and (self._communicates or not has_changed):
+                if has_changed and rows[key][3]:
+                    stored[key] = Stored(Encoded(None, {}, {}), is_constant=False, own_values=True)
+            elif other_values:
+                differing.append(key)
+                averaged += [] if other_shape else [key]
+            elif has_changed or rows[key][3]:
+                stored[key] = Stored(now[key]._replace(generators={}), is_constant=not has_changed)
+        if differing:
+            first_values, _ = entries_of(peers, {key: now[key] for key in differing if key in now})
+            _average(peers, [first_values[key].arrays for key in averaged], [now[key].arrays for key in averaged])
+            stored |= {key: Stored(one._replace(generators={}), False) for key, one in first_values.items()}
+        for key in (key for key, one in stored.items() if not (one.is_constant or one.own_values)):
+            path, _, name = key.rpartition("/")
+            note_changing(self._layers[path], [name])
+        return dict(sorted(stored.items())), differing
+
+    @contextmanager
+    def in_common(self) -> Iterator[None]:
+        """Give the layers their common values, up to the next step; but lists only while this lasts. Collective."""
+        self.take_own()
+        if self._layers and self._mesh.world.size > 1:
+            stored, differing = self._common(self._now())
+            for key in differing:
+                self._swap(*key.rpartition("/")[::2], stored[key].value)
+        self._show()
+        try:
+            yield
+        finally:
+            self.take_own(lambda swap: swap.length is not None)
+        self._show()
+
+    def _swap(self, path: str, name: str, value: Encoded) -> None:
+        watch = self._watches[path]
+        own = watch.space.get(name, MISSING)
+        common = Decoder(watch.package, self._xp, in_place=False).restored(value, own)
+        if common is not MISSING:
+            watch.space[name] = common
+            grows = isinstance(own, list | deque) and type(common) is type(own) and len(own) != watch.lengths.get(name)
+            digest = watch.encoded([name])[name].digest()
+            self._swaps.append(Swap(path, name, own, common, digest, len(common) if grows else None))
+
+    def take_own(self, which: Callable[[Swap], bool] = lambda _: True) -> None:
+        """Put this rank's values back in the place of the common ones, unless the program has changed those since."""
+        if not self._swaps:
+            return
+        self.working()
+        for path, name, own, common, digest, length in filter(which, self._swaps):
+            watch = self._watches[path]
+            if name not in watch.space:
+                continue
+            if length is not None and watch.space[name] is common:  # such as a log, to which an evaluation adds
+                own.extend(list(common)[length:])
+            elif watch.encoded([name])[name].digest() != digest:
+                continue
+            if own is MISSING:
+                del watch.space[name]
+            else:
+                watch.space[name] = own
+        self._swaps = [swap for swap in self._swaps if not which(swap)]
+
+    @contextmanager
+    def own_kept(self) -> Iterator[None]:
+        """Put this rank's values back at the end, unless the layers have the common ones now."""
+        was_common = bool(self._swaps)
+        try:
+            yield
+        finally:
+            if not was_common:
+                self.take_own()
+
+    @contextmanager
+    def put_back(self) -> Iterator[None]:
+        """Undo at the end all that a block does to the attributes, as a trial must."""
+        kept = list(self._swaps), self._has_stepped
+        with ExitStack() as stack:
+            for layer in (self._model, *self._partition.stage.parts) if self._layers else ():
+                stack.enter_context(state_put_back(layer))
+            stack.callback(self._go_back_to, *kept)
+            yield
+
+    def _go_back_to(self, swaps: list[Swap], has_stepped: bool) -> None:
+        self._swaps, self._has_stepped = swaps, has_stepped
+
+    def _show(self) -> None:
+        """Give the model's own layers what has changed in the copies that compute for them."""
+        for path, watch in self.working().items():
+            if watch.space is not (space := vars(self._layers[path])):
+                space.update({name: watch.space[name] for name in watch.changed()})
+
+    @contextmanager
+    def _own_for_now(self) -> Iterator[None]:
+        """Let the layers have this rank's values while this lasts, and then what they had."""
+        swaps, before = self._swaps, {path: dict(watch.space) for path, watch in self.working().items()}
+        self.take_own()
+        try:
+            yield
+        finally:
+            for swap in (swap for swap in swaps if swap.name in before[swap.path]):
+                self._watches[swap.path].space[swap.name] = before[swap.path][swap.name]
+            self._swaps = swaps
+
+    def weights(self, taken: Collection[str]) -> dict[str, np.ndarray]:
+        """Return the entries among the weights, of which others have `taken` some names. Collective."""
+        if not self._layers:
+            return {}
+        with self._own_for_now():
+            return self._as_weights(self._common(self._now())[0], taken)
+
+    def _as_weights(self, own: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
+        stages, every = self._mesh["pipeline"], dict(own)
+        for stage in range(stages.size) if stages.size > 1 else ():
+            values = {key: one.value for key, one in own.items()}
+            values, notes = entries_of(stages, values, {key: one[1:] for key, one in own.items()}, stage)
+            every |= {key: Stored(value, *notes[key]) for key, value in values.items()}
+        found: dict[str, np.ndarray] = {}
+        for path in self._layers:
+            of_layer = {key.rpartition("/")[2]: one for key, one in every.items() if key.rpartition("/")[0] == path}
+            found |= as_weights(path, of_layer, {*taken, *found})
+        return found
+
+    # In a checkpoint
+
+    def _starts(self) -> dict[str, str]:
+        watches = self._watches.items()
+        return {f"{path}/{name}": digest_of(one) for path, watch in watches for name, one in watch.first.items()}
+
+    def state(self, taken: Collection[str]) -> dict[str, Any]:
+        """Return this rank's share of a checkpoint. Other weights have `taken` some names. Collective."""
+        if not self._layers:
+            return {}
+        with self._own_for_now():
+            now, own = self._now(), {}
+            common, differing = self._common(now)
+            weights = self._as_weights(common, taken)
+            for key, one in now.items():
+                path, _, name = key.rpartition("/")
+                has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
+                if key in differing or one.generators or has_changed or (key in common and common[key].own_values):
+                    own[key] = one
+            state = stored_by_rank(self._mesh, ATTRIBUTES, own, self._starts())
+        return state | {f"{ATTRIBUTES}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
+
+    def load(self, saved: SavedState, step: int) -> None:
+        """Continue from a checkpoint of a `step`. On another mesh, all ranks get the common values. Collective."""
+        if not self._layers:
+            return
+        self._swaps, self._has_stepped = [], step > 0
+        world, watches = self._mesh.world, self.working()
+        arrays = saved.broadcast(world, [key for key in saved.keys if key.startswith(f"{ATTRIBUTES}/")])
+        weights = {key.partition("/")[2]: array for key, array in arrays.items()}
+        own = read_by_rank(self._mesh, ATTRIBUTES, saved, self._starts())
+        spaces = {path: watch.space for path, watch in watches.items()}
+        agreed(world, lambda: give_attributes(self._layers, weights, self._xp, own.is_same_mesh, spaces))
+        for key, one in own.entries.items():
+            path, _, name = key.rpartition("/")
+            if path in watches and (own.is_same_mesh or key not in own.differing):
+                watches[path].restore(name, one, xp=self._xp)
+            elif path in watches:
+                watches[path].reseed([name], step)
+        self._show()
+
+
+def _compared(peers: World, rows: Mapping[str, list[Any]]) -> tuple[dict[str, list[Any]], dict[str, list[bool]]]:
+    """Return the first rank's `rows`. For each also whether the ranks differ in its digests, and whether any has
+    changed the attribute. Collective."""
+    first = json.loads(text_of(peers, json.dumps(rows)))
+    flags = np.zeros((len(first), 4), np.int32)
+    for at, (key, theirs) in enumerate(first.items()):
+        own = rows.get(key, [None, None, theirs[2]])
+        flags[at] = own[0] != theirs[0], own[1] != theirs[1], own[2] != theirs[2], own[1] != own[2]
+    return first, dict(zip(first, peers.allreduce(flags, "max").tolist() if first else (), strict=True))
+
+
+def _average(peers: World, first: list[Any], own: list[Any]) -> None:
+    """Replace the floats among the `first` rank's arrays by their mean. Numbers that all ranks have keep their bits."""
+    for theirs, mine in zip(first, own, strict=True):
+        for name in (name for name, array in mine.items() if array.dtype.kind == "f"):
+            with np.errstate(all="ignore"):  # a mask may hold infinities
+                apart = np.where(mine[name] == theirs[name], 0, np.subtract(mine[name], theirs[name], dtype=float))
+                mean = theirs[name] + peers.allreduce(apart.reshape(-1), "mean").reshape(apart.shape)
+                theirs[name] = np.asarray(mean, mine[name].dtype)
