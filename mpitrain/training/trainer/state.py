@@ -323,7 +323,6 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_cons
     buffers, frozen, sources = agreed(learner.world, look)  # nothing has changed so far
     if with_constants or not replica.frozen.is_constant:
         _load_frozen(learner, *frozen)
-    replica.mark_trained()
     learner.restore_buffers()
     learner.passes.continue_at(done)
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
