@@ -31,7 +31,7 @@ from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.trainer.ingredients import Ingredients
-from mpitrain.training.trainer.model_checks import compare_ranks
+from mpitrain.training.trainer.same_model import check_one_model
 from mpitrain.training.trainer.start import Start
 from mpitrain.training.trainer.write_watch import WriteWatch
 from mpitrain.world import World
@@ -63,7 +63,6 @@ class BoundLearner:
         descent: Takes its steps, with the passes and the strategy.
         shown: Some numbers by which the samples are known.
         positions: The number of predictions that a sample has.
-        forward: The sketches of the model's custom code and constants.
         largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
         squares_at_start: The sum of their squares, for the same purpose.
         first_loss: The loss of the first step in this process, likewise.
@@ -80,7 +79,7 @@ class BoundLearner:
     def _set_up(self, run: Description, given: Ingredients) -> None:
         parts = assemble(self.world, run, given)
         run, given = parts.run, parts.given
-        self._run, self.passes, self.positions, self.forward = run, parts.passes, parts.positions, parts.forward
+        self._run, self.passes, self.positions = run, parts.passes, parts.positions
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision
         self.passes.clock.slowdown = float(given.slowdown)
@@ -102,7 +101,7 @@ class BoundLearner:
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
         self.take(parts.samples, parts.shown)
         self.hold_copies_together(every=False)
-        compare_ranks(self.mesh, self.model, self._run.learners[0].network, self.forward, parts.loaded)
+        check_one_model(self)
 
     def hold_copies_together(self, every: bool) -> None:
         """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
