@@ -78,16 +78,23 @@ class Hooks:
         """Whether a callback of the program acts at any hook."""
         return any(self._custom.values())
 
-    def follows_custom(self, hook: str, kind: type) -> bool:
-        """Return whether a callback of this `kind` acts at a hook after one of the program."""
-        later = self.callbacks[min(self._custom[hook], default=len(self.callbacks)) + 1 :]
-        return any(isinstance(callback, kind) for callback in later)
+    def call(
+        self,
+        hook: str,
+        arguments: Callable[[], tuple[Any, ...]],
+        agreeing: bool = False,
+        first: Callable[[Callback], bool] | None = None,
+    ) -> None:
+        """Call a hook of each callback. If `agreeing`, each sees what rank 0 has logged before it: collective.
 
-    def call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
-        """Call a hook of each callback. If `agreeing`, each sees what rank 0 has logged before it: collective."""
-        for number in self._having[hook]:
+        They are called in their order, but one goes `first` as soon as that function says so.
+        """
+        waiting = list(self._having[hook])
+        while waiting:
             if agreeing:
                 self.agree()
+            number = next((at for at in waiting if first(self.callbacks[at])), waiting[0]) if first else waiting[0]
+            waiting.remove(number)
             self._calling = self.settings[number]
             getattr(self.callbacks[number], hook)(*arguments())
         if agreeing and self.has(hook):
