@@ -34,7 +34,7 @@ from mpitrain.training.trainer.base import BaseTrainer
 FIRST_BATCH = "first batch/checksum"
 
 
-class ProgramState:
+class CarriedState:
     """Watches the callbacks of some `hooks`, a `trainer`'s stream and the global generators from now on."""
 
     def __init__(self, trainer: BaseTrainer, hooks: Hooks):
