@@ -230,6 +230,7 @@ class TrainingLoop(Run):
                 try:
                     has_ended = self._take_steps()
                     if has_ended:
+                        trainer._check_updated()
                         self._evaluate_at_the_end()
                 except EvaluationCutShort:
                     signals.stuck = self.step == self._life.first
