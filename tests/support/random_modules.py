@@ -11,11 +11,11 @@ from mpitrain.nn.initialise import normal
 WIDTH = 5
 _generator = np.random.default_rng(0)
 POINTS, LABELS = _generator.standard_normal((47, WIDTH)).astype(np.float32), _generator.integers(0, 3, 47)
-SAMPLES = Features("points", 3, POINTS[7:], LABELS[7:], POINTS[:7], LABELS[:7])
+SAMPLES = Features("points", LABELS.max() + 1, POINTS[7:], LABELS[7:], POINTS[:7], LABELS[:7])
 
 
 def linear():
-    return nn.Linear(WIDTH, WIDTH)
+    return nn.Linear(np.uint8(WIDTH), np.int64(WIDTH))
 
 
 LOCAL = (
@@ -30,7 +30,7 @@ LOCAL = (
 
 class Experts(nn.Module):
     def __init__(self):
-        self.mixture = nn.MixtureOfExperts(WIDTH, 3, 3)
+        self.mixture = nn.MixtureOfExperts(*np.array([WIDTH, 3, 3], np.int8))
 
     def __call__(self, x):
         return self.mixture(x[:, np.newaxis])[:, 0]
@@ -42,7 +42,7 @@ class Tangle(nn.Module):
     Args:
         generator: Draws the layers and the plan.
         depth: How deep modules may lie in it.
-        traits: "routes": some layers get only some samples. "norms", "experts": it may have a SyncBatchNorm, a
+        traits: "routes": some layers get only some samples. "norms", "experts": it may have a BatchNorm, a
             mixture of experts. "exact": it has nothing that finite differences cannot see. "tensor": nor what tensor
             ranks refuse.
         shared: A layer that other modules may have, too.
@@ -53,7 +53,7 @@ class Tangle(nn.Module):
             return Tangle(generator, depth - 1, traits, shared)
 
         kinds = [*LOCAL, lambda: nn.Dropout(0.25), lambda: shared]
-        kinds += [lambda: nn.SyncBatchNorm(WIDTH)] * ("norms" in traits)
+        kinds += [lambda: nn.BatchNorm(np.int32(WIDTH))] * ("norms" in traits)
         kinds += [Experts] * ("experts" in traits)
         kinds += [inner, inner, lambda: nn.Residual(inner()), lambda: nn.Sequential(inner(), linear())] * (depth > 0)
         chosen = generator.integers(len(kinds), size=generator.integers(1, 7)).tolist()

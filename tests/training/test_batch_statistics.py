@@ -186,8 +186,11 @@ def test_the_real_positions_get_what_they_get_without_padding(device, axes, padd
 @pytest.mark.thorough(except_for=["3-None"])
 @pytest.mark.parametrize(("ranks", "mesh"), [(3, None), (8, None), (4, "sequence=2"), (4, "pipeline=2")])
 def test_a_training_depends_neither_on_the_padding_nor_on_the_ranks(ranks, mesh):
+    class Norm(nn.BatchNorm):
+        positionwise = True  # sequence ranks take no other
+
     def build():
-        return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm(4), nn.Attention(4, 2), nn.BatchNorm(4), nn.Linear(4, 2))
+        return nn.Sequential(nn.Linear(4, 4), Norm(4), nn.Attention(4, 2), Norm(4), nn.Linear(4, 2))
 
     def padded(length):
         items = [(one, one[:, :2] ** 2) for one in SERIES]
