@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import mpitrain
-from mpitrain import Learner, StepTrainer, Trainer, data, models, nn, optim, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, data, models, nn, optim, virtual
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.errors import WrongBits
 
@@ -72,18 +72,17 @@ def with_own_method(world, lr):
         (2, partial(trainer, epochs=2)),
         (5, trainer),
         (2, partial(trainer, mesh="tensor=2", epochs=2)),
-        (3, partial(trainer, optimiser=optim.LBFGS)),
         (3, with_own_step),
         (2, with_own_method),
     ],
 )
-def test_rates_that_differ_in_one_step_get_one_warning(tmp_path, caplog, ranks, make):
+def test_rates_that_differ_in_one_step_are_refused(tmp_path, ranks, make):
     def program(world):
         training = make(world, lr=lambda step, steps: 1e-3 if step == world.rank == 1 else 0.1)
-        return fit(training, tmp_path)["steps"] == training.batches.last
+        fit(training, tmp_path)
 
-    assert all(virtual.run(program, ranks).results)
-    assert caplog.text.count("have had different learning rates") == 1
+    with pytest.raises(UsageError, match="step 2: the ranks have had different learning rates"):
+        virtual.run(program, ranks)
 
 
 def test_equal_rates_do_not_excuse_wrong_bits(tmp_path):

@@ -9,7 +9,6 @@ bits wherever it is computed. What remains is to give every sum over the parts o
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +33,6 @@ from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumulator
 from mpitrain.training.batches import Batches, PartBatches, Totals, sum_of_parts
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.model_checks import RandomnessWatch
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.world import World
 
@@ -167,13 +165,7 @@ class ReproduciblePasses(Passes):
         return TreeAccumulator(partition, strategy, self.mesh[OWN_SAMPLES], nested(outer, inner), parts, multiple)
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
-        self._watch: RandomnessWatch | None = RandomnessWatch(self.replica.model, samples)
         return batches_of(partial(PartBatches, turns=self.turns), samples, self.options, self.mesh, ignored)
-
-    def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
-        watch, self._watch = self._watch, None
-        with nullcontext() if watch is None else watch.passes(self.world):
-            super().forward_and_backward(batches, step, counted)
 
     def _sum_over_samples(self) -> None:
         """Let batch norm see each part alone."""
