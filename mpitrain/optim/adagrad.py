@@ -69,13 +69,20 @@ class Adagrad(Optimiser):
         self.total += initial
         super().__init__(values, total=self.total)
         self.eps, self.weight_decay = eps, weight_decay
-        self.decayed, self.tables = Spans(weights, len(values)), list(tables)
+        self.tables = list(tables)
+        self._set_weights(weights)
+
+    def _set_weights(self, weights: Sequence[slice] | None) -> None:
+        super()._set_weights(weights)
+        tables, weight_decay = self.tables, self.weight_decay
         if weight_decay and any(list(self.decayed.within(table.at)) for table in tables):
             raise UsageError(
                 f"tables that are updated by rows cannot have weight decay, found {weight_decay} on one; exclude them "
                 "from the weights that decay"
             )
-        others = [part for part, inside in Spans([table.at for table in tables], len(values)).cover() if not inside]
+        others = [
+            part for part, inside in Spans([table.at for table in tables], len(self.values)).cover() if not inside
+        ]
         self._others = [(part, Spans(list(self.decayed.within(part)), part.stop - part.start)) for part in others]
 
     def step(

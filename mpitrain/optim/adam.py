@@ -17,6 +17,8 @@ itself; Loshchilov and Hutter 2019, algorithm 2. PyTorch computes the same.
 
 import math
 from collections.abc import Sequence
+from itertools import groupby, pairwise
+from operator import itemgetter
 
 import numpy as np
 
@@ -71,6 +73,8 @@ class Adam(Optimiser):
     decoupled = False
 
     _needs = Needs(weights=True)
+    _lags: Sequence[tuple[int, int]] = ()  # where each parameter starts, and the steps in which it had no gradient
+    _lag = 0  # that number, for the part that moves now
 
     def __init__(
         self,
@@ -86,11 +90,19 @@ class Adam(Optimiser):
         self.mean, self.square, self.steps = zeros_like(values), zeros_like(values), np.zeros((), np.int64)
         super().__init__(values, mean=self.mean, square=self.square, steps=self.steps)
         self.betas, self.eps, self.weight_decay = betas, eps, weight_decay
-        self.decayed = Spans(weights, len(values))
+        self._set_weights(weights)
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         self.steps[()] = int(self.steps) + 1  # a ufunc would take as long as a small update
-        self.move(slice(0, len(self.values)), self.decayed, gradients, lr, scale, copy)
+        if not self._lags:
+            self.move(slice(0, len(self.values)), self.decayed, gradients, lr, scale, copy)
+            return
+        rows = [next(row) for _, row in groupby(self._lags, itemgetter(1))]
+        edges = [0, *(start for start, _ in rows[1:]), len(self.values)]
+        for (_, lag), (start, stop) in zip(rows, pairwise(edges), strict=True):
+            part, self._lag = slice(start, stop), lag
+            self.move(part, Spans(list(self.decayed.within(part)), stop - start), gradients, lr, scale, copy)
+        self._lags, self._lag = (), 0
 
     def move(
         self, part: slice, decayed: Spans, gradients: Array, lr: float, scale: float | Array, copy: Array | None
@@ -109,7 +121,7 @@ class Adam(Optimiser):
         values, mean, square, gradients = self.values[part], self.mean[part], self.square[part], gradients[part]
         copy = None if copy is None else copy[part]
         flat.check_vectors(values, gradients, copy)
-        corrected = corrections(int(self.steps), lr, self.betas, self.eps)
+        corrected = corrections(max(1, int(self.steps) - self._lag), lr, self.betas, self.eps)
         shrinking = 1 - lr * self.weight_decay
         decays = (0.0, shrinking) if self.decoupled else (self.weight_decay, 1.0)
         if namespace(values) is not np:

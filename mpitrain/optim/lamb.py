@@ -58,7 +58,11 @@ class LAMB(Adam):
         reduce: Reduce | None = None,
     ):
         super().__init__(values, betas, eps, weight_decay, weights)
-        self.layers, self.reduce = Layers(weights, len(values)), reduce
+        self.reduce = reduce
+
+    def _set_weights(self, weights: Sequence[slice] | None) -> None:
+        super()._set_weights(weights)
+        self.layers = Layers(weights, len(self.values))
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         flat.check_vectors(self.values, gradients, copy)

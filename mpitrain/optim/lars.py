@@ -59,7 +59,11 @@ class LARS(Optimiser):
         self.velocity = namespace(values).zeros_like(values)
         super().__init__(values, velocity=self.velocity)
         self.momentum, self.weight_decay, self.trust, self.reduce = momentum, weight_decay, trust, reduce
-        self.layers = Layers(weights, len(values))
+        self._set_weights(weights)
+
+    def _set_weights(self, weights: Sequence[slice] | None) -> None:
+        super()._set_weights(weights)
+        self.layers = Layers(weights, len(self.values))
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         flat.check_vectors(self.values, gradients, copy)

@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.errors import UsageError
-from mpitrain.ops.flat import Spans, check_vectors
+from mpitrain.ops.flat import check_vectors
 from mpitrain.optim.line_search import Trial, strong_wolfe
 from mpitrain.optim.optimiser import Needs, Optimiser, check_not_negative
 from mpitrain.optim.products import Factors, combination, inner_products
@@ -69,6 +69,7 @@ class LBFGS(Optimiser):
         "clip": None,
         "weight_decay": 0.0,
     }
+    _idle: Sequence[slice] = ()  # the parameters without a gradient, which do not decay; a trainer sets it
     _working_vectors = 5  # the gradient, the direction, the start, the penalty's gradient, and the trainer's gradient
 
     def __init__(
@@ -78,7 +79,6 @@ class LBFGS(Optimiser):
             raise UsageError(f"history size must be a whole number of at least 1, found {history_size!r}")
         check_not_negative(weight_decay=weight_decay)
         self.history_size, self.weight_decay = int(history_size), weight_decay
-        self._decayed = Spans(weights, len(values))
         # Row 0 is g. The pairs take their slots in turns; slot i has s in row 1 + 2 i, and y in the next.
         self._rows = namespace(values).zeros((1 + 2 * history_size, len(values)), values.dtype)
         self._with_changes = np.zeros((history_size, len(self._rows)))  # of each y with the rows that are not newer
@@ -86,6 +86,7 @@ class LBFGS(Optimiser):
         self._stalled = np.full((), math.nan)  # the loss that a search down the gradient could not lower
         history = {f"{name}{slot}": self._pair(slot)[n] for slot in range(history_size) for n, name in enumerate("sy")}
         super().__init__(values, products=self._with_changes, pairs=self._pairs, stalled=self._stalled, **history)
+        self._set_weights(weights)
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         """Raise `UsageError`: `gradients`, `lr`, `scale` and `copy` are not enough for a line search."""
@@ -143,8 +144,10 @@ class LBFGS(Optimiser):
         if not self.weight_decay:
             return gradients, []
         pull = namespace(gradients).zeros_like(gradients)
-        for piece in self._decayed.pieces:
+        for piece in self.decayed.pieces:
             pull[piece] = self.values[piece] * self.weight_decay
+        for piece in self._idle:
+            pull[piece] = 0
         return gradients + pull, [(pull[np.newaxis], self.values)]
 
     def _measure(self, loss: float, penalty: Factors) -> tuple[float, np.ndarray, float]:

@@ -14,7 +14,6 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.ops import flat
-from mpitrain.ops.flat import Spans
 from mpitrain.optim.optimiser import Needs, Optimiser, check_betas, check_not_negative
 
 
@@ -42,7 +41,7 @@ class Lion(Optimiser):
         self.mean = namespace(values).zeros_like(values)
         super().__init__(values, mean=self.mean)
         self.betas, self.weight_decay = betas, weight_decay
-        self.decayed = Spans(weights, len(values))
+        self._set_weights(weights)
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         flat.check_vectors(self.values, gradients, copy)

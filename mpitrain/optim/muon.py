@@ -78,9 +78,12 @@ class Muon(AdamW):
         gathered: Callable[[Array, int], Array] | None = None,
     ):
         check_below_one(momentum=momentum)
-        super().__init__(values, betas, eps, weight_decay, weights)
         self.momentum, self.matrices, self.gathered = momentum, matrices, gathered
-        edges = [0, *(edge for matrix in matrices for edge in (matrix.own.start, matrix.own.stop)), len(values)]
+        super().__init__(values, betas, eps, weight_decay, weights)
+
+    def _set_weights(self, weights: Sequence[slice] | None) -> None:
+        super()._set_weights(weights)
+        edges = [0, *(edge for one in self.matrices for edge in (one.own.start, one.own.stop)), len(self.values)]
         others = [slice(start, stop) for start, stop in list(pairwise(edges))[::2] if start < stop]
         self.others = [(part, Spans(list(self.decayed.within(part)), part.stop - part.start)) for part in others]
 

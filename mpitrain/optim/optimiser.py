@@ -1,6 +1,6 @@
 """What all optimisers are: values that are stepped in place, and arrays of their own that a checkpoint keeps."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -8,6 +8,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.process.assignments import CheckedAttributes, parameters_of
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
+from mpitrain.ops.flat import Spans
 
 RATES = ("lr", "learning_rate")
 """The attributes in which the optimisers of other libraries keep their rate."""
@@ -79,6 +80,10 @@ class Optimiser(CheckedAttributes):
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own
 
+    def _set_weights(self, weights: Sequence[slice] | None) -> None:
+        """Take the argument `weights` of a built-in optimiser. A trainer calls this if a subclass has omitted it."""
+        self._weights, self.decayed = weights, Spans(weights, len(self.values))
+
     def _takes_argument(self, name: str) -> bool:
         return super()._takes_argument(name) or (name in RATES and is_ours(type(self)))
 
@@ -96,7 +101,7 @@ class Optimiser(CheckedAttributes):
             gradients: a vector like the values, or float16 or bfloat16 beside values of float32. It is not changed.
             lr: the learning rate of this step.
             scale: a factor on the gradients, to clip them or to undo the scale of the loss: a number, or an array of
-                one on the values' device.
+                one on the values' device. A trainer gives a custom optimiser the product as `gradients`, and 1.
             copy: a vector of float16 or bfloat16 that receives the new values, rounded.
         """
         raise NotImplementedError

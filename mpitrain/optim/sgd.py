@@ -19,7 +19,6 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.ops import flat
-from mpitrain.ops.flat import Spans
 from mpitrain.optim.optimiser import Needs, Optimiser, check_below_one, check_not_negative
 
 
@@ -51,7 +50,7 @@ class SGD(Optimiser):
         self.velocity = namespace(values).zeros_like(values)
         super().__init__(values, velocity=self.velocity)
         self.momentum, self.nesterov, self.weight_decay = momentum, nesterov, weight_decay
-        self.decayed = Spans(weights, len(values))
+        self._set_weights(weights)
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
         flat.check_vectors(self.values, gradients, copy)

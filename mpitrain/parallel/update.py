@@ -6,6 +6,7 @@ A rank updates all parameters, or only its own part; then norms are summed over 
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
@@ -14,7 +15,6 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.memory import empty
-from mpitrain.base.messages.log import logger
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import share
 from mpitrain.engines.cores import check_same_products
@@ -26,10 +26,12 @@ from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.lbfgs import Evaluate, Searched
 from mpitrain.optim.muon import GroupedMuon, Matrix
-from mpitrain.optim.optimiser import needs_of
+from mpitrain.optim.optimiser import Needs, needs_of
+from mpitrain.parallel.attributes import CustomAttributes, holder_of_optimiser
 from mpitrain.parallel.copies import Copies
+from mpitrain.parallel.idle import IdleParameters
 from mpitrain.parallel.matrix_owners import MatrixOwners
-from mpitrain.parallel.optimiser_checks import CustomSteps, unserved_arguments
+from mpitrain.parallel.optimiser_checks import CustomSteps, optimisers_in, serve
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
@@ -87,18 +89,24 @@ class Update:
         make = partial(self._optimiser_for, optimiser, decays)
         if not settings:
             self.optimiser = self.plain = make(slots, slice(0, len(values)))
+            self._parts = [Segment(slice(0, len(values)), 1.0, self.plain)]
         else:
             self.plain = make((), slice(0, 0))  # it shows the settings outside of groups
-            segments = [
+            self._parts = [
                 Segment(span, own.lr_scale, make(some, span, own.weight_decay))
                 for own, some, span in self._segments(settings)
             ]
-            self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
-        if world.rank == group.rank == 0 and (names := unserved_arguments(self.plain, self._needs, decays)):
-            logger.warning(
-                "%s is made without %s, so it computes another update than its built-in class: let your constructor "
-                "or function take these keywords by name, and pass them on",
-                *(type(self.plain).__name__, " and ".join(names)),
+            self.optimiser = GroupedOptimiser(values, self._parts) if self._parts else self.plain
+        for one in optimisers_in(self.plain):  # what they have been given, although nobody has asked for it
+            has_matrices = one._needs.owned_matrices and not self._needs.owned_matrices
+            self._needs = self._needs._replace(
+                norms=self._needs.norms or one._needs.norms, whole_matrices=self._needs.whole_matrices or has_matrices
+            )
+        if self._needs.whole_matrices and self.group is not None:
+            raise UsageError(
+                f"{type(self.plain).__name__} needs whole matrices, which tensor ranks do not have: expected Muon "
+                f"itself or a partial of it, or a mesh without tensor",
+                agreed=True,
             )
         if self._needs.owned_matrices and (part is not None or self.group is not None):
             self._assign_owners()
@@ -110,9 +118,11 @@ class Update:
                 sum_products, world, is_sharded=part is not None, exact=reproducible, peers=self._peers
             )
         self._custom: CustomSteps | None = None
-        if isinstance(self.plain, Optimiser) and not is_ours(type(self.plain).step):
-            parts = [segment.optimiser for segment in segments] if settings else [self.plain]
-            self._custom = CustomSteps(parts, values, is_first=world.rank == group.rank == 0)
+        self.attributes: CustomAttributes | None = None
+        if self._parts and not is_ours(type(self.plain)):
+            self._custom = CustomSteps([part.optimiser for part in self._parts], values)
+            self.attributes = CustomAttributes([holder_of_optimiser(one, span) for span, _, one in self._parts], values)
+        self.idle: IdleParameters | None = None
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -142,27 +152,48 @@ class Update:
         weight_decay: float | None = None,
     ) -> Optimiser:
         """Make the optimiser of the range `span` of the values, in which the parameters of these `slots` lie."""
-        needs, options = self._needs, dict[str, Any]()
-        weights = [slot for slot in slots if len(slot.shape) > 1]
+        weights, options = [slot for slot in slots if len(slot.shape) > 1], dict[str, Any]()
         if weight_decay is not None:
             options["weight_decay"], decays = weight_decay, "all"
+        arguments = partial(self._arguments, decays, weights, span.start)
+        values = self._values if span == slice(0, len(self._values)) else self._values[span]
+        made, options = _made(optimiser, values, options | arguments(self._needs))
+        name, built_in = type(made).__name__, [one for one in optimisers_in(made) if one._needs.weights]
+        for one in built_in:
+            serve(one, arguments(one._needs), values, name)
+        if decays == "weights" and not (self._needs.weights or built_in) and getattr(made, "weight_decay", 0):
+            raise UsageError(
+                f"decays='weights': {name} does not learn which parameters these are, expected a constructor that "
+                f"takes `weights`; add that, or omit decays",
+                agreed=True,
+            )
+        if self._reproducible:
+            with_norms = [one for one in built_in if one._needs.exact_norms and vars(one).get("reduce")]
+            if "reduce" in options and not with_norms:
+                raise UsageError(
+                    f"--reproducible: the norms of {name} depend on the shards, expected no --shard", agreed=True
+                )
+            for one in with_norms:
+                vars(one)["whole"] = partial(self._whole, weights)
+        return made
+
+    def _arguments(self, decays: str, weights: Sequence[Slot], start: int, needs: Needs) -> dict[str, Any]:
+        """Return the arguments for an optimiser with these `needs`, whose values begin at `start`."""
+        options = dict[str, Any]()
         if needs.norms and (self.part is not None or self.group is not None):
             held = np.array([1.0 if slot.cut else 1 / self._partition.group.size for slot in weights])
             options["reduce"] = partial(self._summed, held)
         if needs.weights and (decays == "weights" or needs.norms):
-            options["weights"] = [self._own(slot.span, span.start) for slot in weights]
+            options["weights"] = [self._own(slot.span, start) for slot in weights]
         if needs.whole_matrices or needs.owned_matrices:
-            options |= self._matrices(self._hidden(weights), span.start)
-        whole = span == slice(0, len(self._values))
-        made, options = _made(optimiser, self._values if whole else self._values[span], options)
-        if self._reproducible and "reduce" in options:
-            if not getattr(made, "_needs", needs).exact_norms:
-                raise UsageError(
-                    f"--reproducible: the norms of {type(made).__name__} depend on the shards, expected no --shard",
-                    agreed=True,
-                )
-            vars(made)["whole"] = partial(self._whole, weights)
-        return made
+            options |= self._matrices(self._hidden(weights), start)
+        return options
+
+    def watch_idle(self, names: Sequence[str], is_exact: bool) -> IdleParameters:
+        """Let steps skip the parameters that the result is told of. The arguments are those of `IdleParameters`."""
+        spans = {slot.name: self._own(slot.span) for slot in self._partition.layout.slots}
+        self.idle = IdleParameters(names, spans, self._parts, is_exact)
+        return self.idle
 
     def _whole(self, slots: Sequence[Slot], own: Array, number: int) -> Array:
         """Return the parameter of one of the `slots`, given each rank's `own` part of it. Collective."""
@@ -228,13 +259,25 @@ class Update:
             self.skipped += not finite
         if not finite:
             return False
-        if self._custom is None:
+        if self.idle is None and self._custom is None:
             self.optimiser.step(gradients, lr, clipped.scale, self.copy)
         else:
-            self._custom.step(self.optimiser, gradients, lr, clipped.scale, self.copy)
+            step = self.optimiser.step if self._custom is None else partial(self._custom.step, self.optimiser)
+            with self._stepping(gradients):
+                step(gradients, lr, clipped.scale, self.copy)
         if self.average is not None:
             self.average.update()
         return True
+
+    @contextmanager
+    def _stepping(self, gradients: Array) -> Iterator[None]:
+        """Let the step within the block skip the idle parameters, and check what a custom optimiser keeps."""
+        if self.attributes is not None:
+            self.attributes.begin()
+        with nullcontext() if self.idle is None else self.idle.skipped(gradients, self.copy):
+            yield
+        if self.attributes is not None:
+            self.attributes.count_step()
 
     def _note_norm(self, clipped: Clipped) -> bool:
         """Keep the `norm` of a step's gradient for the metrics. Return whether it is finite."""
@@ -252,7 +295,8 @@ class Update:
     def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
         self._note_norm(self._clipped(gradients))
-        searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
+        with self._stepping(gradients):
+            searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
         if self.average is not None and math.isfinite(searched.loss):
             self.average.update()
         return searched
@@ -292,7 +336,8 @@ class Update:
     def state(self) -> dict[str, Array]:
         """By part and name; what a checkpoint keeps."""
         parts = {"optimiser": self.optimiser, "average": self.average, "loss_scale": self.loss_scale}
-        return {"skipped": np.array(self.skipped)} | {
+        numbers = {"skipped": np.array(self.skipped)} | ({} if self.idle is None else {"idle": self.idle.counts})
+        return numbers | {
             f"{part}.{name}": array
             for part, owner in parts.items()
             if owner is not None
@@ -302,8 +347,8 @@ class Update:
     def load_state(self, state: Mapping[str, Array]) -> None:
         self.skipped = int(state["skipped"])
         self.optimiser.load_state(_below("optimiser", state))
-        if self._custom is not None:
-            self._custom.is_resumed = True
+        if self.idle is not None:
+            self.idle.counts[...] = state["idle"]
         if self.average is not None:
             self.average.load_state(_below("average", state))
         if self.loss_scale is not None:

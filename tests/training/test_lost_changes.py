@@ -1,6 +1,5 @@
 """What a program sets or declares takes effect, or the program is told."""
 
-import re
 from functools import partial
 
 import numpy as np
@@ -93,20 +92,6 @@ def test_the_rate_of_a_learner_is_read_once(capsys):
     assert capsys.readouterr().err.count("own.lr = ... has no effect") == 1
 
 
-@pytest.mark.parametrize("base", [optim.LAMB, optim.LARS, optim.Muon, optim.AdamW])
-def test_a_subclass_that_passes_its_keywords_on_is_its_base_and_a_function_is_told(capsys, base):
-    class Own(base):
-        def __init__(self, *arguments, **keywords):
-            super().__init__(*arguments, **keywords)
-
-    expected = weights_after_steps(1, partial(base, weight_decay=0.5), decays="weights")
-    found = weights_after_steps(3, partial(Own, weight_decay=0.5), decays="weights", shard="optimiser")
-    np.testing.assert_allclose(found, expected, atol=1e-4)
-    assert capsys.readouterr().err == ""
-    weights_after_steps(2, lambda values, **keywords: base(values, **keywords), decays="weights")
-    assert capsys.readouterr().err.count(f"{base.__name__} is made without weights") == 1
-
-
 class Momentum(optim.Optimiser):
     def __init__(self, values, replaces=""):
         self.velocity, self.replaces = np.zeros_like(values), replaces
@@ -128,26 +113,6 @@ def test_an_optimiser_need_not_write_the_half_copy(shard):
 def test_an_optimiser_must_write_in_place():
     with pytest.raises(UsageError, match=r"Momentum\.step has replaced self\.values"):
         trainer_of(SoloWorld(), partial(Momentum, replaces="values")).step()
-
-
-class Counting(Momentum):
-    count = 0
-
-    def step(self, gradients, lr, scale=1.0, copy=None):
-        self.count += 1
-        super().step(gradients, lr, scale, copy)
-
-
-@pytest.mark.parametrize(
-    ("optimiser", "lost"),
-    [(Momentum, []), (Counting, ["count"]), (partial(Momentum, replaces="velocity"), ["velocity"])],
-)
-def test_a_resume_names_what_an_optimiser_has_not_saved(tmp_path, capsys, optimiser, lost):
-    for epochs in (1, 2):
-        fit(
-            Trainer(SoloWorld(), build(), NUMBERS, SAMPLES, optimiser, lr=0.1, global_batch=12, epochs=epochs), tmp_path
-        )
-    assert re.findall(r"step changes self.(\w+), which no checkpoint has", capsys.readouterr().err) == lost
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])

@@ -31,7 +31,7 @@ from mpitrain.world import Event, World
 class OwnModels(Strategy):
     """The base class of strategies in which each replica trains a model of its own, such as local SGD and gossip.
 
-    A subclass extends `learn`, and names in `kept` the attributes that a checkpoint must save. What is evaluated and
+    A subclass extends `learn`. A checkpoint has the attributes that this changes. What is evaluated and
     saved for use is the mean of all models. `Trainer` makes it on all ranks together (collective).
 
     Args:
@@ -46,7 +46,7 @@ class OwnModels(Strategy):
     alike = False
     of_own_samples = True
     kept: tuple[str, ...] = ()
-    """Attributes that are saved, arrays and numbers: what a step leaves for later ones, besides model and optimiser."""
+    """Attributes that are always saved, arrays and numbers. Another number of replicas resumes with their mean."""
 
     def __init__(
         self,

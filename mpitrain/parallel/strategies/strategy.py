@@ -12,6 +12,7 @@ The network reads `values` and writes `gradients`, flat vectors of the layout. T
 with one of the short files beside this one.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache
@@ -20,6 +21,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.base.scalars import NativeArguments
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
@@ -29,6 +31,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
+from mpitrain.parallel.attributes import CustomAttributes, Holder
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.update import Update
@@ -116,6 +119,13 @@ class Strategy(NativeArguments):
     _keeps_writes = True  # the next step begins with the masters as they are now
     _robust_totals: Callable[..., list[float]] | None = None  # gives loss and score, if no plain sum may do that
     _averaged = False  # the masters and their moving average have changed places
+    _attributes: CustomAttributes | None = None  # the state that a program's subclass keeps without declaring it
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a program's subclass note which attributes its own code sets."""
+        super().__init_subclass__(**options)
+        if not is_ours(cls) and cls.__setattr__ is object.__setattr__:
+            cls.__setattr__ = _set_and_note  # type: ignore[method-assign, assignment]
 
     def __init__(self, world: World, layout: Layout):
         self.world, self.layout = world, layout
@@ -146,6 +156,23 @@ class Strategy(NativeArguments):
     def _between_replicas(self) -> "Strategy":
         """The strategy by which replicas learn from each other: this one, unless it only joins two others."""
         return self
+
+    def _watch_attributes(self) -> None:
+        """Look from now on for state in the attributes that a program's code has set, or will set."""
+        if is_ours(type(self)):
+            return
+        kept = getattr(self, "kept", ())
+
+        def names() -> list[str]:
+            custom = attributes.restored.union(vars(self).get("_custom_names", ()))
+            return [name for name in vars(self) if name in custom and name not in kept]
+
+        def declared() -> list[Any]:
+            return [self.values, self.gradients, self.masters, *(getattr(self, name, None) for name in kept)]
+
+        holder = Holder(self, slice(0, len(self.masters)), names, declared)
+        self._attributes = attributes = CustomAttributes([holder], self.masters)
+        attributes.begin()
 
     def _is_vector(self, array: Array) -> bool:
         """Return whether an array of the state has a number for each of the masters."""
@@ -317,6 +344,15 @@ class Strategy(NativeArguments):
         """Free the strategy's plans and other resources. Collective."""
         for plan in self.plans:
             plan.free()
+
+
+def _set_and_note(strategy: Strategy, name: str, value: Any) -> None:
+    """Set an attribute, and note its name if the program's code does that."""
+    object.__setattr__(strategy, name, value)
+    if not is_ours(caller := sys._getframe(1)):
+        vars(strategy).setdefault("_custom_names", set()).add(name)
+        if strategy._attributes is not None and caller.f_locals.get("self") is not strategy:
+            strategy._attributes.begin(again=True)  # it is a setting, not state
 
 
 def sent(plan: Any, size: int, rank: int | None = None) -> float:

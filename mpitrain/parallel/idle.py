@@ -1,0 +1,93 @@
+"""Leave a parameter as it is in a step in which it has no gradient: no decay, no momentum, as in PyTorch.
+
+An optimiser steps one flat vector. So the numbers of such a parameter, and its part of the optimiser's state, are put
+back afterwards. That works with any optimiser, and costs nothing while all parameters are used.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.array import Array
+from mpitrain.ops.tape.traced import is_array
+from mpitrain.optim import LBFGS, Adam
+from mpitrain.optim.groups import Segment
+from mpitrain.parallel.optimiser_checks import optimisers_in
+
+
+class IdleParameters:
+    """The parameters that have no gradient in a step, and in how many steps each has had none.
+
+    Args:
+        names: All trainable parameters of the model.
+        spans: The range of the values that each parameter on this rank has, in ascending order.
+        segments: The optimisers of the values.
+        is_exact: Whether `now` holds for all ranks whose gradients the update gets.
+
+    Attributes:
+        now: The names of those that are idle in this step. The trainer sets it.
+        counts: A row for each name with the steps in which it was idle; the last row has all steps.
+    """
+
+    def __init__(self, names: Sequence[str], spans: Mapping[str, slice], segments: Sequence[Segment], is_exact: bool):
+        self._rows = {name: row for row, name in enumerate(names)}
+        self._spans, self._segments, self._is_exact = spans, segments, is_exact
+        self.now: Sequence[str] = ()
+        self.counts = np.zeros((len(names) + 1, 1), np.int64)  # with two axes, so that it is never taken for a vector
+
+    @contextmanager
+    def skipped(self, gradients: Array, copy: Array | None) -> Iterator[None]:
+        """Undo what a step down the `gradients` within the block does to the idle parameters, also in their `copy`."""
+        self.counts[-1] += 1
+        for name in self.now:
+            self.counts[self._rows[name]] += 1
+        if not self.counts[:-1].any():
+            yield
+            return
+        spans = [self._spans[name] for name in self.now if name in self._spans and self._is_idle(name, gradients)]
+        kept = [] if copy is None else [({"": copy}, "", span, copy[span].copy()) for span in spans]
+        for whole, _, optimiser in self._segments:
+            own = [part for span in spans if (part := _within(span, whole))]
+            for holder, name in _vectors_of(optimiser, whole.stop - whole.start) if own else ():
+                kept += [(holder, name, part, holder[name][..., part].copy()) for part in own]
+            self._tell(optimiser, whole, own)
+        yield
+        for holder, name, part, numbers in kept:
+            if is_array(holder.get(name)):
+                holder[name][..., part] = numbers
+
+    def _is_idle(self, name: str, gradients: Array) -> bool:
+        """Return whether to skip an unused parameter: a strategy may bring it a gradient of another step or rank."""
+        was_never_used = self._is_exact and self.counts[self._rows[name]] == self.counts[-1]
+        return bool(was_never_used or not gradients[self._spans[name]].any())
+
+    def _tell(self, optimiser: Any, whole: slice, idle: list[slice]) -> None:
+        """Tell Adam how many steps each part of the range `whole` has missed, and L-BFGS which parts are `idle`."""
+        for one in optimisers_in(optimiser):
+            if isinstance(one, LBFGS):
+                one._idle = idle
+            elif isinstance(one, Adam) and len(one.values) == whole.stop - whole.start:
+                parts = ((_within(span, whole), self._rows[name]) for name, span in self._spans.items())
+                one._lags = [(part.start, int(self.counts[row, 0])) for part, row in parts if part]
+
+
+def _within(span: slice, whole: slice) -> slice | None:
+    """Return the part of a `span` that lies in the range `whole`, counted from its start; None if there is none."""
+    start, stop = max(span.start, whole.start), min(span.stop, whole.stop)
+    return slice(start - whole.start, stop - whole.start) if start < stop else None
+
+
+def _vectors_of(optimiser: Any, count: int) -> list[tuple[dict[str, Any], str]]:
+    """Return where an optimiser of `count` values keeps these and its vectors, or stacks of them: a dict and a key."""
+    if isinstance(optimiser, LBFGS):  # a part of its history must not change alone
+        return []
+    holders = [vars(one) for one in (optimiser, *optimisers_in(optimiser))]
+    holders += [holder["own"] for holder in holders if "own" in holder]
+    found = {}
+    for holder in holders:
+        for name, array in holder.items():
+            if is_array(array) and array.shape[-1:] == (count,) and getattr(array.flags, "writeable", True):
+                found.setdefault(id(array), (holder, name))
+    return list(found.values())
