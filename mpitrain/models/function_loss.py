@@ -1,7 +1,7 @@
 """A loss of which the user writes only the forward: one number for each sample. The tape finds its gradient."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -10,19 +10,26 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.process.capturing import one_call
 from mpitrain.errors import UsageError
-from mpitrain.models.loss import name_of_function
+from mpitrain.models.loss import Loss, name_of_function
+from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.modules.module import Module
 from mpitrain.ops.cast import widened
-from mpitrain.ops.tape.grad import value_and_grad
+from mpitrain.ops.tape.grad import differentiated
 from mpitrain.ops.tape.traced import constant, flattened, is_array, is_inexact, local_part, mapped, plain
 
 
 @dataclass(frozen=True)
 class FunctionLoss:
-    """The `loss` of `Task.from_function`. `function` and `score` take outputs and targets."""
+    """The `loss` of `Task.from_function`. `function` and `score` take outputs and targets.
+
+    If it `omits_unread`, those of several outputs that the loss does not read get None as their gradient, not zeros.
+    """
 
     function: Callable[..., Any]
     score: Callable[..., Any] | None = None
+    omits_unread: bool = False
 
     def __call__(
         self,
@@ -47,8 +54,11 @@ class FunctionLoss:
             shapes = ", ".join(str(one.shape) for one in given)
             raise UsageError(f"the model's outputs have shape {shapes}, expected one row for each sample in each")
         floats = [at for at, one in enumerate(given) if is_inexact(one.dtype)]
+        gives_zeros = not self.omits_unread or len(floats) < 2
         if not samples or (counted is not None and not counted.any()):
-            zeros = (mapped(xp.zeros_like, one) if at in floats else None for at, one in enumerate(given))
+            zeros = (
+                mapped(xp.zeros_like, one) if gives_zeros and at in floats else None for at, one in enumerate(given)
+            )
             return Scored(0.0, 0.0, None if scale is None else nested(zeros))
         wide, rows = mapped(widened, given), None
         if counted is not None:
@@ -75,12 +85,21 @@ class FunctionLoss:
         score_sum = 0.0 if self.score is None else _sum(*total(self.score, mapped(constant, wide)))
         if scale is None:
             return Scored(scaled({})[1], score_sum, None)
-        (_, loss_sum), found = value_and_grad(scaled, has_aux=True)({at: wide[at] for at in floats})
+        (_, loss_sum), found = differentiated(scaled, 0, True, gives_zeros)({at: wide[at] for at in floats})
         gradients = (
-            mapped(partial(_like, output=local_part(one), rows=rows), found[at]) if at in found else None
+            mapped(partial(_like, output=local_part(one), rows=rows), found[at]) if found.get(at) is not None else None
             for at, one in enumerate(given)
         )
         return Scored(loss_sum, score_sum, nested(gradients))
+
+
+def for_model(loss: Loss, model: Layer) -> Loss:
+    """Return a loss that gives unread outputs no gradient, if the `model` ends in a module: that skips their layers."""
+    while declaration_of(model).joins == "chain" and model.children():
+        *_, model = model.children().values()
+    if isinstance(model, Module) and isinstance(loss.function, FunctionLoss):
+        return replace(loss, function=replace(loss.function, omits_unread=True))
+    return loss
 
 
 def _as_floats(targets: Array, dtype: np.dtype[Any]) -> Array:

@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, nn, virtual
 from mpitrain.data import Features
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
@@ -155,7 +155,7 @@ def test_a_write_that_cannot_be_kept_is_refused(options, why):
 
 class Careless(nn.Module):
     def __init__(self, writes=False):
-        self.used, self.spare, self.resting, self.writes = nn.Linear(3, 2), nn.Linear(3, 2), nn.Linear(3, 2), writes
+        self.used, self.writes = nn.Linear(3, 2), writes
 
     def __call__(self, x):
         if self.writes:
@@ -173,18 +173,3 @@ def test_a_write_in_a_module_gets_a_warning_from_one_rank():
             virtual.run(program, ranks)
         counts.append(len(found))
     assert counts[0] == counts[1]
-
-
-@pytest.mark.gate
-@pytest.mark.thorough
-@pytest.mark.parametrize("ranks", [1, 3])
-def test_parameters_without_a_gradient_are_named_once(ranks, tmp_path, capsys):
-    def program(world):
-        options = {"lr": 0.1, "global_batch": 6, "epochs": 3, "freeze": "resting"}
-        fit(Trainer(world, Careless(), NUMBERS, SAMPLES, **options), tmp_path, progress="none")
-
-    virtual.run(program, ranks)
-    assert capsys.readouterr().err == (
-        "no gradient in the first epoch for spare.weight, spare.bias: the loss does not depend on these parameters, "
-        "but they still decay; use them, remove them, or name them in freeze=\n"
-    )

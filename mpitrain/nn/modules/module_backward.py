@@ -20,7 +20,7 @@ from operator import is_
 from typing import Any
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.base.process.capturing import tracked
+from mpitrain.base.process.capturing import tracked, with_effects
 from mpitrain.nn.captured import for_capture
 from mpitrain.nn.container import SPENT, joined, own_lists
 from mpitrain.nn.layer import Finished, Later, Layer
@@ -40,6 +40,7 @@ class Learning:
 
     Attributes:
         units: The name and the gradients of each unit that learns, in the order of the reports.
+        all: The addresses of all gradients.
         fresh: The gradients that a backward overwrites, since no later layer outside shares them.
         binding: What the layers are bound to. It is held, so that no other mapping gets one of its addresses.
     """
@@ -47,6 +48,7 @@ class Learning:
     def __init__(self, outline: Outline, binding: list[Any]):
         self.binding = binding
         self.units = [(unit, own) for unit, holders in outline.units if (own := _learning(holders))]
+        self.all = frozenset(_learning(outline.whole.holders))
         self.fresh = frozenset(_learning([holder for holder in outline.whole.holders if not _is_shared(holder)]))
         self._members: dict[int, tuple[Gradients, bool]] = {}
 
@@ -98,9 +100,10 @@ def run_backward(
         sink.finish(own, None if finished is None else partial(finished, unit))
     backward.run_to()
     found = recording.end_backward(backward)
-    if weights and (missed := recording.conditions.missed) is not None and missed.get(root, True):
-        names = _names_of(recording.outline, learning.fresh - sink.reached)
-        missed[root] = missed.get(root, names) & names
+    if weights and (missed := recording.conditions.missed) is not None:
+        is_empty = recording.call.samples is not None and not len(recording.call.samples)
+        names = _names_of(recording.outline, learning.all if is_empty else learning.all - sink.reached)
+        with_effects(partial(_note_missed, missed, root, names))
     if not input_gradient:
         return None
     return recording.nested_inputs(map(_whole, found, recording.blanks))
@@ -120,9 +123,16 @@ def _learning(holders: Sequence[Holder]) -> Gradients:
 
 
 def _names_of(outline: Outline, gradients: frozenset[int]) -> set[str]:
-    """Return the names that the parameters with these gradients have in the whole network."""
-    holders = (holder for _, some in outline.units for holder in some)
+    """Return the names that the parameters with these gradients have in the whole network; of tied ones, each name."""
+    if not gradients:
+        return set()
+    holders = outline.whole.holders
     return {joined(layer.path, name) for layer, name in holders if id(layer.gradients[name]) in gradients}
+
+
+def _note_missed(missed: dict[str, set[str]], root: str, names: set[str]) -> None:
+    """Take note that a backward of the module at the path `root` has not reached the parameters of these `names`."""
+    missed[root] = missed.get(root, names) & names
 
 
 def _is_shared(holder: Holder) -> bool:

@@ -55,6 +55,13 @@ def value_and_grad(
     Raises:
         UsageError: The result is not one real number, an argument has integers, or a gradient would be lost.
     """
+    return differentiated(function, argnums, has_aux, gives_zeros=True)
+
+
+def differentiated(
+    function: Callable[..., Any], argnums: int | Sequence[int], has_aux: bool, gives_zeros: bool
+) -> Callable[..., Any]:
+    """Do what `value_and_grad` does. Unless it `gives_zeros`, an array that the result does not depend on gets None."""
 
     @wraps(function, updated=())
     def both(*arguments: Any, **options: Any) -> tuple[Any, Any]:
@@ -74,7 +81,11 @@ def value_and_grad(
         backward.run_to()
         if not OPEN.get():  # else that is left to whoever has opened the outermost tape
             raise_bad_index()
-        gradients = nested(None if x is None else _finished(backward.take(x.place), x, wrapped) for x in inputs)
+        found = [(x, None if x is None else backward.take(x.place)) for x in inputs]
+        gives_all = gives_zeros or tape.parts is not None  # other ranks may have a part of it
+        gradients = nested(
+            None if x is None or (dx is None and not gives_all) else _finished(dx, x, wrapped) for x, dx in found
+        )
         if tape.parts is not None:
             gradients = mapped(partial(_completed, tape.parts), gradients, local=False)
         return result, gradients[0] if isinstance(argnums, int | np.integer) else tuple(gradients)

@@ -24,6 +24,7 @@ from mpitrain.ops.tape.traced import flattened, is_array, mapped
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes, wait_for_passes
+from mpitrain.training.trainer.unused import UnusedParameters
 
 BOUND = ("values", "gradients", "running")
 """The attributes in which a layer has its views of the trainer's vectors."""
@@ -43,8 +44,8 @@ class Descended(NamedTuple):
 class Descent:
     """The steps of an optimiser that needs one gradient for each. `passes` get it from the `batches`."""
 
-    def __init__(self, passes: Passes, batches: Batches):
-        self.passes, self.batches, self.strategy = passes, batches, passes.strategy
+    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None = None):
+        self.passes, self.batches, self.strategy, self.unused = passes, batches, passes.strategy, unused
 
     def descend(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
         """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective.
@@ -59,10 +60,15 @@ class Descent:
         return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples), lr)
 
     def _await_passes(self) -> None:
-        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
+        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index.
+
+        Then tell the update which parameters have no gradient. Collective.
+        """
         self.passes.replica.check_bound()
         wait_for_passes(self.passes.world)
         self.passes.clock.lag()
+        if self.unused is not None:
+            self.unused.find()
 
 
 class HeldBatches:
@@ -98,8 +104,8 @@ class LineSearch(Descent):
     random numbers derive. This changes no bit, so a checkpoint need not keep the trial.
     """
 
-    def __init__(self, passes: Passes, batches: Batches):
-        super().__init__(passes, batches)
+    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None = None):
+        super().__init__(passes, batches, unused)
         batches.reshuffles = batches.steps_an_epoch > 1
         if batches.reshuffles and batches.global_batch and passes.world.rank == 0:
             logger.info("a line search works best with all %d samples as the global batch", batches.samples.count)

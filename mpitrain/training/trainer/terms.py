@@ -29,10 +29,11 @@ class Terms:
         self.has_modules = False  # in any stage of the network
         self.repeats = 1  # the ranks that log the same term: those that share a field
         self.summands: Summands = []
+        self.have_none: World | None = None  # ranks that are known to have no summands
 
     def begin(self) -> None:
         """Forget the terms of earlier passes."""
-        self.summands = []
+        self.summands, self.have_none = [], None
 
     def log(self, name: str, total: Any) -> None:
         """Take the sum of a term over some samples; see `Conditions.log`."""
@@ -46,7 +47,7 @@ class Terms:
         Raises:
             UsageError: A term has the name of another result of the run.
         """
-        if not self.has_modules or (world.size == 1 and not self.summands):
+        if not self.has_modules or world is self.have_none or (world.size == 1 and not self.summands):
             return {}
         sums = sums_by_name(world, self.summands)
         for name in sums:

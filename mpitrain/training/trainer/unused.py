@@ -1,0 +1,50 @@
+"""Find the parameters that no backward of a step has reached, on any rank. Only modules can have such."""
+
+from collections import defaultdict
+
+import numpy as np
+
+from mpitrain.nn.container import descendants, joined, owners_of
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.modules.outline import own_parameters
+from mpitrain.parallel.mesh import INSIDE
+from mpitrain.training.trainer.passes import Passes
+
+
+class UnusedParameters:
+    """Tells the update of some `passes` which parameters of the whole `model` have no gradient, though not `frozen`."""
+
+    def __init__(self, passes: Passes, model: Layer, frozen: frozenset[str]):
+        replica, strategy = passes.replica, passes.strategy
+        self._replica = replica
+        self._names = [name for name in passes.partition.whole.parameters if name not in frozen]
+        self._ranks = passes.mesh[INSIDE] if strategy.of_own_samples and not strategy.alike else passes.world
+        self._allreduce = passes.clock.timed(self._ranks.allreduce)
+        self._idle = strategy.update.watch_idle(self._names, is_exact=strategy.alike)
+        self._users = defaultdict[str, set[str]](set)  # for each parameter, its names in the layers of this rank
+        owners = owners_of(model)
+        for _, layer in descendants(replica.model):
+            for name in (joined(layer.path, own) for own in own_parameters(layer)):
+                self._users[owners.get(name, name)].add(name)
+        self._missed: set[str] = set()
+        self._reached = self._reached_here()
+
+    def _reached_here(self) -> np.ndarray:
+        """Return 1 for each parameter that this rank has given a gradient, else 0. One more element is spare."""
+        missed, held = self._missed, self._replica.layout.parameters
+        reached = [name in held and not (self._users[name] or {name}) <= missed for name in self._names]
+        return np.array([*reached, 0], np.int32)
+
+    def find(self) -> None:
+        """Look at the backward passes since the last call. Collective for the ranks whose samples make one gradient."""
+        reports, terms = self._replica.missed, self._replica.terms
+        if reports and (missed := set[str]().union(*reports.values())) != self._missed:  # a CUDA graph reports once
+            self._missed = missed
+            self._reached = self._reached_here()
+        reports.clear()
+        reached = self._reached
+        if self._ranks.size > 1:
+            reached[-1] = bool(terms.summands)  # so that most steps need no other exchange for their terms
+            reached = self._allreduce(reached.copy(), "max")
+            terms.have_none = None if reached[-1] else self._ranks
+        self._idle.now = [self._names[row] for row in np.flatnonzero(reached[:-1] == 0)]
