@@ -180,7 +180,7 @@ class Encoder:
             self.arrays.append(value)
             tree = self._array(name, to_host(value)) | ({"as": "scalar"} if isinstance(value, np.generic) else {})
             return tree | {"on_device": namespace(value) is not np, "in_place": id(value) in self._lasting}
-        tree = {"class": kind.__qualname__}
+        tree = {"class": kind.__qualname__, "module": kind.__module__}
         if kind in AS_TEXT:
             return tree | {"kind": "text", "text": AS_TEXT[kind][0](value)}
         if (state := generator_state(value)) is not None:
@@ -243,18 +243,18 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return {**getattr(value, "__dict__", {}), **{name: getattr(value, name) for name in names}}
 
 
-class Decoder(NamedTuple):
+class Decoder:
     """Makes values of what an `Encoder` has returned.
 
-    Attributes:
+    Args:
         package: As for the encoder.
         xp: The module of the device to which arrays go that were on one.
         in_place: Whether to fill the containers, objects and lasting arrays that are there, which others may hold, too.
     """
 
-    package: str = ""
-    xp: ModuleType = np
-    in_place: bool = True
+    def __init__(self, package: str = "", xp: ModuleType = np, in_place: bool = True):
+        self.package, self.xp, self.in_place = package, xp, in_place
+        self._classes: dict[tuple[str, str], Any] = {("builtins", kind.__name__): kind for kind in CONTAINERS}
 
     def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
         """Return a value for a place that has its `own` now. It is `MISSING` if that lacks a foreign object."""
@@ -273,9 +273,20 @@ class Decoder(NamedTuple):
             return self._generator(tree, own, encoded.generators.get(tree["name"]))
         if tree["kind"] == "text":
             return next(read for kind, (_, read) in AS_TEXT.items() if kind.__name__ == tree["class"])(tree["text"])
-        if (kind := _class_named(tree["class"], self.package) if own is MISSING else type(own)) is None:
+        if (kind := self._class(tree["module"], tree["class"]) if own is MISSING else type(own)) is None:
             return MISSING
         return kind[tree["name"]] if tree["kind"] == "enum" else self._filled(tree, kind, own, encoded)
+
+    def _class(self, module: str, name: str) -> Any:
+        """Return a class that this process has defined, and that `is_followed`; None if there is none.
+
+        A class of the program may be in another module now, as one of `__main__` is.
+        """
+        if (module, name) not in self._classes:
+            named = [kind for kind in _subclasses(object, set()) if kind.__qualname__ == name]
+            named = [kind for kind in named if kind.__module__ == module] or [k for k in named if not is_ours(k)]
+            self._classes[module, name] = next((kind for kind in named if is_followed(kind, self.package)), None)
+        return self._classes[module, name]
 
     def _array(self, tree: Any, own: Any, encoded: Encoded) -> Any:
         dtype, shape = dtype_named(tree["dtype"]), tuple(tree["shape"])
@@ -355,21 +366,6 @@ class Decoder(NamedTuple):
             found.default_factory = known.get(tree["default"]) if own is MISSING else own.default_factory
             return found if found.default_factory is not None else MISSING
         return found
-
-
-def _class_named(name: str, package: str) -> Any:
-    """Return a class that `is_followed`, among those that this process has defined; None if there is none."""
-    known = (*CONTAINERS, SimpleNamespace)
-    found = next((kind for kind in known if kind.__name__ == name), None) or _DEFINED.get((name, package))
-    if found is None:
-        named = (kind for kind in _subclasses(object, set()) if kind.__qualname__ == name)
-        found = next((kind for kind in named if is_followed(kind, package)), None)
-    if found is not None:
-        _DEFINED[name, package] = found
-    return found
-
-
-_DEFINED: dict[tuple[str, str], type] = {}
 
 
 def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:

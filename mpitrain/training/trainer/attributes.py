@@ -9,7 +9,7 @@ In a model that communicates, an attribute that differs from the start does so b
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ from mpitrain.nn.layer_attributes import (
     note_changing,
     omitted_names,
 )
-from mpitrain.nn.put_back import state_put_back
+from mpitrain.nn.program_state import ProgramState
 from mpitrain.parallel.mesh import SIDES, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.training.store.checkpoint import ATTRIBUTES
@@ -186,14 +186,12 @@ class LayerAttributes:
     def put_back(self) -> Iterator[None]:
         """Undo at the end all that a block does to the attributes, as a trial must."""
         kept = list(self._swaps), self._has_stepped
-        with ExitStack() as stack:
-            for layer in (self._model, *self._partition.stage.parts) if self._layers else ():
-                stack.enter_context(state_put_back(layer))
-            stack.callback(self._go_back_to, *kept)
+        state = ProgramState(self._model, *self._partition.stage.parts, with_generators=self.has_layers)
+        try:
             yield
-
-    def _go_back_to(self, swaps: list[Swap], has_stepped: bool) -> None:
-        self._swaps, self._has_stepped = swaps, has_stepped
+        finally:
+            state.put_back()
+            self._swaps, self._has_stepped = kept
 
     def _show(self) -> None:
         """Give the model's own layers what has changed in the copies that compute for them."""
