@@ -11,6 +11,7 @@ from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.base.scalars import native
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
+from mpitrain.nn.layer_attributes import CHANGING
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.modules.module import Module
@@ -82,14 +83,17 @@ def settings_of(thing: object) -> dict[str, Any]:
 
     A program's own class may keep an argument under another name, or in parts. Then all its public attributes count.
     """
-    attributes = {name: native(value) for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
+    omitted = {"path", *getattr(thing, CHANGING, ())}  # what a training changes is stored with the weights
+    attributes = {name: native(value) for name, value in getattr(thing, "__dict__", {}).items() if name not in omitted}
     found = {}
     for name, is_built_in in constructor_parameters(type(thing)):  # type: ignore[arg-type]
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
         if kept_as is not None and (is_built_in or is_plain(attributes[kept_as])):
             found[name] = attributes[kept_as]
             continue
-        if kept_as is None and hasattr(type(thing), name):  # a default, which only some instances replace
+        if (
+            kept_as is None and name not in omitted and hasattr(type(thing), name)
+        ):  # a default, which only some instances replace
             found[name] = native(getattr(type(thing), name))
         if not is_built_in:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
