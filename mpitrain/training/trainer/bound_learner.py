@@ -33,6 +33,7 @@ from mpitrain.training.trainer.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.training.trainer.same_model import check_one_model
 from mpitrain.training.trainer.start import Start
+from mpitrain.training.trainer.unused import UnusedParameters
 from mpitrain.training.trainer.write_watch import WriteWatch
 from mpitrain.world import World
 
@@ -99,7 +100,9 @@ class BoundLearner:
         self._has_updated = False  # in this process
         self.writes = WriteWatch(self.mesh, self.strategy, self.replica, run.options.weights == "shared")
         self._before_mean: tuple[Array, Array] | None = None  # the buffers of this rank, and their mean
+        self.unused = UnusedParameters(self.passes, self.model, self.frozen) if self.replica.terms.has_modules else None
         self.take(parts.samples, parts.shown)
+        self.strategy._between_replicas._watch_attributes()
         self.hold_copies_together(every=False)
         check_one_model(self)
 
@@ -151,7 +154,7 @@ class BoundLearner:
         self.replica.slab = self.batches.slab
         if task._loss.sees_whole_batch:
             self.batches.keep_padding()
-        self.descent = (LineSearch if self.update.repeats_passes else Descent)(self.passes, self.batches)
+        self.descent = (LineSearch if self.update.repeats_passes else Descent)(self.passes, self.batches, self.unused)
         self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
@@ -184,7 +187,10 @@ class BoundLearner:
             )
 
     def check_vectors(self) -> None:
-        """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them."""
+        """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them.
+
+        Likewise if it keeps state that no checkpoint can hold. Call this after each step.
+        """
         strategy = self.strategy._between_replicas
         for name, vector in self._vectors.items():
             if getattr(strategy, name) is not vector:
@@ -192,6 +198,8 @@ class BoundLearner:
                     f"strategy {type(strategy).__name__}: self.{name} is another array now: expected a change in "
                     f"place, as in self.{name}[...] = new"
                 )
+        if strategy._attributes is not None:
+            strategy._attributes.count_step()
 
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""

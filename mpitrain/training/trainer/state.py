@@ -51,6 +51,13 @@ from mpitrain.training.store.rank_states import keys_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.custom_state import (
+    ATTRIBUTES,
+    custom_state,
+    custom_vectors,
+    load_custom_state,
+    load_custom_vectors,
+)
 
 OF_THE_RUN = ("done", "last_loss")
 
@@ -117,10 +124,12 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     strategy, replicas = learner.strategy, learner.mesh[learner.partition.sides.same_state]
     state = _statistics(learner, statistics_differ)
-    own = dict(strategy.own_state())
+    state |= custom_state(learner, _place(learner))
+    common, own = custom_vectors(learner)
+    own |= strategy.own_state()
     frozen = learner.replica.frozen
     state |= _first_held(learner, FROZEN, frozen.first_pieces())
-    common = dict(strategy.state())
+    common |= strategy.state()
     number, count = 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
     if learner.is_replicated and strategy.alike:
         number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy._is_vector(one)))
@@ -280,7 +289,6 @@ def load_saved(
         take_marks(one.model, weights)
         copy_marks(one.model, one.partition.model)
     trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
-    trainer._checks_gradients = not trainer.done
     return sorted(left)
 
 
@@ -288,7 +296,7 @@ def load_saved(
 def loaded_on_trial(trainer: BaseTrainer, saved: SavedState) -> Iterator[None]:
     """Let the trainer have a saved state while this lasts, but its own constant weights. Collective."""
     with ExitStack() as undo:
-        for name in ("done", "last_loss", "_checks_gradients"):
+        for name in ("done", "last_loss"):
             undo.callback(setattr, trainer, name, getattr(trainer, name))
         for one in trainer._learners.values():
             kept = {
@@ -313,8 +321,12 @@ def _of_learner(name: str, saved: SavedState) -> SavedState:
 
 def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_constants: bool) -> set[str]:
     replica, strategy = learner.replica, learner.strategy
-    own = strategy.own_state()
-    kept = strategy.state() | own
+    common, own = dict[str, Array](), dict[str, Array]()
+    if with_constants:  # else it is a trial, which takes no step
+        load_custom_state(learner, saved, _place(learner))
+        common, own = custom_vectors(learner)
+    own |= strategy.own_state()
+    kept = common | strategy.state() | own
 
     def look() -> tuple[list[SavedArray], tuple[Types, dict[str, SavedArray]], dict[str, Source]]:
         frozen = _saved_frozen(learner, saved)
@@ -331,8 +343,10 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_cons
         name for name, array in others_kept.items() if strategy._is_vector(kept[name]) and _is_copy(learner, array)
     ]
     found = _read(learner, kept, sources)
-    strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
-    return {vector_of(key) for key in saved.keys} - {*found, *BESIDES}
+    loaded = others_kept | dict.fromkeys(copies, found["values"]) | found
+    load_custom_vectors(learner, loaded)
+    strategy.load_state({name: array for name, array in loaded.items() if not name.startswith(ATTRIBUTES)})
+    return {vector_of(key) for key in saved.keys if ATTRIBUTES not in key.partition("/")[0]} - {*found, *BESIDES}
 
 
 def _is_copy(learner: BoundLearner, vector: np.ndarray) -> bool:
