@@ -6,6 +6,7 @@ off the stack of its main thread, once it has waited for long.
 
 from array import array
 from collections.abc import Callable
+from itertools import count
 from weakref import WeakMethod
 
 from mpitrain.engines.watch.recorder import RECORDER, Note
@@ -98,6 +99,7 @@ class Count:
 
 OPEN: dict[Name | None, Tally] = {}
 CLOSED: dict[Name, Tally] = {}
+_NUMBERS = count()  # of names: two threads may each be making a world
 
 
 def stamp() -> tuple[object, ...]:
@@ -108,4 +110,4 @@ def stamp() -> tuple[object, ...]:
 
 def new_name(rank: int) -> Name:
     """For one rank of a new world to tell the others; `rank` is its own in the job."""
-    return rank, len(OPEN) + len(CLOSED)
+    return rank, next(_NUMBERS)
