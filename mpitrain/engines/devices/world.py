@@ -79,8 +79,10 @@ class DeviceWorld(World):
             return self.devices.start_send_in_order(buffer, peer, tag)
         return self.start_send(buffer, peer, tag)
 
-    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        if self.orders_messages and namespace(buffer) is self.xp:
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
+        if namespace(buffer) is not self.xp:
+            return self.host.start_recv_in_order(buffer, peer, tag, agreed=agreed)
+        if self.orders_messages:
             return self.devices.start_recv_in_order(buffer, peer, tag)
         return self.start_recv(buffer, peer, tag)
 

@@ -4,7 +4,7 @@ Messages travel as bytes, so that every type of number can; what is reduced is r
 """
 
 import os
-from functools import cache
+from functools import cache, lru_cache
 from math import gcd
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from mpitrain.base.messages.rank_names import named
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address
 from mpitrain.engines.execute import Messages, Requests
+from mpitrain.engines.mpi.bounded import OVERRUNS, SHORT, SPARE, bounded
 from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import MPI_TYPES
@@ -68,6 +69,7 @@ class MPIMessenger:
     def __init__(self, comm: MPI.Intracomm, progress: Progress):
         self._comm, self.progress = comm, progress
         self._left: list[Requests] = []  # that nobody waits for any more: MPI still knows their memory
+        self.receives = 0  # that the caller has started
 
     def prepare(self, stage: Stage, tag: int, kept: bool) -> Messages:
         return (PersistentMessages if kept else AdHocMessages)(self._comm, stage, tag)
@@ -145,7 +147,7 @@ class Message(NamedTuple):
 class MessageWork(Work):
     """One message from the caller's hands."""
 
-    _request = MPI.REQUEST_NULL
+    _request: Any = MPI.REQUEST_NULL
 
     def __init__(self, messenger: MPIMessenger, request: MPI.Request, buffer: Array, message: Message):
         self._status, self._messenger, self._buffer, self.message = MPI.Status(), messenger, buffer, message
@@ -164,13 +166,16 @@ class MessageWork(Work):
         if self._request == MPI.REQUEST_NULL:
             return self._request.Test()
         try:
-            done = self._request.Test(self._status)
+            done = self._test_request()
         except MPI.Exception as error:  # such as a message that is too long
             error.add_note(str(self.message))
             raise
         if done:
             self._note.end(self._noted)
         return done
+
+    def _test_request(self) -> bool:
+        return self._request.Test(self._status)
 
     def test(self) -> bool:
         self._messenger.progress.works.poll()
@@ -184,6 +189,89 @@ class MessageWork(Work):
     def envelope(self) -> Envelope | None:
         arrived = self.message.call == "recv" and self._request == MPI.REQUEST_NULL
         return envelope(self._status) if arrived else None
+
+
+def start_send(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, message: Message, to_self: bool) -> Work:
+    """Start to send flat bytes; `to_self`: to the rank that sends them."""
+    data = _within(array) if to_self and OVERRUNS and 0 < array.size <= SHORT else as_bytes(array)
+    return MessageWork(messenger, comm.Isend(data, message.peer, message.tag), None, message)
+
+
+def start_receive(
+    messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message, agreed: bool
+) -> Work:
+    """Start to receive into `array`, the bytes of `buffer`. A message that is too long writes nothing behind them.
+
+    `agreed`: the message is known to fit.
+    """
+    wanted = wildcards(message.peer, message.tag)
+    messenger.receives += 1
+    if agreed or not OVERRUNS:
+        return MessageWork(messenger, comm.Irecv(as_bytes(array), *wanted), buffer, message)
+    if not array.size:
+        return EmptyReceive(messenger, comm.Irecv(SPARE, *wanted), buffer, message)
+    if array.size <= SHORT:
+        return MessageWork(messenger, comm.Irecv(_within(array), *wanted), buffer, message)
+    return LongReceive(messenger, comm, array, buffer, message)
+
+
+class EmptyReceive(MessageWork):
+    """A receive without a buffer, for which MPI was given a spare byte."""
+
+    def _test_request(self) -> bool:
+        done = super()._test_request()
+        if done and self._status.Get_elements(MPI.BYTE):
+            raise MPI.Exception(MPI.ERR_TRUNCATE)
+        return done
+
+
+class LongReceive(MessageWork):
+    """A receive that takes the direct way if its message has arrived already, or does while the caller waits.
+
+    In between it is posted with a bounded datatype, so that any call of MPI moves it on. While it is withdrawn to look
+    for its message, its request is None.
+    """
+
+    def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message):
+        self._comm, self._array, self._wanted = comm, array, wildcards(message.peer, message.tag)
+        arrived = self._take_arrived() or self._take_arrived()  # the first look may only fetch what has come
+        super().__init__(messenger, arrived or comm.Irecv(_within(array), *self._wanted), buffer, message)
+        self._posted_as = None if arrived else messenger.receives
+
+    def _take_arrived(self) -> MPI.Request | None:
+        """Start to receive a message that has arrived, and return its request; None if there is none."""
+        status = MPI.Status()
+        found = self._comm.Improbe(*self._wanted, status)
+        if found is None:
+            return None
+        fits = status.Get_elements(MPI.BYTE) <= self._array.size
+        return found.Irecv(as_bytes(self._array) if fits else _within(self._array))
+
+    def _test_request(self) -> bool:
+        self._request = self._request or self._take_arrived()
+        if self._request is None or not super()._test_request():
+            return False
+        if self._status.Is_cancelled():
+            self._request, self._status = None, MPI.Status()
+            return False
+        return True
+
+    def wait(self) -> Array:
+        is_last = self._posted_as == self._messenger.receives  # else a later receive could take its message
+        if is_last and self._request:
+            self._posted_as = None
+            self._request.Cancel()
+        return super().wait()
+
+
+def _within(array: Array) -> Any:
+    """Return flat bytes with their bounded datatype."""
+    return [as_bytes(array)[0], 1, _bounded_bytes(array.size)]
+
+
+@lru_cache(maxsize=1024)
+def _bounded_bytes(nbytes: int) -> MPI.Datatype:
+    return bounded(*counted(nbytes))
 
 
 MOST_BYTES = (1 << 31) - 1

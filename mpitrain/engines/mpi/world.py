@@ -25,7 +25,7 @@ from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.executor.routines import Collective, Engine, TableCheck, TablePlan
 from mpitrain.engines.mpi.clock import clock_offset
 from mpitrain.engines.mpi.library import LibraryCall, LibraryPlan, library_can
-from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, as_bytes, envelope, wildcards
+from mpitrain.engines.mpi.messages import Message, MPIMessenger, envelope, start_receive, start_send, wildcards
 from mpitrain.engines.mpi.nodes import (
     File,
     Tables,
@@ -169,14 +169,15 @@ class MPIWorld(ScheduledWorld):
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         self._check_peer("send", peer, tag)
         array = flat("send", buffer, written=False).view("u1")
-        message = Message("send", peer, tag, array.size)
-        return MessageWork(self.messenger, self._talk.Isend(as_bytes(array), peer, tag), None, message)
+        return start_send(self.messenger, self._talk, array, Message("send", peer, tag, array.size), peer == self.rank)
 
-    def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
+    def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0, *, agreed: bool = False) -> Work:
         self._check_peer("recv", peer, tag)
         array = flat("recv", buffer).view("u1")
-        message = Message("recv", peer, tag, array.size)
-        return MessageWork(self.messenger, self._talk.Irecv(as_bytes(array), *wildcards(peer, tag)), buffer, message)
+        return start_receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size), agreed)
+
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
+        return self.start_recv(buffer, peer, tag, agreed=agreed)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         self._check_peer("probe", peer, tag)
