@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import mpi4py
 
 from mpitrain.base.messages.rank_names import named as named_peer
-from mpitrain.engines.communicator import Communicator
+from mpitrain.engines.communicator import NEIGHBOURS, Communicator, Settings, Topology
 from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
 from mpitrain.engines.communicator.methods import size_of
@@ -77,7 +77,7 @@ class Call(NamedTuple):
 
 def point(name: str, ends: Ends) -> Any:
     """A method of a communicator's."""
-    library, starts = getattr(MPI.Intracomm, name), name[0] in "Ii"
+    library, starts = getattr(Communicator, name), name[0] in "Ii"
     place, keyword, (nobody, _) = ends.place, ends.peer, ends.of((), {})
 
     def method(self: "Watched", *args: Any, **named: Any) -> Any:
@@ -128,6 +128,10 @@ def collective(name: str) -> Any:
     return wraps(library)(method)
 
 
+PREDEFINED = {name: getattr(MPI, name) for name in ("COMM_WORLD", "COMM_SELF")}
+"""The library's own communicators, whose names ours take."""
+
+
 class Watched(Communicator):
     """Whose calls the watch can read."""
 
@@ -146,18 +150,22 @@ class Watched(Communicator):
 
     @classmethod
     def fromhandle(cls, handle: int) -> "Watched":
-        return cls(MPI.COMM_WORLD if handle == MPI.COMM_WORLD.handle else super().fromhandle(handle))
+        known = (comm for comm in (MPI.COMM_WORLD, MPI.COMM_SELF) if comm.handle == handle)
+        return cls(next(known, None) or super().fromhandle(handle))
 
     def free(self) -> None:
         """Free it as mpi4py does: a predefined communicator stays, and another name for it becomes null."""
-        if self is not MPI.COMM_WORLD:
+        if self is not MPI.COMM_WORLD and self is not MPI.COMM_SELF:
             MPI.Intracomm.free(self)
 
     def __reduce__(self) -> Any:
-        return (_world, ()) if self is MPI.COMM_WORLD else (Watched, super().__reduce__()[1][1:])
+        for name in PREDEFINED:
+            if self is getattr(MPI, name):
+                return _predefined, (name,)
+        return Watched, super().__reduce__()[1][1:]
 
-    def _begin(self, *settings: Any) -> "Watched":
-        super()._begin(*settings)
+    def _begin(self, settings: Settings) -> "Watched":
+        super()._begin(settings)
         if self.calls is not None:
             MPI.Intracomm(self).reduce(0)  # mpi4py's first one holds all threads, also that which would report it
             self.progress, self.of_messages = self.calls.world.progress, {}
@@ -172,11 +180,13 @@ for name in OF_OBJECTS:
 
 def stand_in(algorithms: Algorithms) -> None:
     """Whoever imports mpi4py from now on gets these. Collective, for all ranks of the job."""
-    library = MPI.COMM_WORLD
-    copyreg.pickle(MPI.Intracomm, lambda comm: (_world, ()) if comm is library else comm.__reduce__())
+    copyreg.pickle(MPI.Intracomm, _reduce_intracomm)
     for ours in (Request, File):
         copyreg.pickle(ours.__base__, partial(_reduce_by, ours))
-    vars(MPI).update(COMM_WORLD=Watched(library)._begin(algorithms_of(algorithms), "auto"), File=File, Request=Request)
+    settings = Settings(Watched, algorithms_of(algorithms), "auto", MPI.COMM_WORLD.Get_group())
+    alone = Watched(MPI.COMM_SELF)
+    alone.settings = settings  # it needs no engine itself, but a `Merge` may join it to other ranks
+    vars(MPI).update(COMM_WORLD=settings.adopt(MPI.COMM_WORLD), COMM_SELF=alone, File=File, Request=Request)
     start = Start()
     for name in ("Init", "Init_thread", "Is_initialized", "Finalize"):
         setattr(MPI, name, wraps(getattr(MPI, name))(partial(getattr(start, name))))
@@ -185,8 +195,14 @@ def stand_in(algorithms: Algorithms) -> None:
         tally.count_anew()
 
 
-def _world() -> MPI.Intracomm:
-    return MPI.COMM_WORLD
+def _predefined(name: str) -> MPI.Intracomm:
+    return getattr(MPI, name)
+
+
+def _reduce_intracomm(comm: MPI.Intracomm) -> Any:
+    """Tell pickle to copy a communicator of the library's; a predefined one as ours that has its name."""
+    found = ((_predefined, (name,)) for name, library in PREDEFINED.items() if comm is library)
+    return next(found, None) or comm.__reduce__()
 
 
 def _reduce_by(ours: type, handle: Any) -> Any:
@@ -331,10 +347,11 @@ class Meter:
 
     def of_call(self, name: str, method: Any) -> Any:
         sends = ENDS.get(name) is SENDS or name in ("Sendrecv", "sendrecv", "Sendrecv_replace")
+        gives = sends or name in (*COLLECTIVES, *NEIGHBOURS)
 
         def counted(*args: Any, **named: Any) -> Any:
             self.messages += sends
-            self.nbytes += max(size_of(args[1]), 0) if len(args) > 1 and (sends or name in COLLECTIVES) else 0
+            self.nbytes += max(size_of(args[1]), 0) if len(args) > 1 and gives else 0
             return method(*args, **named)
 
         def call(*args: Any, **named: Any) -> Any:
@@ -351,8 +368,9 @@ class Meter:
     def begin(self) -> None:
         """From now on it hears of every call."""
         self.begun = True
-        blocking = [*ENDS, *OF_OBJECTS, *COLLECTIVES, *map(begun, COLLECTIVES)]
-        for kind, names in ((Watched, blocking), (Request, ("Wait", "wait", "Test", "test"))):
+        calls = [*ENDS, *OF_OBJECTS, *COLLECTIVES, *map(begun, COLLECTIVES), "Alltoallw"]
+        among = [*NEIGHBOURS, *(begun(name) for name in NEIGHBOURS if not name.islower())]
+        for kind, names in ((Watched, calls), (Topology, among), (Request, ("Wait", "wait", "Test", "test"))):
             for name in names:
                 setattr(kind, name, self.of_call(name, getattr(kind, name)))
         for name in ("Waitall", "waitall", "Waitany", "waitany", "Waitsome", "waitsome"):

@@ -14,6 +14,14 @@ pytestmark = pytest.mark.mpi4py
 HERE = Path(__file__).parent
 RANKS = (1, 2, 3) if FULL else (3,)
 
+EDITS = (
+    # This helper counts an array's references at every call. The watchdog adds one while it reads the stack.
+    ("dlpackimpl.py", 'hasattr(sys, "getrefcount")', "False"),
+    # Our communicators are of subclasses.
+    ("test_comm_topo.py", "assertEqual(type(newcomm), type(oldcomm))", "assertIsInstance(oldcomm, type(newcomm))"),
+    ("test_objmodel.py", "assertIs(type(newobj), type(obj))", "assertIsInstance(obj, type(newobj))"),
+)
+
 
 @pytest.fixture(scope="module")
 def their_tests():
@@ -24,10 +32,10 @@ def their_tests():
         download = sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation"
         subprocess.run([*download, "--no-binary", "mpi4py", "--dest", folder, f"mpi4py=={release}"], check=True)
         subprocess.run(["tar", "-xzf", f"mpi4py-{release}.tar.gz"], cwd=folder, check=True)
-    # This helper counts an array's references at every call. The watchdog adds one while it reads the stack.
-    helper = folder / f"mpi4py-{release}/test/dlpackimpl.py"
-    helper.write_text(helper.read_text().replace('hasattr(sys, "getrefcount")', "False"))
-    return helper.parent
+    tests = folder / f"mpi4py-{release}/test"
+    for name, theirs, ours in EDITS:
+        (tests / name).write_text((tests / name).read_text().replace(theirs, ours))
+    return tests
 
 
 def finish(job):

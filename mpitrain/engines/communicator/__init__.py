@@ -7,17 +7,21 @@ describe, operations           a call in our engines' words
 choice                         who makes it, an algorithm or the library
 calls, requests                how an engine makes it: at once, in the background, many times
 methods, dispatch              from mpi4py's methods through the cache of calls, to an engine or the library
+receives                       messages that stay inside their buffers
 """
 
 import os
-from typing import Any
+from functools import cache, wraps
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
 from mpitrain.engines.communicator.dispatch import Dispatch
-from mpitrain.engines.communicator.methods import announced, cached, persistent
+from mpitrain.engines.communicator.methods import Method, announced, cached, persistent
+from mpitrain.engines.communicator.receives import RECEIVES
+from mpitrain.engines.mpi.bounded import OVERRUNS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, check_launcher
 from mpitrain.engines.watch.endings import end_job_on_failure, has_plain_hook
@@ -30,12 +34,58 @@ ULFM = "OMPI_MCA_mpi_ft_enable"
 CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES))
 """The methods that go straight to the cache of calls."""
 
+NEIGHBOURS = (
+    *(f"Neighbor_{name}" for name in ("allgather", "allgatherv", "alltoall", "alltoallv", "alltoallw")),
+    "neighbor_allgather",
+    "neighbor_alltoall",
+)
+"""The blocking collectives among the neighbours of a topology."""
+
+CONSTRUCTORS = (
+    "Dup", "Dup_with_info", "Clone", "Split", "Split_type", "Create", "Create_group", "Shrink",
+    "Create_cart", "Create_graph", "Create_dist_graph", "Create_dist_graph_adjacent", "Create_intercomm", "Merge",
+)  # fmt: skip
+"""The methods of mpi4py's intracommunicators and intercommunicators that return a new communicator."""
+
+
+class Settings(NamedTuple):
+    """What a communicator hands down to those that are made of it.
+
+    `kind` is its class, without a topology. `origin` has the ranks of the first one, which the program has made: these
+    are known to run mpitrain.
+    """
+
+    kind: type["Communicator"]
+    algorithms: dict[str, AlgorithmLike]
+    engine: str
+    origin: MPI.Group
+
+    def adopt(self, comm: MPI.Comm) -> Any:
+        """Return a communicator that the library has just made as one of ours. Collective.
+
+        It stays as it is if it is null, or reaches ranks that may not run mpitrain.
+        """
+        if comm == MPI.COMM_NULL:
+            return comm
+        if not isinstance(comm, MPI.Intercomm):
+            return self.kind.__new__(self.kind, comm)._begin(self)
+        remote = comm.Get_remote_group()
+        foreign = MPI.Group.Difference(remote, self.origin)
+        all_known = foreign.Get_size() == 0
+        remote.free()
+        foreign.free()
+        if all_known:
+            comm = Intercommunicator(comm)
+            comm.settings = self
+        return comm
+
 
 class Communicator(MPI.Intracomm):
     """An mpi4py communicator whose collectives run mpitrain's algorithms.
 
     It has all methods of `MPI.Intracomm`, with the same arguments. To MPI it is the same communicator, with the same
-    messages. It is collective to make, duplicate, split and free. Made of all ranks of a job, it ends the job if one of
+    messages. It is collective to make and to free. The communicators that are made of it, by `Dup`, `Split`,
+    `Create_cart` and so on, have the same algorithms and engine. Made of all ranks of a job, it ends the job if one of
     them raises an exception that nobody catches.
 
     A call raises `ScheduleError` if an algorithm that you named cannot do it: another one is never taken instead.
@@ -52,7 +102,7 @@ class Communicator(MPI.Intracomm):
 
     calls: Dispatch | None = None
     notes: Notes | None = None  # for the records of what the MPI library does
-    _settings: tuple[dict[str, AlgorithmLike], str] = {}, "auto"
+    settings: Settings | None = None
 
     def __new__(
         cls, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"
@@ -60,23 +110,26 @@ class Communicator(MPI.Intracomm):
         of_virtual_ranks = getattr(comm, "with_algorithms", None)  # whose collectives are ours already
         if of_virtual_ranks is not None:
             return of_virtual_ranks(algorithms_of(algorithm))
-        return super().__new__(cls, comm)
+        topology = next((ours for theirs, ours in TOPOLOGIES.items() if isinstance(comm, theirs)), None)
+        is_complete = topology is None or issubclass(cls, Topology)
+        return MPI.Intracomm.__new__(cls if is_complete else _with_topology(cls, topology), comm)
 
     def __init__(self, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"):
         if engine not in ("auto", "mpi", "shared"):
             raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
-        self._begin(algorithms_of(algorithm), engine)
+        origin = self.Get_group() if self else MPI.GROUP_EMPTY
+        self._begin(Settings(_without_topology(type(self)), algorithms_of(algorithm), engine, origin))
         if self.calls is not None and self.size == MPI.COMM_WORLD.size and has_plain_hook():
             end_job_on_failure(self.calls.world)
 
-    def _begin(self, algorithms: dict[str, AlgorithmLike], engine: str) -> "Communicator":
-        self._settings = algorithms, engine
+    def _begin(self, settings: Settings) -> "Communicator":
+        self.settings, engine = settings, settings.engine
         if self != MPI.COMM_NULL:
             check_launcher()
             comm = MPI.Intracomm(self)
             if engine == "auto" and os.environ.get(ULFM, "0") not in ("0", "false"):
                 engine = "mpi"  # only the library notices a rank that has died, and tells the survivors
-            self.calls = Dispatch(MPIWorld(comm, engine=engine), comm, algorithms)
+            self.calls = Dispatch(MPIWorld(comm, engine=engine), comm, settings.algorithms)
             self.notes = self.calls.notes
             self.calls.cache.serve(self, Communicator, CACHED)
         return self
@@ -110,15 +163,6 @@ class Communicator(MPI.Intracomm):
             raise MPI.Exception(MPI.ERR_COMM)
         return self.calls.empty(count, dtype)
 
-    def Dup(self, info: MPI.Info | None = None) -> "Communicator":
-        return super().Dup(info)._begin(*self._settings)
-
-    def Dup_with_info(self, info: MPI.Info) -> "Communicator":
-        return super().Dup_with_info(info)._begin(*self._settings)
-
-    def Clone(self) -> "Communicator":
-        return super().Clone()._begin(*self._settings)
-
     def Idup(self, info: MPI.Info | None = None) -> tuple["Communicator", MPI.Request]:
         """Duplicate the communicator. Unlike MPI's own call, this waits for the other ranks, as `Dup` does.
 
@@ -133,31 +177,13 @@ class Communicator(MPI.Intracomm):
     def Idup_with_info(self, info: MPI.Info) -> tuple["Communicator", MPI.Request]:
         return self.Idup(info)
 
-    def Split(self, color: int = 0, key: int = 0) -> MPI.Intracomm:
-        """Divide the ranks into smaller communicators, which keep the algorithms and the engine.
-
-        Args:
-            color: ranks with the same color form a communicator. `MPI.UNDEFINED`: this rank joins none.
-            key: orders the ranks of a new communicator.
+    def Ishrink(self) -> tuple["Communicator", MPI.Request]:
+        """Make a communicator of the ranks that have not failed. Unlike MPI's own call, this waits for them.
 
         Returns:
-            This rank's new communicator, or `MPI.COMM_NULL`.
+            The new communicator, and a request that needs no other rank.
         """
-        return self._alike(super().Split(color, key))
-
-    def Split_type(self, split_type: int, key: int = 0, info: MPI.Info = MPI.INFO_NULL) -> MPI.Intracomm:
-        return self._alike(super().Split_type(split_type, key, info))
-
-    def Create(self, group: MPI.Group) -> MPI.Intracomm:
-        return self._alike(super().Create(group))
-
-    def Create_group(self, group: MPI.Group, tag: int = 0) -> MPI.Intracomm:
-        return self._alike(super().Create_group(group, tag))
-
-    def _alike(self, comm: Any) -> MPI.Intracomm:
-        if comm == MPI.COMM_NULL:
-            return comm
-        return type(self).__new__(type(self), comm)._begin(*self._settings)
+        return self.Shrink(), MPI.Intracomm(MPI.COMM_SELF).Ibarrier()  # type: ignore[return-value]
 
     def Revoke(self) -> None:
         super().Revoke()
@@ -190,8 +216,73 @@ class Communicator(MPI.Intracomm):
             calls.close()
 
 
+class Topology(MPI.Topocomm):
+    """What a communicator of ours with a topology has besides: the ranks compare its calls among neighbours."""
+
+
+class Cartesian(Topology, MPI.Cartcomm):
+    """The topology of `Create_cart` and `Sub`."""
+
+
+class Graph(Topology, MPI.Graphcomm):
+    """The topology of `Create_graph`."""
+
+
+class DistributedGraph(Topology, MPI.Distgraphcomm):
+    """The topology of `Create_dist_graph` and `Create_dist_graph_adjacent`."""
+
+
+TOPOLOGIES = {MPI.Cartcomm: Cartesian, MPI.Graphcomm: Graph, MPI.Distgraphcomm: DistributedGraph}
+
+
+@cache
+def _with_topology(kind: type, topology: type) -> Any:
+    """Return the class that has the methods of a kind of communicator, and those of a topology."""
+    return type(topology.__name__ + kind.__name__, (kind, topology), {"__module__": kind.__module__})
+
+
+def _without_topology(kind: type) -> Any:
+    """Return the class of a communicator, or the one to which its topology was added."""
+    return next(base for base in kind.__mro__ if not issubclass(base, Topology))
+
+
+class Intercommunicator(MPI.Intercomm):
+    """An intercommunicator between two groups of ours. Its calls are the library's, but `Merge` gives one of ours."""
+
+    settings: Settings | None = None
+
+    def Idup(self, info: MPI.Info | None = None) -> tuple["Intercommunicator", MPI.Request]:
+        made, request = super().Idup(info)
+        made.settings = self.settings
+        return made, request
+
+    def Idup_with_info(self, info: MPI.Info) -> tuple["Intercommunicator", MPI.Request]:
+        return self.Idup(info)
+
+
+def _constructor(library: Method) -> Method:
+    """Return a method that hands the settings down to the communicator that mpi4py's method makes."""
+
+    @wraps(library)
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        made = library(self, *args, **named)
+        return made if self.settings is None else self.settings.adopt(made)
+
+    return method
+
+
 for name, described in COLLECTIVES.items():
     setattr(Communicator, name, cached(name))
     setattr(Communicator, begun(name), cached(begun(name)))
     setattr(Communicator, f"{name}_init", persistent(f"{name}_init", described))
 Communicator.Alltoallw = announced("Alltoallw")  # type: ignore[method-assign]
+for name in NEIGHBOURS:
+    setattr(Topology, name, announced(name, MPI.Topocomm))
+for name in CONSTRUCTORS:
+    for ours in (Communicator, Intercommunicator):
+        if hasattr(ours, name):
+            setattr(ours, name, _constructor(getattr(ours, name)))
+Cartesian.Sub = _constructor(MPI.Cartcomm.Sub)  # type: ignore[method-assign]
+if OVERRUNS:
+    for name, receive in RECEIVES.items():
+        setattr(Communicator, name, receive)

@@ -71,7 +71,7 @@ _PACKING = Lock()  # of several threads, one must not receive what another has s
 
 @cache
 def _alone() -> MPI.Intracomm:
-    return MPI.COMM_SELF.Dup()
+    return MPI.Intracomm(MPI.COMM_SELF).Dup()
 
 
 def convert(source: Any, target: Any) -> None:

@@ -135,6 +135,8 @@ def _of_interface(thing: Any, written: bool, typed: bool) -> Memory:
     if typed:
         described = getattr(thing, "__cuda_array_interface__", None)
         code = np.dtype(described["typestr"]) if described is not None else dtype_of(thing, on_host=not away)
+        if not code.isnative:
+            raise BufferError(f"typestr {code.str!r} with non-native byte order")
     if away:
         return Memory(np.empty(buffer.nbytes, np.uint8), code, buffer.address)
     return Memory(np.asarray(buffer), code)

@@ -44,15 +44,21 @@ def cached(name: str) -> Method:
     return method
 
 
-def announced(name: str) -> Method:
-    """Return a blocking method that is always the library's. The ranks compare its name."""
-    library = getattr(MPI.Intracomm, name)
+def announced(name: str, kind: type = MPI.Intracomm) -> Method:
+    """Return a blocking method that is always the library's, of this class. The ranks compare its name."""
+    library = getattr(kind, name)
 
     @wraps(library)
     def method(self: Any, *args: Any, **named: Any) -> Any:
-        if self.calls is not None:
+        if self.calls is None:
+            return library(self, *args, **named)
+        note = self.notes[name]
+        noted = note.begin()
+        try:
             self.calls.announce(name)
-        return library(self, *args, **named)
+            return library(self, *args, **named)
+        finally:
+            note.end(noted)
 
     return method
 

@@ -25,8 +25,10 @@ COLLECTIVE = ("barrier", "close", "plan", "split", "window")
 MPI4PY = str(PACKAGE / "programs" / "mpi" / "place.py")
 """Calls that are named as the program names them, whatever they consist of."""
 
-ALONE = tuple(str(PACKAGE / "engines" / name) for name in ("virtual/run.py", "thread_work.py"))
-"""Files in which a thread waits for no other rank: what runs virtual ranks, and functions in the background."""
+ALONE = tuple(
+    str(PACKAGE / "engines" / name) for name in ("virtual/run.py", "thread_work.py", "communicator/receives.py")
+)
+"""Files in which a thread waits in no World: what runs virtual ranks, functions in the background, mpi4py's calls."""
 
 SPAWN = str(PACKAGE / "torch" / "spawn.py")
 """What runs a whole program for PyTorch: it is no call of a World."""

@@ -43,7 +43,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         """With the attributes of the first."""
         place = place_of(self)
         made: Any = MPI.Comm.Dup(self, info)
-        settle(made, place.anew(), place.topology)
+        settle(made, place.anew(), place.topology, place)
         return made
 
     def Dup_with_info(self, info: MPI.Info) -> "Intracomm":
@@ -76,7 +76,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
     def Split(self, color: int = 0, key: int = 0) -> MPI.Comm:
         if color != MPI.UNDEFINED and color < 0:
             raise MPI.Exception(MPI.ERR_ARG)
-        return made(Intracomm, place_of(self).world.split(None if color == MPI.UNDEFINED else color, key))
+        return made(self, Intracomm, place_of(self).world.split(None if color == MPI.UNDEFINED else color, key))
 
     def Split_type(self, split_type: int, key: int = 0, info: MPI.Info = MPI.INFO_NULL) -> MPI.Comm:
         """Ranks of one node share their memory."""
@@ -87,7 +87,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         """Ranks may give different groups that have no rank in common."""
         members, number = group.ranks(), here().number
         color, key = (members[0], members.index(number)) if number in members else (None, 0)
-        return made(Intracomm, place_of(self).world.split(color, key))
+        return made(self, Intracomm, place_of(self).world.split(color, key))
 
     def Create_group(self, group: Group, tag: int = 0) -> MPI.Comm:
         """The group's ranks alone call this."""
@@ -96,7 +96,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
             return MPI.COMM_NULL
         name = (place.world.messenger.world, members, tag)
         number = place.made[name] = place.made.get(name, 0) + 1
-        return made(Intracomm, world_of((*name, number), members))
+        return made(self, Intracomm, world_of((*name, number), members))
 
     def Free(self) -> None:
         if self.handle in running().lasting:
@@ -162,7 +162,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         if topology.size > place.size:
             raise MPI.Exception(MPI.ERR_DIMS)
         part = place.world.split(0 if place.rank < topology.size else None, place.rank)
-        return made(kind, part, topology)
+        return made(self, kind, part, topology)
 
     def Create_dist_graph_adjacent(
         self, sources: Sequence[int], destinations: Sequence[int], sourceweights: Any = None, destweights: Any = None,
@@ -172,7 +172,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
 
         place = place_of(self)
         neighbours = Neighbours.of(sources, destinations, sourceweights, destweights)
-        return made(Distgraphcomm, place.anew(), neighbours)
+        return made(self, Distgraphcomm, place.anew(), neighbours)
 
     def Create_dist_graph(
         self, sources: Sequence[int], degrees: Sequence[int], destinations: Sequence[int], weights: Any = None,
@@ -183,7 +183,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
 
         place = place_of(self)
         told = [edge for edges in self.allgather(edges_of(sources, degrees, destinations, weights)) for edge in edges]
-        return made(Distgraphcomm, place.anew(), Neighbours.of_edges(told, place.rank))
+        return made(self, Distgraphcomm, place.anew(), Neighbours.of_edges(told, place.rank))
 
 
 def attach(buf: Any) -> None:
@@ -197,12 +197,12 @@ def detach() -> Any:
     return running().attached.pop(here().number, None)
 
 
-def made(kind: type, world: VirtualWorld | None, topology: Any = None) -> MPI.Comm:
-    """A new communicator of this rank's; none if it has no part in that world."""
+def made(parent: MPI.Comm, kind: type, world: VirtualWorld | None, topology: Any = None) -> MPI.Comm:
+    """Return a new communicator with the algorithms of its `parent`; a null one if this rank is not in that world."""
     if world is None:
         return MPI.COMM_NULL
     comm = kind(ALONE[kind.__name__]())
-    settle(comm, world, topology)
+    settle(comm, world, topology, place_of(parent))
     return comm
 
 
@@ -215,8 +215,9 @@ ALONE: dict[str, Callable[[], MPI.Comm]] = {
 """What the library is told of each kind."""
 
 
-def settle(comm: MPI.Comm, world: VirtualWorld, topology: Any = None) -> None:
-    running().places[comm.handle, here().number] = Place(comm, world, topology)
+def settle(comm: MPI.Comm, world: VirtualWorld, topology: Any = None, parent: Place | None = None) -> None:
+    algorithms = {} if parent is None else parent.calls.choices.algorithms
+    running().places[comm.handle, here().number] = Place(comm, world, topology, algorithms)
 
 
 def _forget(comm: MPI.Comm) -> None:

@@ -155,7 +155,7 @@ def collective_context(comm: MPI.Comm) -> tuple[MPI.Comm, int]:
     """For mpi4py.util: a communicator and a tag for the messages of one collective. Collective."""
     place = place_of(comm)
     if place.inner is None:
-        place.inner = made(Intracomm, place.anew())
+        place.inner = made(comm, Intracomm, place.anew())
     return place.inner, next(place.tags)
 
 

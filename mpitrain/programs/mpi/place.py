@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import count
@@ -22,6 +22,7 @@ from mpitrain.engines.virtual.rank import Rank, Request
 from mpitrain.engines.virtual.world import VirtualWorld
 from mpitrain.programs.mpi.report import Report
 from mpitrain.programs.spawned import refuse
+from mpitrain.world import AlgorithmLike
 
 
 def noted(error: Exception, text: str) -> Exception:
@@ -33,11 +34,11 @@ def noted(error: Exception, text: str) -> Exception:
 class Place:
     """A rank's in one communicator, and the shape that this was given, if any. `process` is the rank itself."""
 
-    def __init__(self, comm: Any, world: VirtualWorld, topology: Any = None):
+    def __init__(self, comm: Any, world: VirtualWorld, topology: Any, algorithms: Mapping[str, AlgorithmLike]):
         self.world, self.topology = world, topology
         self.messenger, self.fabric, self.process = world.messenger, world.messenger.fabric, world.messenger.rank
         self.rank, self.size, self.members = world.rank, world.size, tuple(world.messenger.members)
-        self.calls = Calls(world, comm, {})
+        self.calls = Calls(world, comm, dict(algorithms))
         self._collectives, self.tags, self.typed_calls = count(), count(), count()
         self.inner: Any = None  # a communicator of the same ranks for mpi4py's own collectives
         self.made: dict[Any, int] = {}  # how many communicators of each group, by its ranks alone

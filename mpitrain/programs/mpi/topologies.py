@@ -254,7 +254,7 @@ class Cartcomm(Topocomm, MPI.Cartcomm):
         color = Grid(tuple(grid.dims[number] for number in fixed), (False,) * len(fixed)).rank([own[n] for n in fixed])
         left = [number for number, stays in enumerate(remain) if stays]
         smaller = Grid(tuple(grid.dims[n] for n in left), tuple(grid.periods[n] for n in left))
-        return made(Cartcomm, place.world.split(color, place.rank), smaller)
+        return made(self, Cartcomm, place.world.split(color, place.rank), smaller)
 
 
 class Graphcomm(Topocomm, MPI.Graphcomm):

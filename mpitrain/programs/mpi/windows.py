@@ -92,7 +92,7 @@ class Win(MPI.Win, metaclass=StandIn):
 
     def _opened(self, comm: MPI.Comm) -> "Win":
         """Collective."""
-        self.place = Place(comm, place_of(comm).anew())  # it may outlive the communicator
+        self.place = Place(comm, place_of(comm).anew(), None, {})  # it may outlive the communicator
         self.shared = running().windows.setdefault(self.place.context(0), Shared())
         self.shared.windows[self.place.rank] = self
         self._started: tuple[int, ...] = ()
