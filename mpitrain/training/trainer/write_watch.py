@@ -55,6 +55,20 @@ def adopt_values(strategy: Strategy) -> None:
         cast(masters, copy)
 
 
+def _check_same_data(theirs: Schema | None, own: Schema, with_classes: bool) -> None:
+    """Raise `UsageError` if weights that were trained on data with `theirs` as its schema misread a trainer's `own`."""
+    if theirs is None:
+        return
+    scales = "mean", "deviation", "target_mean", "target_deviation"
+    pairs = [(getattr(theirs, name), getattr(own, name)) for name in scales]
+    is_same = all(len(a) == len(b) and np.allclose(a, b, rtol=1e-6, atol=0) for a, b in pairs)
+    if not is_same or theirs.columns != own.columns or (with_classes and theirs.classes != own.classes):
+        raise UsageError(
+            "the model was given the weights of a run on data with another normalisation, or other columns or classes: "
+            "expected those of this trainer's data; make a new trainer, which matches the weights to its data"
+        )
+
+
 class WriteWatch:
     """Adopts the changes of one learner's weights that a program makes between `begin` and `end`.
 
@@ -300,11 +314,12 @@ class WriteWatch:
             return
         if not self._keeps_writes:
             raise UsageError(LOST)
-        before = self._state()
-        self._store(weights, is_loaded=any(share_of(one) is None for one in rebound))
+        is_loaded, before = any(share_of(one) is None for one in rebound), self._state()
+        _check_same_data(notes_on(rebound[0]).schema, self._held[0], with_classes=is_loaded)
+        self._store(weights, is_loaded)
         copy_marks(self._model, self._replica.model)
         self._given, self._given_at = given, self._state()
-        if before != self._given_at or not is_array(self._strategy.values):
+        if before != self._given_at or self._meets or not is_array(self._strategy.values):  # or it cannot tell
             self._note_write(zlib.crc32(repr(sorted(given)).encode()))
 
     def _store(self, weights: Mapping[str, Array], is_loaded: bool) -> None:
@@ -324,12 +339,9 @@ class WriteWatch:
         followers = [dict(pieces(vector, layout, strategy.part)) for vector in following]
         for slot in (slot for slot in (*layout.slots, *self._frozen.layout.slots) if slot.name in weights):
             whole = np.asarray(weights[slot.name], strategy.masters.dtype)
-            piece = self.masters.pieces.get(slot.name)
-            before = piece.array.copy() if piece is not None and followers else None
             self.masters.store(slot.name, xp.asarray(np.array(slot.cut.of(whole) if slot.cut else whole, order="C")))
-            if piece is not None and before is not None and (before != piece.array).any():
-                for follower in (one for one in followers if slot.name in one):
-                    follower[slot.name].array[...] = piece.array
+            for follower in (one for one in followers if slot.name in one):
+                follower[slot.name].array[...] = self.masters.pieces[slot.name].array
         for name, buffer in layout.named_buffers(replica.buffers).items():
             if name in weights:
                 buffer[...] = xp.asarray(np.asarray(weights[name], buffer.dtype))
