@@ -19,6 +19,7 @@ from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import Device
 from mpitrain.engines.agreement import rows as rows_of_ranks
 from mpitrain.errors import UsageError
+from mpitrain.models.function_loss import for_model
 from mpitrain.models.graph_loss import sum_of_terms
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
@@ -211,7 +212,7 @@ class Replica:
         self.frozen = frozen
 
     def _take_task(self, task: Task) -> None:
-        self.task, self.objective = task, task._loss
+        self.task, self.objective = task, for_model(task._loss, self.model)
         if (weights := self.objective.class_weights) is not None:  # so that no step copies them to the device
             self.objective = replace(self.objective, class_weights=self.device.array(weights))
 
