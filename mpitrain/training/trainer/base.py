@@ -324,11 +324,17 @@ class BaseTrainer(FixedArguments, ABC):
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
         """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
 
-        Every rank must take all of them, as `dict(trainer.weights())` does.
+        The arrays that custom layers keep on `self` follow. Every rank must take all of them, as
+        `dict(trainer.weights())` does.
         """
         for name, array in join_blocks(self._weight_blocks(), self._shapes):
             self._learners.get(name.partition(".")[0], self._main).writes.note_given(name, array)
             yield name, array
+        yield from self._attribute_weights().items()
+
+    def _attribute_weights(self) -> dict[str, np.ndarray]:
+        """Return those of the `weights` that hold the attributes of custom layers. Collective."""
+        return {name: array for one in self._learners.values() for name, array in one.attribute_weights().items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the `weights` as `BoundLearner.weight_blocks` does. A subclass may have its own `consensus`."""

@@ -230,7 +230,13 @@ class Comparisons:
         parts, buffers = stage.parts, replica.buffers.copy()
         gradients = strategy.summed().copy() if self.keeps_gradients else None
         replica.resume()
-        with nullcontext() if strategy.alike else strategy.consensus(), Products(trainer.precision):
+        attributes = trainer._main.attributes
+        with (
+            attributes.put_back(),
+            attributes.in_common(),
+            nullcontext() if strategy.alike else strategy.consensus(),
+            Products(trainer.precision),
+        ):
             trainer.mesh["data"].bcast(replica.buffers)
             stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
             make = partial(self._microbatch, partial(note, stage.last + 1, False), partial(note, end, False))
