@@ -74,10 +74,23 @@ class Encoded(NamedTuple):
         """Whether the value is a foreign object, of which nothing is stored."""
         return isinstance(self.tree, dict) and self.tree["kind"] == "foreign"
 
+    def outline(self) -> str:
+        """Return a hash of all but the numbers of the arrays, and where these are kept."""
+        return digest_of(_without_places(self.tree))
+
     def digest(self) -> Digest:
         """Return the hashes by which to know the value again."""
         checksums = [zlib.crc32(np.ascontiguousarray(one).reshape(-1).view(np.uint8)) for one in self.arrays.values()]
-        return Digest(digest_of([self.tree, checksums]), digest_of(self.generators))
+        return Digest(digest_of([self.outline(), checksums]), digest_of(self.generators))
+
+
+def _without_places(tree: Any) -> Any:
+    if isinstance(tree, list):
+        return [one if type(one) in PLAIN else _without_places(one) for one in tree]
+    if not isinstance(tree, dict):
+        return tree
+    omitted = ("in_place", "on_device", "traced") if tree.get("kind") == "array" else ()
+    return {key: _without_places(one) for key, one in tree.items() if key not in omitted}
 
 
 def digest_of(value: Any) -> str:
@@ -175,7 +188,7 @@ class Encoder:
             self.has_traced = True
             while type(value) is Traced:
                 value = value.value
-            return self._tree(name, value) | {"as": "traced"}
+            return self._tree(name, value) | {"traced": True}
         if is_numbers(value) and (value.dtype.kind not in "OVT" or value.dtype.name in HALVES):
             self.arrays.append(value)
             tree = self._array(name, to_host(value)) | ({"as": "scalar"} if isinstance(value, np.generic) else {})
@@ -298,9 +311,10 @@ class Decoder:
         elif dtype.kind == "c":
             array = array.astype(np.finfo(dtype).dtype).view(dtype)
         array = array.astype(dtype, copy=False).reshape(shape)
-        if tree.get("as") in ("number", "scalar"):
-            return array.item() if tree["as"] == "number" else array[()]
-        if self.in_place and is_numbers(own) and (own.shape, own.dtype) == (shape, dtype) and "as" not in tree:
+        if "as" in tree:
+            number = array.item() if tree["as"] == "number" else array[()]
+            return constant(number) if "traced" in tree else number
+        if self.in_place and is_numbers(own) and (own.shape, own.dtype) == (shape, dtype) and "traced" not in tree:
             if to_host(own).tobytes() == array.tobytes():  # it may be a view of the weights
                 return own
             if tree["in_place"] and not isinstance(own, np.generic) and getattr(own.flags, "writeable", True):
@@ -308,7 +322,7 @@ class Decoder:
                 return own
         if tree["on_device"]:
             array = (self.xp if namespace(own) is np else namespace(own)).asarray(array)
-        return constant(array) if "as" in tree else array
+        return constant(array) if "traced" in tree else array
 
     def _generator(self, tree: Any, own: Any, state: Any) -> Any:
         if state is not None and own is MISSING:

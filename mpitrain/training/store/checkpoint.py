@@ -86,7 +86,7 @@ STAND_IN = 1e-3
 """Not 0, so that a strategy's copy of such weights can be told from its other vectors."""
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
-ATTRIBUTES, PROGRAM = "attributes", "program"
+LAYERS, PROGRAM = "layers", "program"
 
 
 def vector_of(key: str) -> str:
@@ -686,7 +686,7 @@ class Weights(Mapping[str, np.ndarray]):
         self._averaged = vectors[self._averages[0]] if self._averages else {}  # of several networks, some may keep none
         self._values = [vector for vector in vectors if vector_of(vector) == "values"]
         self._buffers = vectors.get(STATISTICS, {})
-        self._attributes = vectors.get(ATTRIBUTES, {})
+        self._attributes = vectors.get(LAYERS, {})
         self._frozen = vectors.get(FROZEN, {})
         self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
         self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding)
@@ -698,7 +698,7 @@ class Weights(Mapping[str, np.ndarray]):
         if name in self._implied:
             return self._implied[name]
         if name in self._attributes:
-            return required(self._state, f"{ATTRIBUTES}/{name}")
+            return required(self._state, f"{LAYERS}/{name}")
         if name in self._buffers:
             return mean_of_rows(np.array(required(self._state, f"{STATISTICS}/{name}")))
         found = [required(self._state, *one) for one in self._copies(name)]

@@ -31,7 +31,7 @@ from mpitrain.nn.layer_attributes import (
 from mpitrain.nn.program_state import ProgramState
 from mpitrain.parallel.mesh import SIDES, Mesh
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.training.store.checkpoint import ATTRIBUTES
+from mpitrain.training.store.checkpoint import LAYERS
 from mpitrain.training.store.rank_states import entries_of, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.world import World
@@ -105,7 +105,7 @@ class LayerAttributes:
             path, _, name = key.rpartition("/")
             watch, digest = self._watches[path], one.digest().values
             first = "" if name in watch.known_to_change or name not in watch.first else watch.first[name].values
-            rows[key] = [digest_of(one.tree), digest, first, one.has_arrays]
+            rows[key] = [one.outline(), digest, first, one.has_arrays]
         flags = {key: [False, False, False, row[1] != row[2]] for key, row in rows.items()}
         if peers.size > 1 and differs(peers, int(digest_of(rows), 16)):
             rows, flags = _compared(peers, rows)
@@ -249,8 +249,8 @@ class LayerAttributes:
                 has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
                 if key in differing or one.generators or has_changed or (key in common and common[key].own_values):
                     own[key] = one
-            state = stored_by_rank(self._mesh, ATTRIBUTES, own, self._starts())
-        return state | {f"{ATTRIBUTES}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
+            state = stored_by_rank(self._mesh, LAYERS, own, self._starts())
+        return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 
     def load(self, saved: SavedState, step: int) -> None:
         """Continue from a checkpoint of a `step`. On another mesh, all ranks get the common values. Collective."""
@@ -258,9 +258,9 @@ class LayerAttributes:
             return
         self._swaps, self._has_stepped = [], step > 0
         world, watches = self._mesh.world, self.working()
-        arrays = saved.broadcast(world, [key for key in saved.keys if key.startswith(f"{ATTRIBUTES}/")])
+        arrays = saved.broadcast(world, [key for key in saved.keys if key.startswith(f"{LAYERS}/")])
         weights = {key.partition("/")[2]: array for key, array in arrays.items()}
-        own = read_by_rank(self._mesh, ATTRIBUTES, saved, self._starts())
+        own = read_by_rank(self._mesh, LAYERS, saved, self._starts())
         spaces = {path: watch.space for path, watch in watches.items()}
         agreed(world, lambda: give_attributes(self._layers, weights, self._xp, own.is_same_mesh, spaces))
         for key, one in own.entries.items():

@@ -9,8 +9,8 @@ frozen/fc1.weight                  a parameter that does not learn
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
 statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
-attributes/block.mean              of a custom layer, as the weights have it (nn/layer_attributes.py)
-attributes.first, attributes.each  the same, where ranks have their own (store/rank_states.py)
+layers/block.mean                  of a custom layer, as the weights have it (nn/layer_attributes.py)
+layers.first, layers.each          the same, where ranks have their own (store/rank_states.py)
 epoch, run, callbacks/, program.   what `TrainingLoop` adds
 
 What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
@@ -39,9 +39,9 @@ from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import (
-    ATTRIBUTES,
     CALLBACKS,
     FROZEN,
+    LAYERS,
     PROGRAM,
     STATISTICS,
     mean_of_rows,
@@ -68,8 +68,8 @@ BESIDES = (
     STATISTICS,
     FROZEN,
     CALLBACKS,
-    ATTRIBUTES,
-    *keys_of(ATTRIBUTES),
+    LAYERS,
+    *keys_of(LAYERS),
     *keys_of(PROGRAM),
 )
 """What a state has besides that of the strategy."""
