@@ -17,7 +17,7 @@ from mpitrain.base.files import parsing
 from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.attributes import MISSING, Decoder, Encoded, Encoder, not_stored_by
-from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.container import Wrapper, joined
 from mpitrain.nn.layer import Layer
 
 INDEX = "stored_attributes"
@@ -45,10 +45,19 @@ def holder_of(layer: Layer) -> Layer:
 def holders_in(model: Layer) -> dict[str, Layer]:
     """Return `holder_of` each custom layer of a model, by its first path."""
     found: dict[int, tuple[str, Layer]] = {}
-    for path, layer in descendants(model):
+    for path, layer in _layers_in(model, ""):
         if not is_ours(type(layer)):
             found.setdefault(id(holder_of(layer)), (path, holder_of(layer)))
     return dict(found.values())
+
+
+def _layers_in(layer: Layer, path: str) -> Iterator[tuple[str, Layer]]:
+    """Do as `descendants`, but look through a trainer's wrappers."""
+    while isinstance(layer, Wrapper):
+        layer = layer.layer
+    yield path, layer
+    for name, child in layer.children().items():
+        yield from _layers_in(child, joined(path, name))
 
 
 def internal_names(layer: Layer) -> set[str]:

@@ -69,13 +69,18 @@ class LayerAttributes:
         """Take note of the ranks, of this rank's part of the model, and of the module of its device."""
         self._mesh, self._partition, self._xp = mesh, partition, xp
 
-    def working(self) -> dict[str, Attributes]:
-        """Return the watches of the layers that compute on this rank, by path. These may be copies of the model's."""
+    def workers(self) -> dict[str, Layer]:
+        """Return the custom layers that compute on this rank, by path. These may be copies of the model's."""
         found = {} if self._mesh.sides["pipeline"] > 1 else dict(self._layers)
         for part in self._partition.stage.parts if self._layers else ():
             for path, layer in holders_in(part).items():
                 if type(layer) is type(self._layers.get(path)):
                     found[path] = layer
+        return found
+
+    def working(self) -> dict[str, Attributes]:
+        """Return the watches of the `workers`."""
+        found = self.workers()
         for path, layer in found.items():
             self._watches[path].space = vars(layer)
             self._watches[path].known_to_change.update(vars(self._layers[path]).get(CHANGING, ()))
@@ -186,7 +191,7 @@ class LayerAttributes:
     def put_back(self) -> Iterator[None]:
         """Undo at the end all that a block does to the attributes, as a trial must."""
         kept = list(self._swaps), self._has_stepped
-        state = ProgramState(self._model, *self._partition.stage.parts, with_generators=self.has_layers)
+        state = ProgramState(self._model, *self.workers().values(), with_generators=self.has_layers)
         try:
             yield
         finally:
