@@ -10,7 +10,6 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from mpitrain.base.scalars import native
 from mpitrain.data.samples.augment import crop_and_flip, reflect_and_flip
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.normalise import Statistics
@@ -52,7 +51,7 @@ class Labelled:
 
     def __post_init__(self) -> None:
         """`UsageError` for arrays that cannot be trained on."""
-        vars(self).update(classes=native(self.classes))
+        vars(self).update(classes=np.asarray(self.classes).item())  # also of an array without axes, as in an .npz
         for part, inputs, targets in (
             ("to train on", self.train_inputs, self.train_targets), ("held out", self.test_inputs, self.test_targets)
         ):  # fmt: skip

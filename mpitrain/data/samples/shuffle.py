@@ -35,6 +35,7 @@ def share(count: int, rank: int, size: int) -> range:
         rank: the rank, from 0.
         size: the number of ranks.
     """
+    count, rank, size = int(count), int(rank), int(size)  # a small type of NumPy would overflow
     return range(rank * count // size, (rank + 1) * count // size)
 
 

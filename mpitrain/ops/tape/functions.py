@@ -12,6 +12,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.process.capturing import CAPTURE, one_call, with_effects
+from mpitrain.base.scalars import native
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.indices import Site, checked_indices
@@ -172,6 +173,7 @@ def segment_sum(x: Array, segments: Array, count: int) -> Array:
     if isinstance(segments, Distributed):
         return segments.apply(segment_sum, x, segments, count)
     x, ids = as_operand(x), plain(as_operand(segments))
+    count = native(count)
     if ids.dtype.kind not in "iu" or ids.shape != x.shape[: ids.ndim] or not ids.ndim:
         raise ValueError(f"segment_sum: expected an integer for each row of {x.shape}, found {ids.dtype} {ids.shape}")
     if (xp := namespace(plain(local_part(x)))) is np:

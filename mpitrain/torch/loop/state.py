@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from mpitrain.base.scalars import native
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.engines.watch.endings import report_errors_briefly
@@ -212,7 +213,7 @@ class State:
             strategy=strategy,
             compress=compress,
         )
-        others = collate, drop_last, workers, seed, threads
+        others = native((collate, drop_last, workers, seed, threads))
         with randomness.put_back(run.objects.device):
             if isinstance(dataset, Number):
                 check_whole("steps", dataset, 1)

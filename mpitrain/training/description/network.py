@@ -91,10 +91,8 @@ def settings_of(thing: object) -> dict[str, Any]:
         if kept_as is not None and (is_built_in or is_plain(attributes[kept_as])):
             found[name] = attributes[kept_as]
             continue
-        if (
-            kept_as is None and name not in omitted and hasattr(type(thing), name)
-        ):  # a default, which only some instances replace
-            found[name] = native(getattr(type(thing), name))
+        if kept_as is None and name not in omitted and hasattr(type(thing), name):
+            found[name] = native(getattr(type(thing), name))  # a default, which only some instances replace
         if not is_built_in:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
     settings: dict[str, Any] = {}

@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from mpitrain.base.messages.sizes import parse_size
 from mpitrain.base.messages.spelling import flag
+from mpitrain.base.scalars import native_arguments
 from mpitrain.data.catalogue import NAMES
 from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
@@ -233,6 +234,7 @@ class Subject:
     )
 
 
+@native_arguments
 @dataclass(frozen=True, kw_only=True)
 class Options(DataOptions, Subject):
     """All options of a run."""
