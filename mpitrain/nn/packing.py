@@ -34,6 +34,7 @@ from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.shape import has_wide_window
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.padding import keep_host_copy
 from mpitrain.nn.positions import DEVICE_PADDINGS, Heads, Positions, spans
 from mpitrain.ops.attention import Bounds, Variant
 from mpitrain.ops.gather import Origins, gather
@@ -167,7 +168,7 @@ class _Padding:
 def announce_mask(placed: Array, mask: np.ndarray) -> None:
     """Let `Packed` layers skip the padding of `placed`, a copy of `mask` on a device. That must not change later."""
     if (xp := namespace(placed)) is not np and mask.ndim == 2:
-        DEVICE_PADDINGS[id(placed)] = _Padding(mask, xp)
+        DEVICE_PADDINGS[id(keep_host_copy(placed, mask))] = _Padding(mask, xp)
         weakref.finalize(placed, DEVICE_PADDINGS.pop, id(placed), None)
 
 

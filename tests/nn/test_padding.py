@@ -7,6 +7,7 @@ import pytest
 import mpitrain.ops.emulated as xp
 from mpitrain import nn
 from mpitrain.base.array import to_host
+from mpitrain.errors import UsageError
 from mpitrain.nn.gradient_check import check_gradients
 
 LENGTHS = (5, 1, 3, 4)
@@ -142,35 +143,23 @@ def test_tokens_that_are_reversed_before_their_embedding_need_their_mask_too():
     nn.init_weights(right := Backward(True))
     right.predict(tokens, mask=MASK)
     nn.init_weights(wrong := Backward(False))
-    with pytest.warns(UserWarning, match="has reversed a sequence"):
+    with pytest.raises(UsageError, match="whose padding your code may have moved"):
         wrong.predict(tokens, mask=MASK)
 
 
-def test_a_module_that_leaves_left_padding_to_the_batchs_mask_gets_a_warning():
-    class Implied(Bidirectional):
-        def __call__(self, x):
-            return self.ahead(x)
-
-    nn.init_weights(model := Implied(nn.GRU))
-    model.predict(numbers(4, 5, 3), mask=MASK)
-    with pytest.warns(UserWarning, match="skips the padding before real positions by the batch's mask"):
-        model.predict(numbers(4, 5, 3), mask=ANYWHERE)
-
-
 @pytest.mark.parametrize("module", [np, xp])
-def test_left_padding_behind_custom_code_gets_a_warning_in_a_sequential_too(module):
+def test_a_recurrent_layer_behind_a_module_that_reverses_is_refused(module):
     class Flip(nn.Module):
         def __call__(self, x):
             return x[:, ::-1]
 
     layout = nn.Layout.of(model := nn.Sequential(Flip(), nn.Linear(3, 3), nn.GRU(3, 2)))
     layout.bind(model, module.ones(layout.count, np.float32), module.zeros(layout.count, np.float32))
-    with pytest.warns(UserWarning, match="wrong if your code has reordered them"):
+    with pytest.raises(UsageError, match="may move the positions of a padded sequence"):
         model.predict(numbers(4, 5, 3), mask=ANYWHERE)
 
 
-def test_left_padding_of_another_length_gets_a_warning():
+def test_a_mask_of_another_length_is_refused():
     x = numbers(4, 2, 3)
-    passes("GRU, all states", x, x, MASK)
-    with pytest.warns(UserWarning, match="cannot skip the padding before real positions: .* pad at the end"):
-        passes("GRU, all states", x, x, ANYWHERE)
+    with pytest.raises(UsageError, match=r"shape \(4, 2, 3\), expected the positions of the padding mask, \(4, 5\)"):
+        passes("GRU, all states", x, x, MASK)

@@ -5,6 +5,8 @@
 
 `features` are strided convolutions that make one frame of every 320 samples. The base models normalise after each
 branch, and the large ones ("stable layer norm") before it.
+
+As in transformers, the convolutions and the group norm take in the padding: that is how the weights were trained.
 """
 
 from dataclasses import replace
@@ -54,6 +56,8 @@ def wav2vec2_encoder(config: Settings) -> Encoder:
     project: Layers = {"norm": LayerNorm(channels, encoder.eps), "dense": Linear(channels, width, encoder.start)}
     project |= dropout(config.dropout("feat_proj_dropout", 0.0)) | {"silence": ZeroPadding()}
     positions = WeightNormConv1d(width, kernel, config.divisor("num_conv_pos_embedding_groups", 16, width))
+    for layer in (*features.layers.values(), positions):
+        layer._hears_padding = True  # type: ignore[attr-defined]
     stem: Layers = {
         "features": features,
         "project": OnFrames(frames, project),

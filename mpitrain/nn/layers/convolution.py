@@ -14,9 +14,11 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, normal, zeros
-from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.layer import Call, Parameter, take_row_sum
 from mpitrain.nn.layers.convolution_rules import convolve
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
+from mpitrain.nn.layers.unpadded import is_padded, without_padding
+from mpitrain.nn.marks import Marked
 from mpitrain.nn.notes import kept_for_weight, notes_on
 from mpitrain.ops import volumes
 from mpitrain.ops.cast import widened
@@ -48,7 +50,7 @@ class Convolution(Windowed):
     def _declaration(self, definition: Callable[[Any, Scope], Any]) -> Declaration:
         """Return the declaration of a convolution that has this `definition`."""
         return Declaration(
-            definition,
+            lambda x, scope: None if is_padded(self, x, scope.call) else definition(x, scope),
             is_differentiable=True,
             operator="ConvTranspose" if isinstance(self, Transposed) else "Conv",
             mixes="window",
@@ -62,6 +64,7 @@ class Convolution(Windowed):
         return np.moveaxis(weight[0] if isinstance(self, AsImage) else weight, (-1, -2), (0, 1))
 
 
+@without_padding
 class Conv2d(Convolution):
     """A convolution of images, from (batch, height, width, inputs) to (batch, out height, out width, outputs).
 
@@ -167,6 +170,7 @@ class Conv1d(AsImage, Conv2d):
         return self._declaration(lambda x, scope: convolve(Conv2d, self, x[:, None])[:, 0])
 
 
+@without_padding
 class Conv3d(Convolution, OnVolumes):
     """A convolution of volumes, from (batch, depth, height, width, inputs) to (batch, three sides, outputs).
 
@@ -229,7 +233,8 @@ class Conv3d(Convolution, OnVolumes):
         return self._declaration(lambda x, scope: convolve(Conv3d, self, x))
 
 
-class WeightNormConv1d(Layer):
+@without_padding
+class WeightNormConv1d(Marked):
     """The convolution of positions in wav2vec 2.0 (Baevski et al. 2020). It keeps the shape (batch, length, channels).
 
     Its weight is `gain` * `direction` / |`direction`|, with one gain and one norm for each place of the kernel
@@ -291,6 +296,9 @@ class WeightNormConv1d(Layer):
         for name, gradient in (("gain", of_gain), ("direction", of_weight)):
             if name not in notes_on(self).frozen:
                 self.store_gradient(name, gradient.astype(dy.dtype, copy=False), accumulate)
+
+    def _padding_number(self) -> float:
+        return 0.0
 
     def _weight(self) -> Array:
         direction = widened(self.values["direction"])
@@ -380,6 +388,7 @@ class Transposed(Convolution):
         return unpadded
 
 
+@without_padding
 class ConvTranspose2d(Transposed):
     """A transposed convolution, which enlarges images (Zeiler et al. 2010).
 
@@ -456,6 +465,7 @@ class ConvTranspose2d(Transposed):
         return self._declaration(lambda x, scope: convolve(ConvTranspose2d, self, x))
 
 
+@without_padding
 class ConvTranspose3d(Transposed, OnVolumes):
     """A transposed convolution, which enlarges volumes.
 

@@ -15,8 +15,10 @@ from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
 from mpitrain.nn.declaration import GAIN_AND_BIAS, Declaration, Scope
 from mpitrain.nn.initialise import ones, zeros
-from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.nn.layer import Call, Parameter
 from mpitrain.nn.layers.layer_norm import normalised
+from mpitrain.nn.layers.unpadded import is_padded, without_padding
+from mpitrain.nn.marks import Marked
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops import batch_norm as ops
@@ -33,11 +35,12 @@ class GroupNormContext(NamedTuple):
     sums: Array | None = None  # (batch, 2, channels) from `ops.slope_sums`, once the backward has begun
 
 
-class GroupNorm(Layer):
+@without_padding
+class GroupNorm(Marked):
     """Group normalisation: y = gain (x - mean) / sqrt(variance + eps) + bias, as `torch.nn.GroupNorm`.
 
-    It takes (batch, ..., channels) to the same shape. Mean and variance are taken in each sample over all positions,
-    padding included, and over the channels of a group. For the backward it keeps its input.
+    It takes (batch, ..., channels) to the same shape. Mean and variance are taken in each sample over its real
+    positions, and over the channels of a group. For the backward it keeps its input.
 
     Args:
         groups: How many groups of neighbouring channels there are. `groups` = channels is instance normalisation.
@@ -116,6 +119,9 @@ class GroupNorm(Layer):
             ops.gradient(context.x[number], given[number], ops.Moments(*moments), gain, sums[number], count, dx[number])
         return dx.reshape(dy.shape)
 
+    def _padding_number(self) -> None:
+        return None
+
     def _group_means(self, sums: Array) -> Array:
         """Return `sums` with the number of each channel replaced by the mean of its group."""
         size = self.channels // self.groups
@@ -127,7 +133,7 @@ class GroupNorm(Layer):
         )
 
     def _define(self, x: Any, scope: Scope) -> Any:
-        if x.ndim < 2 or x.shape[-1] != self.channels:
+        if x.ndim < 2 or x.shape[-1] != self.channels or is_padded(self, x, scope.call):
             return None
         gain = self.values["gain"]
         groups = x.reshape(*x.shape[:-1], self.groups, self.channels // self.groups)

@@ -7,8 +7,11 @@ from typing import Any
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
+from mpitrain.nn.layers.unpadded import without_padding
+from mpitrain.nn.marks import Marked
+from mpitrain.nn.padding import checked_mask, tamed
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.matmul import matmul
@@ -16,6 +19,7 @@ from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.volumes import as_columns, as_slices
 
 
+@without_padding
 class MaxPool2d(Windowed):
     """Max pooling of images: the largest element of each window, by channel.
 
@@ -77,6 +81,7 @@ class MaxPool1d(AsImage, MaxPool2d):
         return Declaration(operator="MaxPool", mixes="window")
 
 
+@without_padding
 class AveragePool2d(Windowed):
     """Average pooling of images: the mean of each window, by channel.
 
@@ -130,6 +135,7 @@ class AveragePool1d(AsImage, AveragePool2d):
         return Declaration(operator="AveragePool", mixes="window")
 
 
+@without_padding
 class VolumePool(OnVolumes):
     """A pooling of volumes: that of each slice, and then one down the depth. Both are poolings of images."""
 
@@ -146,6 +152,7 @@ class VolumePool(OnVolumes):
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         self._check_axes(x)
         self._check_fit(x)
+        call = call._replace(mask=None)
         slices, of_slices = self._pool(self.window).forward(as_slices(x), call)
         y, of_depth = self._pool(self._deep).forward(as_columns(slices.reshape(*x.shape[:2], *slices.shape[1:])), call)
         return y.reshape(*y.shape[:2], *slices.shape[1:]), (x.shape, of_slices, of_depth)
@@ -210,29 +217,37 @@ class AveragePool3d(VolumePool):
         return Declaration(operator="AveragePool", mixes="window")
 
 
-class GlobalAveragePool(Layer):
+class GlobalAveragePool(Marked):
     """The mean over all positions of an image or a series, from (batch, ..., channels) to (batch, channels).
 
-    For a series with a padding mask of its length, it is the mean over the real positions. A mask of another length, as
-    after a strided convolution, is not used.
+    With a padding mask, it is the mean over the real positions.
     """
 
     ignores_padding = True
+    _counted_padding = False
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return math.prod(x_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         xp, count, channels = namespace(x), math.prod(x.shape[1:-1]), x.shape[-1]
-        masked = x.ndim == 3 and call.mask is not None and call.mask.shape == x.shape[:2]
-        if masked:
-            real = xp.asarray(call.mask).astype("float32" if x.dtype.itemsize < 4 else x.dtype)
+        if (mask := self._mask_of(x, call)) is not None:
+            x = tamed(self, x, mask)
+            real = xp.asarray(mask).astype("float32" if x.dtype.itemsize < 4 else x.dtype)
+            if x.ndim > 3:
+                real = xp.repeat(real, math.prod(x.shape[2:-1]), axis=1)
             shares = (real / xp.maximum(real.sum(axis=1)[:, None], 1)).astype(x.dtype)[:, None]
         else:
             shares = xp.full((1, count), 1 / count, x.dtype)
         y = empty((len(x), 1, channels), x.dtype, xp)
         matmul(shares, x.reshape(len(x), count, channels), out=y)
-        return y[:, 0], (x.shape, shares if masked else None)
+        return y[:, 0], (x.shape, None if mask is None else shares)
+
+    def _mask_of(self, x: Array, call: Call) -> Array | None:
+        """Return the mask of the input. Up to 0.7.0, only a series had one, and one that did not fit was ignored."""
+        if call.mask is None or self._needs_mask:
+            return checked_mask(self, x, call.mask)
+        return call.mask if x.ndim == 3 and call.mask.shape == x.shape[:2] else None
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         xp, (shape, shares) = namespace(dy), context
@@ -245,7 +260,7 @@ class GlobalAveragePool(Layer):
         return Declaration(self._define, is_differentiable=True, mixes="mean", reads_mask=True, summed_bytes=(8, 0))
 
     def _define(self, x: Any, scope: Scope) -> Any:
-        if x.ndim == 3 and scope.call.mask is not None:
+        if self._mask_of(x, scope.call) is not None:
             return None
         return x.mean(axis=tuple(range(1, x.ndim - 1)))
 

@@ -6,10 +6,16 @@ from collections.abc import Sequence
 from numbers import Integral
 from typing import Any, ClassVar, NamedTuple, Self
 
-from mpitrain.base.array import Array
+import numpy as np
+
+from mpitrain.base.array import Array, namespace
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layers.unpadded import without_padding
+from mpitrain.nn.marks import Marked
+from mpitrain.nn.padding import filled, fits, keep_host_copy, on_host
 from mpitrain.ops.convolution import Window, padding_modes
+from mpitrain.ops.tape.traced import plain
 from mpitrain.ops.volumes import VolumeWindow
 
 Triple = tuple[int, int, int]
@@ -36,13 +42,49 @@ class AxisWindow(NamedTuple):
     output_padding: int = 0
     margin: int = 0
 
+    def result_length(self, length: Any) -> Any:
+        """Return the positions of the result for so many of the input, or for each of an array; 0 if there is none."""
+        if self.is_transposed:
+            found = (length - 1) * self.stride - 2 * self.padding + self.reach + self.output_padding
+        else:
+            found = (length + 2 * self.padding - self.reach) // self.stride + 1
+        return np.maximum(found, 0) * (length > 0)
 
-class Windowed(Layer):
+    def mask_after(self, real: np.ndarray) -> np.ndarray:
+        """Return the mask of the result. Padding stays on its side; if the length changes, gaps are closed."""
+        length, counts = int(self.result_length(real.shape[1])), self.result_length(real.sum(axis=1))
+        starts = real.argmax(axis=1)
+        scaled = starts * self.stride if self.is_transposed else starts // self.stride
+        starts = np.where(real[:, -1] & (starts > 0), length - counts, np.minimum(scaled, length - counts))
+        places = np.arange(length) - starts[:, np.newaxis]
+        return (places >= 0) & (places < counts[:, np.newaxis])
+
+
+class Windowed(Marked):
     """A layer that slides a window over its input: a convolution, a pooling or an upsampling."""
 
     _fixed_arguments: ClassVar[tuple[str, ...]] = ("window",)
     window: Window
     _axis = 0  # the axis of `window` that slides along axis 1 of the input
+
+    @property
+    def _needs_mask(self) -> bool:
+        return super()._needs_mask and has_wide_window(self)
+
+    def mask_after(self, mask: Array | None) -> Array | None:
+        if mask is None or not self._needs_mask:
+            return mask
+        window = self._first_axis()
+        if window.stride == 1 and window.result_length(window.reach) == window.reach:
+            return mask
+        after = window.mask_after(on_host(mask))
+        return keep_host_copy(namespace(plain(mask)).asarray(after), after)
+
+    def _padding_number(self) -> float | None:
+        """Return the number with which padding acts as the layer's own does. None if that depends on the sequence."""
+        window = self._first_axis()
+        is_read = window.padding or window.margin
+        return {"zeros": 0.0, "lowest": -math.inf}.get(window.mode) if is_read else 0.0
 
     def _first_axis(self) -> AxisWindow:
         """Return how the window slides along axis 1 of the input."""
@@ -133,6 +175,7 @@ def triple(name: str, value: Any, least: int) -> Triple:
 # Layers on images as layers on series: a series is an image one pixel high.
 
 
+@without_padding
 class AsImage(Layer):
     """Stands before a layer on images among the bases of a class: (batch, length, channels) goes through that layer as
     (batch, 1, length, channels), and its result back."""
@@ -150,21 +193,38 @@ class AsImage(Layer):
         super().backward_weights(context, dy[:, None], accumulate)
 
 
-class Flatten(Layer):
-    """A reshape from (batch, ...) to (batch, features), such as from images to rows for a `Linear` layer."""
+class Zeroed(NamedTuple):
+    """The context of `Flatten` for a padded input of this `shape`."""
+
+    shape: tuple[int, ...]
+    mask: Array
+
+
+class Flatten(Marked):
+    """A reshape from (batch, ...) to (batch, features), such as from images to rows for a `Linear` layer.
+
+    The padding that a mask marks becomes zeros.
+    """
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 0
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if call.mask is not None and self._has_padding(x, call.mask):
+            return filled(x, call.mask).reshape(len(x), math.prod(x.shape[1:])), Zeroed(x.shape, call.mask)
         # The features are counted, not left to reshape as -1, which an empty batch would leave undecided.
         return x.reshape(len(x), math.prod(x.shape[1:])), x.shape
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        return dy.reshape(context)
+        return filled(dy.reshape(context.shape), context.mask) if type(context) is Zeroed else dy.reshape(context)
+
+    def _has_padding(self, x: Any, mask: Array) -> bool:
+        return self._needs_mask and x.ndim > 2 and fits(mask, x)
 
     def _declare(self) -> Declaration:
         return Declaration(self._define, is_differentiable=True, mixes="field", captures=True, role="flatten")
 
     def _define(self, x: Any, scope: Scope) -> Any:
+        if (mask := scope.call.mask) is not None and self._has_padding(x, mask):
+            x = np.where(mask.reshape(*x.shape[:2], *(1,) * (x.ndim - 2)), x, 0)
         return x.reshape(len(x), math.prod(x.shape[1:]))

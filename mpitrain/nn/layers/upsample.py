@@ -8,6 +8,7 @@ from mpitrain.base.array import Array
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.shape import AxisWindow, Windowed
+from mpitrain.nn.layers.unpadded import is_padded, without_padding
 from mpitrain.ops.cast import widened
 from mpitrain.ops.upsample import upsample, upsample_gradient
 
@@ -16,6 +17,7 @@ SIDES = {"nearest": None, "linear": None, "bilinear": 2, "trilinear": 3}
 """How many sides an input must have in each mode; None for any number."""
 
 
+@without_padding
 class Upsample(Windowed):
     """Enlarges series, images or volumes, as `torch.nn.Upsample` does with its default, `align_corners=False`.
 
@@ -60,6 +62,8 @@ class Upsample(Windowed):
 
     def _define(self, x: Any, scope: Scope) -> Any:
         if x.ndim < 3 or SIDES[self.mode] not in (None, x.ndim - 2) or not scope.takes_indices:
+            return None
+        if is_padded(self, x, scope.call):
             return None
         for axis in range(1, x.ndim - 1):
             pixels = np.arange(x.shape[axis] * self.factor)

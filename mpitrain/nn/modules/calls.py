@@ -15,23 +15,17 @@ import numpy as np
 
 from mpitrain.base.array import namespace
 from mpitrain.nn.declaration import Scope
-from mpitrain.nn.layer import RECORDING, Layer, named
-from mpitrain.nn.modules.direction import (
-    Code,
-    along_stated_mask,
-    direction_of,
-    keeping_directions,
-    needs_reversed_mask,
-    pass_direction,
-)
+from mpitrain.nn.layer import RECORDING, Layer, Paused, named
 from mpitrain.nn.modules.layer_step import call_explicit
+from mpitrain.nn.modules.masks import Code, keeping_notes, mask_for, note_result, with_stated_mask
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
-from mpitrain.nn.recurrent_padding import MASK_IS_STATED, moves_padding, warn_of_reversal
+from mpitrain.nn.padding import keeps_padding_apart, needs_mask, states_its_mask
+from mpitrain.ops.tape.moves import MASKS, UNKNOWN, Masks, Note, unmoved
 from mpitrain.ops.tape.primitive import fitted, tapes_in
 from mpitrain.ops.tape.tape import OPEN
-from mpitrain.ops.tape.traced import BACKWARD, Operand, constant, flattened, is_array, mapped, plain, resolved
+from mpitrain.ops.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -39,22 +33,18 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
     recording = RECORDING.get()
     if recording is None:
         return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
-    if mask is ...:
-        if recording.call.mask is not None and not MASK_IS_STATED.get():
-            recording.has_reversed |= moves_padding(plain(x), recording.call.mask)
-        return _call(recording, layer, x, False)
-    return _call_with_mask(recording, layer, x, mask)
+    return _call(recording, layer, x, False) if mask is ... else _call_with_mask(recording, layer, x, mask)
 
 
 def _call_with_mask(recording: Recording, layer: Layer, x: Any, mask: Any) -> Any:
-    call = recording.call
-    recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
-    stated = MASK_IS_STATED.set(True)
+    call, mask = recording.call, plain(mask)
+    if mask is None and call.mask is None and MASKS.get() is None:
+        return _call(recording, layer, x, False)
+    recording.call = call._replace(mask=None if mask is None else fitted(mask, recording.like))
     try:
         code = partial(_call, recording, layer, is_private=False)
-        return code(x) if mask is None else along_stated_mask(code, x, plain(mask))
+        return with_stated_mask(layer, code, x, mask) if call.positions is None else code(x)
     finally:
-        MASK_IS_STATED.reset(stated)
         recording.call = call
 
 
@@ -81,16 +71,34 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
         return layer._apply(x)
     if member.is_chain:
         return _call_block(recording, member, partial(_call_chain, layer), x)
-    if (mask := recording.call.mask) is None and not MASK_IS_STATED.get():
+    if (masks := MASKS.get()) is None:
         return _call_whole(recording, member, x, is_private)
-    has_own_mask = mask is None or direction_of(x) != BACKWARD
-    if not has_own_mask and needs_reversed_mask(layer, x):
-        return _call_with_mask(recording, layer, x, np.flip(constant(mask), 1))
-    if mask is not None and recording.has_reversed and not MASK_IS_STATED.get():
-        warn_of_reversal(layer)
-    y = _call_whole(recording, member, x, is_private)
-    pass_direction(layer, x, y, has_own_mask)
+    return _call_padded(recording, member, x, is_private, masks)
+
+
+def _call_padded(recording: Recording, member: Member, x: Any, is_private: bool, masks: Masks) -> Any:
+    """Call a layer that is neither a module nor a chain with the mask of its input, and note that of its result."""
+    layer, call, note = member.layer, recording.call, masks.note_on(x)
+    mask, token = mask_for(layer, x, masks), MASKS.set(None)
+    if mask is not masks.mask:
+        recording.call = call._replace(mask=None if mask is None else fitted(mask, recording.like))
+    try:
+        y = _call_whole(recording, member, unmoved(x), is_private)
+        if not states_its_mask(layer) and _mixes_padding(recording, member, unmoved(x)):
+            note = Note(UNKNOWN, keeps_end=False)
+    finally:
+        MASKS.reset(token)
+        recording.call = call
+    note_result(layer, note, x, y, mask, masks)
     return y
+
+
+def _mixes_padding(recording: Recording, member: Member, x: Any) -> bool:
+    """Return whether a custom layer has failed its trial, which only a model that needs masks makes."""
+    if recording.outline is None or recording.exchanges.talks(member) or not needs_mask(recording.outline.root):
+        return False
+    with Paused():
+        return not keeps_padding_apart(member.layer, fitted(plain(x), recording.like), recording.call)
 
 
 def _call_whole(recording: Recording, member: Member, x: Any, is_private: bool) -> Any:
@@ -111,15 +119,22 @@ def _call_whole(recording: Recording, member: Member, x: Any, is_private: bool) 
 def _call_block(recording: Recording, member: Member, code: Code, arguments: Any) -> Any:
     """Return `code(arguments)`. If the block is to be recomputed, keep only its arguments."""
     if member.is_own and member.layer.path in recording.conditions.recomputed and OPEN.get() == (recording.tape,):
-        return keeping_directions(partial(call_recomputed, recording, named(member.layer)), code, arguments)
+        return keeping_notes(partial(call_recomputed, recording, named(member.layer)), code, arguments)
     return code(arguments)
 
 
 def _call_chain(chain: Layer, x: Any) -> Any:
     """Call the layers of a `Sequential` one by one."""
-    is_private = False
+    is_private, masks = False, MASKS.get()
+    at_start = own = None if masks is None else masks.note_on(x).mask
     for layer in chain.children().values():
-        x = _call(RECORDING.get(), layer, x, is_private)
+        if own is at_start:
+            y = _call(RECORDING.get(), layer, x, is_private)
+        else:  # also modules and custom layers get the mask that an earlier layer has changed
+            y = _call_with_mask(RECORDING.get(), layer, x, own)
+        if masks is not None and own is not None and own is not UNKNOWN and (after := layer.mask_after(own)) is not own:
+            own, y = after, masks.noted(unmoved(y), Note(after))
+        x = y
         is_private = not layer.children() and bool(layer.parameters()) and len(OPEN.get()) < 2
     return x
 

@@ -22,6 +22,7 @@ from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.padding import on_host
 from mpitrain.ops.tape.counting import LISTENER
 from mpitrain.ops.tape.primitive import fitted, record_first_order, record_step, tapes_in
 from mpitrain.ops.tape.refusals import refusal, users_line
@@ -181,7 +182,7 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
             f"tensor: {recording.name()} calls {layer.path}, which ranks share: expected {expected}; or use a mesh "
             f"without tensor"
         )
-    if call.mask is not None and member.reads_mask:
+    if call.mask is not None and member.reads_mask and len(shape) in (2, 3):
         _check_mask(layer, shape, call)
     if recording.conditions.resting:
         call = call._replace(training=recording.is_training(layer))
@@ -214,7 +215,7 @@ def _check_mask(layer: Layer, shape: tuple[int, ...], call: Call) -> None:
     """Raise `UsageError` unless sequences of this shape have the positions of the mask."""
     assert call.mask is not None
     length = call.mask.shape[1:] if call.positions is None else (sum(map(len, call.positions.pieces)),)
-    if len(shape) in (2, 3) and shape[:-1] != (len(call.mask), *length):
+    if shape[:-1] != (len(call.mask), *length) and not on_host(call.mask).all():
         raise refusal(
             f"{named(layer)} gets an input of shape {shape}, expected the positions of the padding mask, "
             f"{call.mask.shape}; call it with the mask of that input, as in layer(x, mask=own), or with mask=None"

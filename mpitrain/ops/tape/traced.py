@@ -24,8 +24,6 @@ FUNCTIONS: dict[Any, Callable[..., Any]] = {}
 WRITING = frozenset((np.copyto, np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask))
 """The functions of NumPy that change their first argument."""
 
-FORWARD, BACKWARD = 1, -1
-
 ASSIGN_INSTEAD = "write y = y + x, y = f(x), or y[...] = f(x) after y = np.zeros_like(x, shape=...)"
 
 
@@ -121,9 +119,9 @@ class Operand(Symbolic):
 class Traced(Operand):
     """An array whose operations are recorded. On the tape `CONSTANT` it has no gradient, and nothing is recorded."""
 
-    __slots__ = ("__weakref__", "direction", "origin", "place", "tape", "value", "views")
+    __slots__ = ("__weakref__", "note", "origin", "place", "tape", "value", "views")
 
-    direction: int  # along the batch's padding mask: FORWARD or BACKWARD; unset or 0 if that is unknown
+    note: Any  # of its padding mask, in a module's code; see moves.py. Unset or None if it has none
     origin: tuple[Any, Any]  # of `x[index]`: a weak reference to x, and the index
     views: list[Any]  # weak references to all traced arrays that share their memory; unset if there are no others
 
@@ -136,7 +134,9 @@ class Traced(Operand):
         tape = self.tape
         if tape.recording:
             return self
-        if type(tape) is Overwritten:
+        if type(tape) is Moved:
+            tape.on_use()
+        elif type(tape) is Overwritten:
             raise refusal(
                 f"this array shares its memory with one that was changed in place at {tape.line}, expected one "
                 f"without views; there, write a = a + b instead of a += b, or change a copy"
@@ -202,6 +202,16 @@ class Overwritten(Tape):
         self.earlier, self.by, self.line = earlier, by, users_line()
 
 
+class Moved(Tape):
+    """Stands for the tape of an array whose positions code has moved. Its value is the array on its real tape."""
+
+    __slots__ = ("on_use",)
+
+    def __init__(self, on_use: Callable[[], None]):
+        super().__init__()
+        self.on_use = on_use
+
+
 def overwrite(x: Traced, new: Array) -> None:
     """Make `x` the array `new`, as a write in place does. Other views of its memory cannot be used from now on."""
     if (distributed := first_distributed(x, new)) is not None:
@@ -212,7 +222,7 @@ def overwrite(x: Traced, new: Array) -> None:
             view.tape = Overwritten(view.tape, x)
     new = new if type(new) is Traced else constant(new)
     x.value, x.tape, x.place, x.views = new.value, new.tape, new.place, [ref(x)]
-    x.direction = 0
+    x.note = None
 
 
 def as_view(view: Array, of: Any) -> Array:

@@ -128,7 +128,8 @@ def _add_old_rules(manifest: Manifest) -> Manifest:
         for shapes in (layer.get("shapes", {}) for layer in learner["network"].values()):
             shapes |= {name: list(map(int, shape)) for name, shape in shapes.items()}
     rules = manifest["old_padding"].split()
-    if (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
+    is_program = manifest["description"].get("caller") == "program"  # the command has no model that has changed
+    if is_program and (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
         rules.append(COUNTS_PADDING)
     return manifest | {"format": 16, "old_padding": " ".join(rules)}
 

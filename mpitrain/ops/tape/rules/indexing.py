@@ -18,6 +18,7 @@ from mpitrain.base.process.capturing import CAPTURE, one_call
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.indices import Site, checked_indices
+from mpitrain.ops.tape.moves import MASKS, unmoved
 from mpitrain.ops.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
 from mpitrain.ops.tape.refusals import users_line
 from mpitrain.ops.tape.rows import RowOrders, report
@@ -198,26 +199,18 @@ def getitem(x: Any, given: Any) -> Array:
     elif (distributed := first_distributed(x, *index)) is not None:
         return distributed.apply(getitem, x, given)
     else:
-        index = _as_index(given, x)
-        view = _getitem(x, index=index)
+        index = _as_index(given, source := unmoved(x))
+        view = _getitem(source, index=index)
         if index and x.ndim and not _is_whole(index[0]):
             report(RowOrders.taken, view, x.shape[0], index[0])
-        if not isinstance(x, Operand) or not view.ndim or type(view) is not Traced or any(map(is_array, index)):
+        if not isinstance(x, Operand) or not view.ndim or type(view) is not Traced:
             return view
+        if any(map(is_array, index)):
+            return view if (masks := MASKS.get()) is None else masks.indexed(x, index, view)
     view.origin = ref(x), given
-    if type(x) is Traced and hasattr(x, "direction"):
-        view.direction = x.direction * _step_along_positions(index, len(x.shape))
+    if (masks := MASKS.get()) is not None:
+        masks.indexed(x, index, view)
     return as_view(view, x)
-
-
-def _step_along_positions(index: Index, ndim: int) -> int:
-    """Return 1 if a basic index keeps all samples and positions (axes 0 and 1), -1 if it reverses these, else 0."""
-    if ... in index:
-        at = index.index(...)
-        index = (*index[:at], *[_WHOLE] * (ndim - sum(part is not None for part in index) + 1), *index[at + 1 :])
-    samples, positions = (*index, _WHOLE, _WHOLE)[:2]
-    steps = (_WHOLE, slice(None, None, 1), slice(None, None, -1))
-    return (positions.step or 1) if samples in steps[:2] and positions in steps else 0
 
 
 def _compute_replace(x: Array, values: Any, index: Index) -> Array:
@@ -259,6 +252,8 @@ def setitem(x: Traced, given: Any, values: Any) -> None:
     is_ambiguous = isinstance(values, Operand) or (namespace(plain(x)) is not np and np.ndim(values) > 0)
     if is_ambiguous and _may_repeat(index, x.shape):
         values = _last_values(x, index, values)
+    if (masks := MASKS.get()) is not None:
+        masks.written(x, index, values)
     overwrite(x, _replace(x, values, index=index))
 
 

@@ -12,6 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
+from mpitrain.ops.tape.moves import MASKS, rebuilt
 from mpitrain.ops.tape.primitive import bound, copied, holds_operands, implements, primitive
 from mpitrain.ops.tape.refusals import no_rule
 from mpitrain.ops.tape.rows import RowOrders, report
@@ -221,6 +222,8 @@ def concatenate(arrays: Any, axis: int | None = 0) -> Array:
         parts, axis = [ravel(x) for x in parts], 0
     axis = normalize_axis_index(axis, parts[0].ndim)
     y = _concatenate(*parts, axis=axis)
+    if axis == 1:
+        return rebuilt(y, keeps_end=len(parts) == 2 and parts[0].shape[1] == 1)
     return report(RowOrders.joined, y, [len(x) for x in parts]) if axis == 0 and y.ndim > 1 else y
 
 
@@ -290,7 +293,8 @@ def _repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
         return take(a, np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)), axis)
     before, side, after, times = a.shape[:axis], a.shape[axis], a.shape[axis + 1 :], operator.index(repeats)
     repeated = copy(_broadcast(_reshape(a, shape=(*before, side, 1, *after)), shape=(*before, side, times, *after)))
-    return _reshape(repeated, shape=(*before, side * times, *after))
+    y = _reshape(repeated, shape=(*before, side * times, *after))
+    return rebuilt(y, keeps_end=True) if axis == 1 and side > 1 else y
 
 
 @implements(np.tile)
@@ -316,6 +320,8 @@ def roll(a: Any, shift: Any, axis: Any = None) -> Array:
     if axis is None:
         return _reshape(roll(ravel(a), shift, 0), shape=a.shape)
     shifts, axes = (tuple(one.tolist()) for one in np.broadcast_arrays(as_shape(shift), as_shape(axis)))
+    if (masks := MASKS.get()) is not None:
+        masks.reordered(a, [one % a.ndim for one in axes])
     return _roll(a, shift=shifts, axis=axes)
 
 
@@ -346,7 +352,8 @@ def pad(array: Any, pad_width: Any, mode: str = "constant", constant_values: Any
     inside = tuple(slice(before, before + side) for (before, _), side in zip(widths, array.shape, strict=True))
     shape = tuple(side + sum(pair) for pair, side in zip(widths, array.shape, strict=True))
     if not isinstance(constant_values, Operand):
-        return _pad(array, inside=inside, shape=shape, fill=constant_values)
+        y = _pad(array, inside=inside, shape=shape, fill=constant_values)
+        return rebuilt(y, keeps_end=True) if array.ndim > 1 and any(widths[1]) else y
     is_inside = _compute_pad(xp.ones(array.shape, bool), inside, shape, False)
     return where(is_inside, _pad(array, inside=inside, shape=shape, fill=0), constant_values)
 
