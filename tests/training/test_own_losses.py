@@ -1,7 +1,6 @@
 """Tasks from functions, terms that modules add, and losses that couple samples: closed forms, and one rank."""
 
 import json
-import logging
 from functools import cache, partial
 
 import numpy as np
@@ -445,21 +444,6 @@ def test_coupling_through_the_targets_alone_is_noticed():
     task = Task.from_function(lambda y, t: cross_entropy(y, t) / (t == t[:, None]).sum(axis=1))
     with pytest.raises(UsageError, match="couples samples"):
         trained(2, perceptron, task, DATA["plain"], steps=1)
-
-
-def noisy(output, targets, scale):
-    error = output - np.random.default_rng(next(SEEDS)).standard_normal(output.shape).astype(output.dtype)
-    return Scored(float((error**2).sum()), 0.0, 2 * scale * error)
-
-
-SEEDS = iter(range(10**6))
-
-
-@pytest.mark.parametrize(("loss", "ranks", "warnings"), [(centred, 1, 0), (centred, 3, 1), (noisy, 3, 0)])
-def test_a_loss_with_its_own_gradient_gets_a_warning_if_its_batch_is_cut(loss, ranks, warnings, caplog):
-    with caplog.at_level(logging.WARNING):
-        trained(ranks, perceptron, Task(loss), DATA["plain"])
-    assert caplog.text.count("the loss centred couples samples") == caplog.text.count("couples") == warnings
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Losses that couple samples, such as InfoNCE: give them the whole batch, and notice those that do not ask for it.
+"""Losses that couple samples, such as InfoNCE: give them the whole batch.
 
     forward     rank 0  a b      rank 1  c       each keeps its outputs and targets, piece by piece
     gather      a b c            a b c           in the order of the global batch
@@ -14,27 +14,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.array import Array, namespace
 from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
-from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import Batch
-from mpitrain.data.samples.graph_targets import is_named
-from mpitrain.engines.agreement import first_rank, rows
+from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
-from mpitrain.models.loss import Loss
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
 from mpitrain.ops.tape.traced import flattened, is_inexact, mapped
-from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
-from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
-
-PROBED_SAMPLES, PROBED_NUMBERS = 32, 1 << 20
-"""The most samples on which a loss is probed; fewer, but two at least, if their outputs have more numbers."""
-
-TOLERANCE, NOISE = 1e-4, 1e-9
-"""Relative and absolute. The probe computes in float64, but a loss may use float32 inside."""
 
 
 class Piece(NamedTuple):
@@ -59,7 +48,7 @@ class Piece(NamedTuple):
         """The targets as a batch without inputs."""
         return Batch(np.empty((self.samples, 0)), self.targets, None, self.counted)
 
-    def rows(self, part: slice) -> "Piece":
+    def rows(self, part: slice | np.ndarray) -> "Piece":
         """Return a copy of some samples."""
         return Piece(*mapped(lambda array: None if array is None else array[part].copy(), tuple(self)))
 
@@ -172,87 +161,3 @@ class WholeBatchLoss(Pieces):
         if len(batch.targets):
             return self._shares.pop(place)
         return Scored(0.0, 0.0, mapped(lambda array: namespace(array).zeros_like(array), output))
-
-
-def needs_probe(loss: Loss, options: Options, mesh: Mesh) -> bool:
-    """Return whether to look if the loss couples samples. `Task(loss)` is left alone where it gets whole batches."""
-    is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
-    return not (loss.is_built_in or loss.sees_whole_batch) and (loss.is_taped or is_cut)
-
-
-class CouplingProbe(Pieces):
-    """Finds out whether a user's loss couples samples: then a batch gives other results than its two halves.
-
-    It keeps some outputs of one step. All last stages probe the same samples, so that a rank needs no two of its own,
-    and a loss that communicates is called alike everywhere.
-    """
-
-    def __init__(self, replica: Replica):
-        super().__init__()
-        self._replica, self._loss, self._most = replica, replica.objective, PROBED_SAMPLES
-
-    def watch(self, place: int, output: Any, batch: Batch) -> None:
-        """Keep samples of a microbatch, until there are enough."""
-        arrays = flattened(output)[0]
-        has_rows = all(array.shape[:1] == batch.targets.shape[:1] for array in arrays) and not is_named(batch.targets)
-        if has_rows and len(batch.targets):
-            # Slabs differ in size, and their ranks must keep the same samples.
-            numbers = PROBED_NUMBERS if self._replica.partition.slabs else sum(array[0].size for array in arrays)
-            self._most = min(PROBED_SAMPLES, max(2, PROBED_NUMBERS // max(1, numbers)))
-            self.keep(place, output, batch, max(0, self._most - sum(piece.samples for piece in self.own.values())))
-        else:
-            self.keep(place, mapped(lambda array: array.reshape(-1)[:0], output), Batch(None, batch.targets[:0]))
-
-    def judge(self, sharing: World, everyone: World, job: World) -> None:
-        """Raise `UsageError` if a loss from a function couples samples; warn if another does.
-
-        Collective for `everyone`, some ranks of the `job`. `sharing` are those of them that have this rank's layers.
-        """
-        couples = self.like is not None and self._couples(sharing)
-        if first_rank(everyone, couples) is None:
-            return
-        text = (
-            f"the loss {self._loss.name} couples samples: a batch gives other results than its two halves, so they "
-            f"depend on ranks and microbatches; expected a loss of each sample alone, or task.with_whole_batch()"
-        )
-        if self._loss.is_taped:
-            text += "; but first check its shapes: outputs (n, 1) minus targets (n,) are broadcast to (n, n)"
-            raise UsageError(text, agreed=everyone.size == job.size)
-        if job.rank == 0:  # it may gather the samples itself, or be meant so
-            logger.warning("%s; the training goes on", text)
-
-    def _couples(self, world: World) -> bool:
-        counts = rows(world, np.array([sum(piece.samples for piece in self.own.values())]))[:, 0]
-        if counts[: world.rank].sum() >= self._most:
-            self.own = {}
-        pieces = list(self.gathered(world).values())
-        pieces = [piece for piece in pieces if piece.shapes == pieces[0].shapes]
-        if sum(piece.samples for piece in pieces) < 2:
-            return False
-        whole = joined(pieces).rows(slice(PROBED_SAMPLES))
-        parts = slice(None), slice(None), slice(whole.samples // 2), slice(whole.samples // 2, None)
-        try:
-            with np.errstate(all="ignore"):
-                once, again, first, second = (self._results(whole.rows(part)) for part in parts)
-        except Exception as error:
-            if self._loss.is_taped:
-                error.add_note(
-                    "This call looks whether the loss couples samples. If it does, say so by task.with_whole_batch()."
-                )
-                raise
-            logger.debug("the loss takes no other batches than those of the run, and is not probed: %r", error)
-            return False
-        halves = [first[0] + second[0], *map(np.concatenate, zip(first[1:], second[1:], strict=True))]
-        sizes = [abs(first[0]) + abs(second[0]), *(np.abs(gradient).max(initial=0) for gradient in once[1:])]
-
-        def differ(others: list[np.ndarray]) -> bool:
-            compared = zip(once, others, sizes, strict=True)
-            return any((abs(one - other) > TOLERANCE * size + NOISE).any() for one, other, size in compared)
-
-        return differ(halves) and not differ(again)  # of a loss that draws random numbers this says nothing
-
-    def _results(self, piece: Piece) -> list[np.ndarray]:
-        """Return the sum of the loss, and the gradient of each output."""
-        scored = self._replica.loss(self.placed(piece.outputs, np.float64), piece.batch, 1.0)
-        gradients = [to_host(one).copy() for one in flattened(scored.gradient)[0] if one is not None]
-        return [np.array(float(scored.loss_sum)), *gradients]
