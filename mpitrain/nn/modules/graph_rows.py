@@ -16,7 +16,7 @@ from mpitrain.base.graph import FEATURES, Graph, as_graph, map_arrays, number_ro
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.outline import Inlined, with_conditions
-from mpitrain.ops.tape.refusals import users_line
+from mpitrain.ops.tape.refusals import refusal, users_line
 
 RowKinds = dict[Hashable, set[str]]
 """For each draw of a forward: the `FEATURES` that have had its number of rows in every batch so far."""
@@ -25,9 +25,13 @@ NO_KIND = "a row for each node, each edge or each graph of the batch"
 
 
 class GraphRows:
-    """The rows of the batch `graph` in the forward with this `call`. It adds to what is `known` of the draws."""
+    """The rows of the batch `graph` in the forward with this `call`. It adds to what is `known` of the draws.
 
-    def __init__(self, graph: Graph, call: Call, known: RowKinds | None):
+    If the run `is_reproducible`, rows of an unknown kind are refused.
+    """
+
+    def __init__(self, graph: Graph, call: Call, known: RowKinds | None, is_reproducible: bool = False):
+        self._is_reproducible = is_reproducible
         samples = np.arange(len(graph)) if call.samples is None else call.samples
         self._numbers = {kind: number_rows(row_counts(graph)[kind], samples, 1 << 32) for kind in FEATURES}
         self._known, self._training = {} if known is None else known, call.training
@@ -41,12 +45,20 @@ class GraphRows:
             return None
         first, *others = (self._numbers[kind] for kind in sorted(known or fitting))
         if warns and not all(np.array_equal(first, other) for other in others):
-            warnings.warn(
-                f"{users_line()}: cannot tell whether these rows are nodes, edges or graphs, so their random numbers "
-                f"depend on the ranks and microbatches: expected the same draws in the same order in every forward",
-                stacklevel=1,
+            report_unknown_rows(
+                "cannot tell whether these rows are nodes, edges or graphs, so their random numbers depend on the "
+                "ranks and microbatches: expected the same draws in the same order in every forward",
+                self._is_reproducible,
             )
         return first
+
+
+def report_unknown_rows(text: str, is_reproducible: bool, warns: bool = True) -> None:
+    """Warn that valid random numbers depend on the ranks, or raise `UsageError` if the run `is_reproducible`."""
+    if is_reproducible:
+        raise refusal(f"{text}; or omit reproducible")
+    if warns:
+        warnings.warn(f"{users_line()}: {text}", stacklevel=1)
 
 
 def check_takes_graphs(model: Layer) -> None:

@@ -1,7 +1,7 @@
 """The values that layers and functions hold, and a record would keep. They are compared before each step.
 
-That covers attributes, small containers and arrays, defaults and outer variables. What code reads from anywhere else,
-such as a global variable, is left to the contract of `graphs=True`, and to the comparison with a plain pass.
+That covers attributes, the variables that functions name, and the small containers, arrays and objects in these. What
+code reads from anywhere else is left to the contract of `graphs=True`, and to the comparison with a plain pass.
 """
 
 import inspect
@@ -21,6 +21,7 @@ import numpy as np
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.program_state import globals_of
 from mpitrain.nn.replay.proxy import Proxy
 
 MOST_ITEMS, MOST_BYTES = 256, 64 << 10
@@ -131,6 +132,8 @@ class Settings:
             return
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self._watch(name, partial(getattr, cell, "cell_contents"), depth)
+        for name in globals_of(function):
+            self._watch(name, partial(function.__globals__.get, name), depth)
         for defaults in filter(None, (function.__defaults__, function.__kwdefaults__)):
             self._enter(f"the defaults of {function.__name__}", defaults, depth)
 

@@ -5,6 +5,7 @@ when it was recorded, and its kernels keep their arguments. So all that differs 
 first: the batch, its masks, the step and samples from which dropout draws, and the scale of a masked loss. All other
 memory comes from a pool that only the graphs use. A batch of another shape, another scale of an unmasked loss, or a
 microbatch that adds to the gradients has its own graph. If an attribute of a layer changes, all are recorded again.
+Now and then a graph is compared with a plain pass, as a replay is on a CPU (replay.py).
 
     CUDA C++ Programming Guide, "CUDA Graphs"
 """
@@ -26,13 +27,16 @@ from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
+from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.replay.guards import Settings
+from mpitrain.ops.cast import is_half
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import note_checks, unread_checks
+from mpitrain.ops.norm import sum_of_squares
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
-from mpitrain.training.trainer.replay import MOST_RENEWALS, roots_of
+from mpitrain.training.trainer.replay import MOST_RENEWALS, STALE, passes_undone, roots_of
 from mpitrain.training.trainer.replica import Replica, check_outputs
 from mpitrain.training.trainer.terms import Summands
 
@@ -43,11 +47,13 @@ KEEPS_CHANGING = (
     "graphs: %s keeps changing up to step %d, and such steps get no graph: make it a frozen nn.Weight, or an input"
 )
 
-
-READS_STEP = (
-    "graphs: %s reads call.step, and a graph repeats the number that it was recorded with: expected no use of it in "
-    "the results; put what depends on the step into a frozen nn.Weight that a callback sets, or omit graphs"
+READS_CALL = (
+    "graphs: %s, which a graph would repeat, so the steps get no graph: put what depends on it into a frozen nn.Weight "
+    "that a callback sets"
 )
+
+TOLERANCE, HALF_TOLERANCE = 1e-5, 2e-3
+"""By how much of its size a graph's loss or gradient may differ from a plain pass: some kernels add in any order."""
 
 
 class Given(NamedTuple):
@@ -72,9 +78,11 @@ class GraphedPasses(Passes):
         self._classes = 0  # of the network's output, if the loss takes labels
         self._settings: Settings | None = None  # of the layers, after their code has last run
         self._renewals = 0  # steps in a row that have begun with a changed setting
-        self._step_readers: list[str] = []  # the user's functions that have read `call.step`
-        self._graphed_call = _call_noting_readers(self._step_readers)
-        self._has_warned = False
+        self._reads: list[str] = []  # of the step or the samples of a call, by the user's code
+        self._graphed_call = _call_noting_reads(self._reads)
+        self._unchecked: dict[Any, tuple[Any, ...]] = {}  # for each graph: its last launch, unless a check followed
+        self._fault = ""
+        self._step = 0
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         batches = super().deal(samples, ignored)
@@ -82,8 +90,10 @@ class GraphedPasses(Passes):
         return batches
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
-        if self.is_plain:
+        if self.is_plain or self._reads or self.probe.is_due:
             return super().forward_and_backward(batches, step, counted)
+        self._note_step(batches, step)
+        self._step = step
         scale, weight = (self.strategy.update.scale / (count or 1) for count in (counted.targets, counted.samples))
         sums, summands = [], Summands()
         self._follow_settings(step)
@@ -96,16 +106,22 @@ class GraphedPasses(Passes):
             given = Given(batch, np.append(step, samples).astype(np.int64), np.array([scale]) if is_masked else None)
             call = self._graphed_call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
             work = partial(self._pass, call, scale, accumulate)
-            results = self.graphs.run(work, given, (None if is_masked else scale, weight, accumulate))
+            launch = work, given, (None if is_masked else scale, weight, accumulate)
+            if self.graphs.is_recorded(*launch[1:]) and not accumulate:
+                self._unchecked[_kind_of(*launch[1:])] = launch
+                if len(self._unchecked) > KEPT:  # each holds a batch
+                    del self._unchecked[next(iter(self._unchecked))]
+            results = self.graphs.run(*launch)
             # The next graph may overwrite them, and each would keep a whole block of the graphs' pool from being freed.
             results = mapped(lambda one: one if namespace(one) is np else one.copy(), results)
             sums.append(results[0])
             summands += results[1]
             self.replica.check_labels(batch, self._classes)
             self._count_pass(batch, number)
-        if self._step_readers and not self._has_warned and self.world.rank == 0:
-            self._has_warned = True
-            logger.warning(READS_STEP, self._step_readers[0])
+            if self._reads:
+                self._drop_graphs()
+        if self._reads and self.world.rank == 0:
+            logger.warning(READS_CALL, self._reads[0])
         self.replica.terms.summands = summands
         self.own_sums = total([loss for loss, _ in sums]), total([score for _, score in sums])
         self.strategy.scored(*self.own_sums)
@@ -123,10 +139,34 @@ class GraphedPasses(Passes):
             if self._renewals < MOST_RENEWALS:
                 self._renewals = 0
             return
-        self.graphs.clear()
+        self._drop_graphs()
         self._renewals += 1
         if self._renewals == MOST_RENEWALS and self.world.rank == 0:
             logger.warning(KEEPS_CHANGING, changed, step + 1)
+
+    def _drop_graphs(self) -> None:
+        self.graphs.clear()
+        self._unchecked.clear()
+
+    def _check_last_record(self) -> str:
+        launches, self._unchecked, settings = self._unchecked.values(), {}, self._settings
+        if not launches or settings is None or settings.changed():
+            return self._fault
+        tolerance = HALF_TOLERANCE if is_half(self.strategy.gradients.dtype) else TOLERANCE
+        for launch in launches:
+            graphed, plain = (self._outcome(run, launch) for run in (self.graphs.run, self.graphs.run_plainly))
+            if not np.allclose(graphed, plain, tolerance, 0, equal_nan=True):
+                self._fault = STALE.format(step=self._step + 1)
+        self._settings = settings
+        return self._fault
+
+    def _outcome(self, run: Callable[..., Any], launch: tuple[Any, ...]) -> list[float]:
+        """Run a pass, and undo it. Return its loss with all terms, and the norms of its gradients and statistics."""
+        with passes_undone(self.replica, self.strategy.gradients):
+            (loss_sum, _), summands = run(*launch)
+            vectors = [one for one in (self.strategy.gradients, self.replica.buffers) if one.size]
+            norms = [float(sum_of_squares(one)[0]) ** 0.5 for one in vectors]
+            return [float(loss_sum) + sum(float(term) for _, term in summands), *norms]
 
     def _count_pass(self, batch: Batch, number: int) -> None:
         """Take note that a microbatch is done."""
@@ -191,19 +231,24 @@ def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> S
     return Scored(next(sums), next(sums), nested(gradients))
 
 
-def _call_noting_readers(readers: list[str]) -> type[Call]:
-    """Return a kind of `Call` that notes the first function outside of mpitrain that reads its `step`."""
+def _call_noting_reads(reads: list[str]) -> type[Call]:
+    """Return a kind of `Call` that notes the first use of its `step` or its `samples` that a graph cannot follow."""
 
-    class NotingCall(Call):
-        __slots__ = ()
+    def noting(name: str) -> property:
+        def read(call: Call) -> Any:
+            caller = sys._getframe(1)
+            if not reads and (not is_ours(caller) or caller.f_code is RandomNumbers.shared.__code__):
+                reads.append(f"{caller.f_code.co_qualname} reads call.{name}")
+            return call[Call._fields.index(name)]
 
-        @property
-        def step(self) -> int:
-            if not readers and not is_ours(caller := sys._getframe(1)):
-                readers.append(caller.f_code.co_qualname)
-            return super().step
+        return property(read)
 
-    return NotingCall
+    return type("NotingCall", (Call,), {"__slots__": (), "step": noting("step"), "samples": noting("samples")})
+
+
+def _kind_of(given: Any, constants: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return what tells the graph for some nested arrays and `constants` from others."""
+    return *constants, *(None if one is None else (one.shape, one.dtype) for one in flattened(given)[0])
 
 
 class Recorded(NamedTuple):
@@ -234,7 +279,7 @@ class Graphs:
         which compiles the kernels and fills their caches. The second is recorded.
         """
         arrays, nested = flattened(given)
-        kind = (*constants, *(None if one is None else (one.shape, one.dtype) for one in arrays))
+        kind = _kind_of(given, constants)
         if (recorded := self._recorded.get(kind)) is not None:
             self._recorded[kind] = self._recorded.pop(kind)
             for place, host in zip(recorded.arrays, arrays, strict=True):
@@ -245,8 +290,7 @@ class Graphs:
             return recorded.results
         if kind in self._recorded:  # the pass that ran as it is has left blocks, of which no input may take a part
             self._device.xp.get_default_memory_pool().free_all_blocks()
-        placed = [None if one is None else self._device.array(np.ascontiguousarray(one)) for one in arrays]
-        if kind in self._recorded:
+            placed = self._placed(arrays)
             with _keeping_plans(self._device, self._plans[kind]):
                 graph, results = self._record(partial(work, nested(placed)))
             self._recorded[kind] = Recorded(graph, placed, results, unread_checks())
@@ -255,9 +299,22 @@ class Graphs:
             oldest = next(iter(self._recorded))
             del self._recorded[oldest], self._plans[oldest]
         self._recorded[kind], self._plans[kind] = None, {}
+        return self.run_plainly(work, given, constants)
+
+    def run_plainly(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
+        """Do what `run` has done before with such arguments, but without a graph."""
+        arrays, nested = flattened(given)
+        placed = self._placed(arrays)
         self.make_room()
-        with self._on_own_stream(), _keeping_plans(self._device, self._plans[kind]):
+        with self._on_own_stream(), _keeping_plans(self._device, self._plans[_kind_of(given, constants)]):
             return work(nested(placed))
+
+    def is_recorded(self, given: Any, constants: tuple[Any, ...]) -> bool:
+        """Return whether `run` would launch a graph for these arguments."""
+        return self._recorded.get(_kind_of(given, constants)) is not None
+
+    def _placed(self, arrays: list[Any]) -> list[Array | None]:
+        return [None if one is None else self._device.array(np.ascontiguousarray(one)) for one in arrays]
 
     @contextmanager
     def _on_own_stream(self) -> Iterator[None]:

@@ -33,7 +33,8 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
-from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss, needs_probe
+from mpitrain.training.trainer.coupling import WholeBatchLoss
+from mpitrain.training.trainer.coupling_probes import CouplingProbe
 from mpitrain.training.trainer.replay import Replay, next_check
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.step_clock import StepClock
@@ -57,7 +58,7 @@ class Passes:
         has_skipped: Whether these include padding or logits that it has skipped.
         clock: Times the steps.
         together: The ranks whose samples make one gradient.
-        probe: Looks whether a user's loss couples samples; None once that is known.
+        probe: Looks whether a user's model or loss couples samples.
         replay: On a CPU, runs the microbatches from records; None if all passes are plain.
     """
 
@@ -68,7 +69,10 @@ class Passes:
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
         self.world, self.partition = mesh.world, replica.partition
         self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
-        self.probe = CouplingProbe(replica) if needs_probe(replica.objective, options, mesh) else None
+        self._one_model = self.world if strategy.alike else mesh[INSIDE]
+        sharing = mesh[OWN_SAMPLES if strategy.alike else OWN_SAMPLES[1:]]
+        is_cut = sharing.size > 1 or (options.parts or options.microbatches or 1) > 1
+        self.probe = CouplingProbe(replica, self._one_model, sharing, self.world, is_cut)
         self.replay: Replay | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
@@ -104,9 +108,12 @@ class Passes:
         replica, numbers = self.replica, range(batches.microbatches)
         scale = self._scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
+        is_probed = self.probe.is_due and batches.global_batch != 1 and not self._is_repeating
+        if is_probed:
+            self.probe.try_model(batches, Call(True, self.options.seed, step))
 
         def own_loss(place: int, output: Any, batch: Batch) -> Scored:
-            if self.probe is not None:
+            if is_probed:
                 self.probe.watch(place, output, batch)
             return replica.loss(output, batch, scale, predictions=predictions)
 
@@ -147,8 +154,7 @@ class Passes:
 
     def _check_last_record(self) -> str:
         """Compare the latest recorded pass with a plain one. Return the error of this or an earlier check, or ""."""
-        if self.replay is None:
-            return ""
+        assert self.replay is not None
         self.replay.check_last()
         return self.replay.fault
 
@@ -164,16 +170,15 @@ class Passes:
 
         `finished` gets each unit with a microbatch's gradient of it.
         """
-        usual = self.gradients, self.probe, self.replay, self.own_sums
+        usual = self.gradients, self.replay, self.own_sums
         self.gradients = UnsummedGradients(self.partition, self.strategy, finished)
-        self.probe = None
         self.replay = None
         self._is_repeating = True
         try:
             Passes.forward_and_backward(self, batches, step, counted)
         finally:
             self._is_repeating = False
-            self.gradients, self.probe, self.replay, self.own_sums = usual
+            self.gradients, self.replay, self.own_sums = usual
 
     def _forward_only(self, microbatches: list[Microbatch]) -> None:
         """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""
@@ -184,23 +189,18 @@ class Passes:
     def loss_terms(self, samples: int) -> dict[str, float]:
         """Return the mean of each term that modules have added in a step of so many `samples`. Collective.
 
-        After the first step with two samples, also judge whether the loss couples them.
+        Raises:
+            UsageError: This step has shown that the loss couples samples, or that a recorded pass is stale.
         """
         if self._checks_records:
             self.confirm_records(all_come=not self.has_own_pace)
-        if self.probe is None and not self.replica.terms.has_modules:
-            return {}
-        alike = self.strategy.alike
-        everyone = self.world if alike else self.mesh[INSIDE]
-        if self.probe is not None and samples > 1:
-            probe, self.probe = self.probe, None
-            probe.judge(self.mesh[OWN_SAMPLES if alike else OWN_SAMPLES[1:]], everyone, self.world)
-        return self.replica.terms.means(everyone, samples, self.replica.task)
+        self.probe.end_step(samples)
+        return self.replica.terms.means(self._one_model, samples, self.replica.task)
 
     def _run_microbatches(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
         """Run the forward and backward of each microbatch: in the order of the pipeline's schedule, or by replays."""
         self.gradients.begin()
-        if self.replay is None or not self.replay.is_on or self.is_plain or self.probe is not None:
+        if self.replay is None or not self.replay.is_on or self.is_plain or self.probe.is_due:
             self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
         else:
             self.own_sums = self.replay.run_all(microbatches, self._forward_done, step, self._scale(counted))

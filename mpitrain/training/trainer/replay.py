@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.array import Array
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.capturing import with_effects
@@ -27,6 +28,7 @@ from mpitrain.nn.container import all_layers
 from mpitrain.nn.layer import Call, Finished, Layer
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.program_state import state_put_back
 from mpitrain.nn.replay.capture import Capture
 from mpitrain.nn.replay.guards import Settings
 from mpitrain.nn.replay.record import SHARED_BYTES, Record
@@ -57,18 +59,22 @@ MOST_RENEWALS = 5
 
 STALE = (
     "graphs: after step {step} the recorded pass differs from a plain one, so earlier steps may have used an old "
-    "value: expected code that reads only its inputs, weights and attributes, no global variable, clock or generator "
-    "that changes; keep such a value in an attribute or a frozen nn.Weight, or use graphs=False"
+    "value: expected code that reads only its inputs, weights and attributes, nothing else that changes, such as "
+    "another module's variable or a clock; keep such a value in an attribute or a frozen nn.Weight, or use graphs=False"
 )
 
 
 @dataclass
 class Kept:
-    """A `record`, the step in which it was last `used`, and that from which its next check is `due`."""
+    """A `record`, the step in which it was last `used`, and that from which its next check is `due`.
+
+    If it has been replayed on request since its last check, `unchecked` has that microbatch, and how to check it.
+    """
 
     record: Record
     used: int
     due: int
+    unchecked: tuple[Microbatch, Callable[[], Any]] | None = None
 
 
 def next_check(step: int) -> int:
@@ -157,7 +163,6 @@ class Replay:
         self._seen = Counter[Any]()
         self._arena: np.ndarray | None = None
         self._settings: Settings | None = None
-        self._last: tuple[Any, ...] = ()  # the latest microbatch that was replayed, and the arguments of its check
 
     def run_all(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
@@ -188,14 +193,16 @@ class Replay:
             kept.due = 0
 
     def check_last(self) -> None:
-        """Check the latest replay afterwards, unless a check has followed it. This changes nothing of the training."""
-        if not self._last or self._settings is None or self._settings.changed():
+        """Check the latest replay of each record, unless a check has followed it. The training stays as it is."""
+        waiting = [kept for kept in self.records.values() if kept.unchecked is not None]
+        if not waiting or self._settings is None or self._settings.changed():
             return
-        replica = self._replica
-        (self._reports.microbatch, record, inputs, plain, step), self._last = self._last, ()
-        saved = self._gradients.copy(), replica.buffers.copy(), list(replica.terms.summands)
-        self._check(record, inputs, plain, step, "")
-        self._gradients[...], replica.buffers[...], replica.terms.summands = saved
+        for kept in waiting:
+            assert kept.unchecked is not None
+            self._reports.microbatch, check = kept.unchecked
+            kept.unchecked = None
+            with passes_undone(self._replica, self._gradients):
+                check()
         del self._reports.microbatch
 
     def _replay_or_run(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
@@ -216,17 +223,17 @@ class Replay:
                 return self._run_pass(x, targets, call)
             return self._capture(kind, step, x, targets, call)
         inputs = [*arrays, step, call.samples]
-        kept.used = step
+        kept.used, kept.unchecked = step, None
+        check = partial(self._check, kept.record, inputs, partial(self._run_pass, x, targets, call), step, changed)
         if changed or step >= kept.due:
             kept.due = next_check(step)
-            self._last = ()
-            for report in self._check(kept.record, inputs, partial(self._run_pass, x, targets, call), step, changed):
+            for report in check():
                 report()
             return None
         self.replayed += 1
         self._renewals = 0
         if self._is_asked:
-            self._last = microbatch, kept.record, inputs, partial(self._run_pass, x, targets, call), step
+            kept.unchecked = microbatch, check
         return kept.record.replay(inputs)
 
     def _run_pass(self, x: Any, targets: Any, call: Call) -> None:
@@ -359,6 +366,17 @@ def roots_of(replica: Replica) -> list[tuple[str, Any]]:
     function = replica.objective.function
     loss = vars(function).items() if replica.objective.is_taped else [("function", function)]
     return [*((one.path or type(one).__name__, one) for one in layers), *((f"the loss's {n}", one) for n, one in loss)]
+
+
+@contextmanager
+def passes_undone(replica: Replica, gradients: Array) -> Iterator[None]:
+    """Put back at the end what passes change: the `gradients`, running statistics, terms, and the program's state."""
+    saved = gradients.copy(), replica.buffers.copy(), list(replica.terms.summands)
+    try:
+        with state_put_back(*(root for _, root in roots_of(replica))):
+            yield
+    finally:
+        gradients[...], replica.buffers[...], replica.terms.summands = saved
 
 
 def _is_writeable(array: np.ndarray) -> bool:
