@@ -35,7 +35,7 @@ def generate(
     prompts: Annotated[Path | None, Parameter(negative="", allow_repeating=False)] = None,
     output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
     nbytes: Annotated[Whole, Parameter(alias=("--tokens", "--max-new-tokens"))] = 400,
-    temperature: float = 0.8,
+    temperature: Annotated[float | None, Parameter(negative="")] = None,
     top: Annotated[Whole | None, Parameter(negative="")] = None,
     seed: Whole = 0,
     tokenizer: str | None = None,
@@ -63,9 +63,9 @@ def generate(
         Bytes to add; of a run with a tokenizer, tokens. A pretrained model stops earlier at its end token.
     temperature
         1: draw each byte with the probability that the model gives it; less than 1: prefer likely bytes; 0: always
-        take the most likely one.
+        take the most likely one. Default: that of a pretrained model's generation_config.json, or else 0.8.
     top
-        Draw only from this many of the most likely bytes. Default: all.
+        Draw only from this many of the most likely bytes. Default: the top_k of that file, or else all.
     seed
         Seed of the random draws.
     tokenizer
@@ -134,7 +134,6 @@ def _line(record: Record, answer: str) -> str:
 
 def _stream(model: LanguageModel, prompt: str, ids: list[int], most: int) -> None:
     """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
-    model.sampler.warn_of_settings()
     tokens = takewhile(lambda token: token not in model.ends, islice(model.sampler.tokens(ids), most))
     if not isinstance(model.prompting.tokenizer, Tokenizer):
         _stream_bytes(bytes(ids), tokens)

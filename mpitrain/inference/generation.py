@@ -47,7 +47,7 @@ def generate(
     *,
     model: Layer | None = None,
     max_new_tokens: int = 400,
-    temperature: float = 0.8,
+    temperature: float | None = None,
     top: int | None = None,
     seed: int = 0,
     best: bool = False,
@@ -56,7 +56,7 @@ def generate(
 ) -> list[str]:
     """Let the language model of a run answer some prompts, in batches, with the run's tokenizer and chat template.
 
-    The `repetition_penalty` of a pretrained model's generation_config.json applies. A warning names its other settings.
+    The settings in a pretrained model's generation_config.json apply, or are refused; see docs/guides/inference.md.
 
     Args:
         path: The folder of a run of gpt or of a pretrained decoder.
@@ -65,7 +65,8 @@ def generate(
         model: The model, built as it was for the training. Omit it for a run of the command line.
         max_new_tokens: The most tokens of an answer, or bytes if the run has no tokenizer.
         temperature: 1 draws each token with the model's probability, less prefers likely ones, 0 takes the likeliest.
-        top: Draw only from this many of the most likely tokens. Default: all.
+            Default: the model's, or else 0.8.
+        top: Draw only from this many of the most likely tokens. Default: the model's `top_k`, or else all.
         seed: The seed of the draws. An answer depends on it, on its prompt, and on the prompt's place in the list.
         best: Take the weights of the best evaluation, instead of the last ones.
         device: "cpu", or "cuda" for a GPU.
@@ -93,7 +94,9 @@ def generate(
 def check_drawing(given: Mapping[str, Any]) -> None:
     """Raise `UsageError` unless the most tokens, the top, the seed and the temperature, by name, are in range."""
     for (name, value), least, kind in zip(given.items(), (1, 1, 0, 0), (Integral,) * 3 + (Real,), strict=True):
-        if not (value is None and "top" in name) and not (isinstance(value, kind) and float(value) >= least):
+        if not (value is None and ("top" in name or "temperature" in name)) and not (
+            isinstance(value, kind) and float(value) >= least
+        ):
             raise UsageError(
                 f"{name}{value}: expected {least} or more{'' if isinstance(value, kind) else ', as an int'}"
             )
@@ -124,7 +127,7 @@ class LanguageModel:
         saved: SavedNetwork,
         device: Device,
         tokenizer: str | None,
-        temperature: float,
+        temperature: float | None,
         top: int | None,
         seed: int,
     ):
@@ -139,7 +142,7 @@ class LanguageModel:
         except UsageError as error:
             raise UsageError(f"{run}: {error}") from None
         self.ends = {*published.end_tokens, *self.prompting.ends()} if published else set()
-        self.sampler = Sampler(_for_generation(saved, model, device), temperature, top, seed)
+        self.sampler = Sampler(_for_generation(saved, model, device), temperature, top, seed, self.ends)
 
     def answer_all(
         self,
@@ -172,8 +175,6 @@ class LanguageModel:
         for remark in dict.fromkeys("\n".join(different_texts(world, "\n".join(sorted(remarks)))).splitlines()):
             if world.rank == 0:
                 logger.warning("some prompts come %s", remark)
-        if world.rank == 0:
-            self.sampler.warn_of_settings()
         in_order(world, self._turns(own, most), total, consume, "generating", progress)
         return total
 

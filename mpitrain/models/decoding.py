@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
-from mpitrain.base.messages.log import logger
 from mpitrain.base.scalars import native_arguments
-from mpitrain.data.samples.settings import Settings, is_number
+from mpitrain.data.samples.settings import Settings
 from mpitrain.errors import UsageError
+from mpitrain.models.generation_settings import TokenChoice
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
 from mpitrain.nn.container import Sequential, descendants, leaves
@@ -41,19 +41,6 @@ TEXTS_AT_ONCE = 32
 NEW_POSITIONS = 256
 """No further prompt joins a step that has so many positions."""
 
-NOT_APPLIED = {
-    **dict.fromkeys(("encoder_repetition_penalty", "guidance_scale", "num_beams", "num_return_sequences"), 1),
-    **dict.fromkeys(("encoder_no_repeat_ngram_size", "no_repeat_ngram_size", "min_length", "min_new_tokens"), 0),
-    **dict.fromkeys(("penalty_alpha", "token_healing"), 0),
-    **dict.fromkeys(("bad_words_ids", "begin_suppress_tokens", "sequence_bias", "stop_strings", "suppress_tokens")),
-    **dict.fromkeys(("constraints", "force_words_ids", "forced_bos_token_id", "forced_eos_token_id")),
-    **dict.fromkeys(("dola_layers", "exponential_decay_length_penalty", "max_time", "watermarking_config")),
-}
-"""The settings of transformers that change its answers and not ours, each with the value that changes nothing."""
-
-OF_DRAWS = {"do_sample": 1, "epsilon_cutoff": 0, "eta_cutoff": 0, "min_p": 0, "top_h": None, "top_p": 1, "typical_p": 1}
-OF_BEAMS = {"diversity_penalty": 0, "early_stopping": False, "length_penalty": 1, "num_beam_groups": 1}
-
 
 @dataclass(eq=False)
 class Continuation:
@@ -62,7 +49,8 @@ class Continuation:
     number: int
     seen: list[int]
     generator: np.random.Generator
-    occurred: set[int]  # also the tokens that the model has forgotten
+    whole: list[int]  # also the tokens that the model has forgotten
+    prompt_length: int
     drawn: list[int] = field(default_factory=list)
     cache: KeyValueCache = field(default_factory=KeyValueCache)
 
@@ -87,39 +75,27 @@ class SeveralTexts(Positions):
 
 
 class Sampler:
-    """Draws the next tokens of texts. The arguments are those of `generate`.
+    """Draws the next tokens of texts. The arguments are those of `generate`; `ends` end an answer.
 
     Attributes:
         longest: The number of tokens that the model sees; None if there is no limit.
     """
 
-    def __init__(self, model: Sequential, temperature: float, top: int | None, seed: int):
+    def __init__(
+        self, model: Sequential, temperature: float | None, top: int | None, seed: int, ends: Collection[int] = ()
+    ):
         layers = [layer for _, layer in leaves(model)]
         if {layer.causal for layer in layers if isinstance(layer, Attention)} != {True}:
             raise UsageError("generate: expected a model with causal attention, such as gpt, GPT-2 or Llama")
         self.longest = next((layer.longest for layer in layers if isinstance(layer, LearnedPositions)), None)
-        self._settings = Settings(Path(), {})
+        settings = Settings(Path(), {})
         if isinstance(model, Pretrained):
             self.longest = model.published.limit or self.longest
-            self._settings = Settings.of(model.published.generation_file)
-        self._penalty = self._settings.get(
-            "repetition_penalty", 1, lambda x: is_number(x) and x > 0, "a number above 0"
-        )
+            settings, ends = Settings.of(model.published.generation_file), ends or model.published.end_tokens
+        self._choice = TokenChoice(settings, temperature, top, ends)
         self._stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
-        self._xp, self._temperature, self._top, self._seed = namespace(some_parameter(model)), temperature, top, seed
+        self._xp, self._seed = namespace(some_parameter(model)), seed
         self._at_once = TEXTS_AT_ONCE if has_only_built_in(model) else 1  # a custom layer may read `Call.cache`
-
-    def warn_of_settings(self) -> None:
-        """Name the settings of a pretrained model with which transformers would give other answers."""
-        given, neutral = self._settings.content, dict[str, Any](NOT_APPLIED)
-        if self._temperature:
-            neutral |= OF_DRAWS | {"temperature": self._temperature, "top_k": self._top or 0}
-        if given.get("num_beams") not in (None, 1):
-            neutral |= OF_BEAMS
-        if names := [name for name in sorted(neutral) if given.get(name) not in (None, [], neutral[name])]:
-            logger.warning(
-                "%s: not applied, so transformers may answer otherwise: %s", self._settings.path, ", ".join(names)
-            )
 
     def tokens(self, ids: Sequence[int]) -> Iterator[int]:
         """Yield the tokens that follow one prompt, without end."""
@@ -153,7 +129,7 @@ class Sampler:
         if not len(ids):
             raise UsageError("generate: the prompt has no tokens, expected one or more")
         generator = np.random.default_rng([self._seed, number] if number else self._seed)
-        return Continuation(number, list(ids)[-(self.longest or 0) :], generator, set(map(int, ids)))
+        return Continuation(number, list(ids)[-(self.longest or 0) :], generator, list(map(int, ids)), len(ids))
 
     def _step(self, texts: Sequence[Continuation]) -> None:
         """Draw one more token for each text."""
@@ -174,10 +150,9 @@ class Sampler:
             raise_bad_index()
         for text, logits in zip(texts, to_host(x[0]), strict=True):
             text.cache.length = len(text.seen)
-            logits = logits if self._penalty == 1 else _penalised(logits, list(text.occurred), self._penalty)
-            text.drawn.append(_draw(logits, self._temperature, self._top, text.generator))
-            text.seen.append(text.drawn[-1])
-            text.occurred.add(text.drawn[-1])
+            token = self._choice.next_token(logits, text.whole, len(text.whole) - text.prompt_length, text.generator)
+            for tokens in (text.drawn, text.seen, text.whole):
+                tokens.append(token)
 
 
 def has_only_built_in(model: Layer) -> bool:
@@ -187,47 +162,27 @@ def has_only_built_in(model: Layer) -> bool:
 
 @native_arguments
 def generate(
-    model: Sequential, ids: Sequence[int], *, temperature: float = 0.8, top: int | None = None, seed: int = 0
+    model: Sequential, ids: Sequence[int], *, temperature: float | None = None, top: int | None = None, seed: int = 0
 ) -> Iterator[int]:
     """Draw the tokens that follow a prompt, for as long as the caller asks for more. `mpitrain.generate` takes texts.
 
     A model with learned positions sees as many tokens as it has positions, and one with LongRoPE as many as its short
     frequencies serve. When these are used up, it forgets the oldest quarter of them.
 
-    The `repetition_penalty` of a pretrained model's generation_config.json applies. A warning names its other settings.
+    The settings in a pretrained model's generation_config.json apply, or are refused; see docs/guides/inference.md.
 
     Args:
         model: A gpt or a pretrained decoder with its weights, in this process, on the host or on a device.
         ids: The tokens of the prompt, at least one.
         temperature: 1 draws each token with the probability that the model gives it, less than 1 prefers likely ones,
-            and 0 always takes the most likely one.
-        top: Draw only from this many of the most likely tokens. Default: all.
+            and 0 always takes the most likely one. Default: the model's, or else 0.8.
+        top: Draw only from this many of the most likely tokens. Default: the model's `top_k`, or else all.
         seed: The seed of the draws.
 
     Yields:
         The id of each new token.
 
     Raises:
-        UsageError: The model is not causal, or the prompt is empty.
+        UsageError: The model is not causal, one of its settings is not implemented, or the prompt is empty.
     """
-    sampler = Sampler(model, temperature, top, seed)
-    sampler.warn_of_settings()
-    yield from sampler.tokens(ids)
-
-
-def _penalised(logits: np.ndarray, tokens: list[int], penalty: float) -> np.ndarray:
-    """Return logits by which these `tokens` are less likely: the repetition penalty of transformers."""
-    logits = logits.astype(np.float32)
-    own = logits[tokens]
-    logits[tokens] = np.where(own < 0, own * penalty, own / penalty)
-    return logits
-
-
-def _draw(logits: np.ndarray, temperature: float, top: int | None, generator: np.random.Generator) -> int:
-    if temperature == 0:
-        return int(logits.argmax())
-    logits = logits.astype(np.float64)
-    if top is not None and top < len(logits):
-        logits = np.where(logits >= np.partition(logits, -top)[-top], logits, -np.inf)
-    chances = np.exp((logits - logits.max()) / temperature)
-    return int(generator.choice(len(chances), p=chances / chances.sum()))
+    yield from Sampler(model, temperature, top, seed).tokens(ids)

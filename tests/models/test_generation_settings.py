@@ -1,4 +1,4 @@
-"""The generation_config.json of a pretrained model: its repetition penalty applies, and the rest is named."""
+"""The generation_config.json of a pretrained model: each setting applies, or is refused."""
 
 import json
 from itertools import islice
@@ -19,23 +19,34 @@ def model_with(folder, **settings):
 
 
 @pytest.mark.parametrize("penalty", [0.2, 3])
-def test_tokens_of_the_prompt_and_of_the_answer_are_penalised_once(tmp_path, penalty, caplog):
+def test_tokens_of_the_prompt_and_of_the_answer_are_penalised_once(tmp_path, penalty):
     model, ids = model_with(tmp_path, repetition_penalty=penalty), [3, 9, 9, 20]
     found = list(islice(generation.generate(model, ids, temperature=0), 16))
     for _ in range(16):
         logits = model.predict(np.array([ids]))[0, -1]
         logits[ids] /= float(penalty) ** np.sign(logits[ids])
         ids.append(int(logits.argmax()))
-    assert found == ids[4:] and "not applied" not in caplog.text
+    assert found == ids[4:]
 
 
-@pytest.mark.parametrize(("temperature", "more"), [(0, ""), (0.7, ", top_p"), (1, ", temperature, top_p")])
-def test_one_warning_names_the_settings_that_would_change_answers(tmp_path, temperature, more, caplog):
-    harmless = {"num_beams": 1, "length_penalty": 2, "suppress_tokens": [], "use_cache": True, "top_k": 5}
-    model = model_with(tmp_path, forced_eos_token_id=0, min_length=4, temperature=0.7, top_p=0.8, **harmless)
-    next(generation.generate(model, [3], temperature=temperature, top=5))
-    (warning,) = (text for text in caplog.messages if "not applied" in text)
-    assert warning.endswith(f": forced_eos_token_id, min_length{more}")
+def drawn(model, count=12, **options):
+    return list(islice(generation.generate(model, [3, 9], **options), count))
+
+
+def test_a_setting_that_is_not_implemented_is_refused_where_it_counts(tmp_path):
+    harmless = {"num_beams": 1, "length_penalty": 2, "stop_strings": [], "use_cache": True}
+    drawn(model := model_with(tmp_path, typical_p=0.5, **harmless), temperature=0)
+    with pytest.raises(UsageError, match=r"typical_p 0.5 is not supported, expected none; to generate without this"):
+        drawn(model)
+
+
+def test_the_model_has_the_defaults_of_the_draws(tmp_path):
+    plain = model_with(tmp_path / "plain")
+    greedy, warm = drawn(plain, temperature=0), drawn(plain, temperature=2, top=5)
+    assert drawn(plain) == drawn(plain, temperature=0.8) != greedy != warm
+    assert drawn(model_with(tmp_path / "a", do_sample=False)) == drawn(model_with(tmp_path / "b", top_p=0)) == greedy
+    assert drawn(model := model_with(tmp_path / "c", temperature=2, top_k=5)) == warm
+    assert drawn(model, temperature=0) == drawn(model, top=1) == greedy
 
 
 @pytest.mark.parametrize("penalty", [0, "1.1"])
