@@ -48,7 +48,8 @@ def flatten_orders(model: Layer, channels: int, inputs: Any) -> Orders:
     if "flatten" not in roles and not (has_code and inputs is not None and roles >= {"convolution", "linear"}):
         return orders
     if inputs is None:
-        _follow_channels(model, "", channels, False, orders)
+        if channels > 1 or "convolution" in roles:  # else there is only one order
+            _follow_channels(model, "", channels, False, orders)
         return orders
     trial = _Trial(model, prepared_rows(model, checked_inputs(inputs, None)[0], slice(1), None, np.float64), channels)
     for path, here, there in trial.in_both_orders():
@@ -183,9 +184,8 @@ def _follow_channels(layer: Any, path: str, channels: int, is_flat: bool, orders
         counts = [count for count, _ in results]
         return (counts[-1] if getattr(layer, "join", "") == "sum" else sum(counts)), results[0][1]
     if len(children) > 1 and not declared.joins:
-        logger.warning(
-            "in_torch assumes that %s flattens its last convolution; to be sure, %s", type(layer).__name__, GIVE_INPUTS
-        )
+        name = path or type(layer).__name__
+        raise UsageError(f"{name}: only a forward shows the order of the features that its code gives; {GIVE_INPUTS}")
     for child in children:
         roles = {declaration_of(one).role for _, one in leaves(child[0])}
         if declared.joins or given[1] or roles & {"convolution", "flatten"}:  # else it may be beside the images

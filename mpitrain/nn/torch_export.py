@@ -32,7 +32,8 @@ def in_torch(
         The name and the array of each entry of the `state_dict`.
 
     Raises:
-        UsageError: If a layer with weights has no conversion, or follows `Flatten` and is not `Linear`.
+        UsageError: If a layer with weights has no conversion, or follows `Flatten` and is not `Linear`; or if a module
+            needs `inputs`.
     """
     owners, orders = owners_of(model), flatten_orders(model, channels, inputs)
 
