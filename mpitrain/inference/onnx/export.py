@@ -11,11 +11,11 @@ from mpitrain import __version__
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_outputs, mapped_files
 from mpitrain.base.graph import Graph
-from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.loading.extras import library
 from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.forecast import Forecast
+from mpitrain.data.samples.normalise import HUGE, NOISE
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
@@ -113,8 +113,6 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         if scaling.of_inputs is None or getattr(examples, "dtype", None) != np.float64:
             raise
         proto, worst = _checked(runtime, model, scaling, examples, np.float64)
-    if (statistics := scaling.of_inputs) is not None and (statistics.deviation < 1e-12 * abs(statistics.mean)).any():
-        logger.warning("an input was constant in training, up to rounding: other values of it give wrong results")
     write_asked("path", Path(path), [content := proto.SerializeToString()])
     shapes = (
         {
@@ -152,12 +150,6 @@ def _checked(runtime: Any, model: Layer, scaling: Scaling, examples: Any, floats
     most = max(CHECKED_SIZES[1], samples_at_once(CHECKED_SIZES[-1], pixels_in(examples)))
     batches = (_rows(examples, np.resize(order, size)) for size in CHECKED_SIZES if size <= most)
     worst = max(_difference(session, model, scaling, batch, typed(batch)) for batch in batches)
-    if small.narrowed:
-        logger.warning(
-            "export_onnx: the file rounds float64 to float32 %s, and predict does not; to get the same results for "
-            "huge numbers, let your layer return float32",
-            small.narrowed[0],
-        )
     return proto, worst
 
 
@@ -221,14 +213,33 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
         x = np.where(np.isnan(raw), 0, raw / deviation)
         x = x if scaling.forecast is None else scaling.forecast.marked(raw, x)
     found = _named("output", scaling.masked(raw, scaling.outputs(through(model, x))))
+    if scaling.of_inputs is not None and not isinstance(raw, tuple):
+        found = _without_unreliable(found, raw, *scaling.for_channels(inputs.shape[-1]))
     if graph.refusal is not None:  # the network's code has caught it
         raise graph.refusal
     if given.keys() & found.keys():
         raise UsageError(f"export_onnx: outputs named {', '.join(found)}, expected other names than the inputs have")
     if not all(isinstance(y, Recorded) and y.dtype.kind in TYPES for y in found.values()):
         raise UsageError("export_onnx: an output is complex or does not depend on the inputs, expected neither")
-    graph.narrowed += [f"in {name!r}" for name, y in found.items() if y.dtype == np.float64]
     return graph, given, {name: (value_of(y, TYPES[y.dtype.kind]), y.local) for name, y in found.items()}
+
+
+def _without_unreliable(
+    outputs: dict[str, Any], centred: Any, mean: np.ndarray, deviation: np.ndarray
+) -> dict[str, Any]:
+    """Return the outputs with NaN for each sample in which an input that was constant in training has another value.
+
+    Its deviation is a rounding error, so the model would get a huge number, and a file has no other way to say that.
+    """
+    is_constant = deviation < NOISE * abs(mean)
+    if not is_constant.any():
+        return outputs
+    limits = np.where(is_constant, HUGE * deviation, np.inf).astype(np.float32)
+    marks = np.where(abs(centred) > limits, np.float32(np.nan), np.float32(0)).sum(axis=tuple(range(1, centred.ndim)))
+    return {
+        name: y + marks[(slice(None), *[None] * (y.ndim - 1))] if y.dtype.kind == "f" else y
+        for name, y in outputs.items()
+    }
 
 
 def _metadata(scaling: Scaling) -> dict[str, str]:

@@ -45,7 +45,6 @@ class OnnxGraph:
 
     Attributes:
         promotes: The running code gets plain arrays in `predict`, so constants widen them, as in NumPy.
-        narrowed: The places at which the file rounds to float32 what `predict` keeps in float64.
     """
 
     def __init__(self, prefix: str = "") -> None:
@@ -53,7 +52,6 @@ class OnnxGraph:
         self.nodes: list[Node] = []
         self.refusal: UsageError | None = None
         self.promotes = False
-        self.narrowed: list[str] = []
 
     def add(self, operator: str, *inputs: Any, output: int = 0, **attributes: Any) -> str:
         """Append a node, and return the name of one `output`. An input is a name, or else a constant."""

@@ -35,8 +35,6 @@ def through(layer: Layer, x: Any) -> Any:
             return y if is_wide and not layer.parameters() else mapped(_in_float32, y, False)
         if declaration_of(layer).joins == "chain" or (is_wide and _rule_of(layer) is None):
             return _ByRule(layer).forward(x, INFERENCE)[0]  # a call would cast to float32, as only a module does
-        if is_wide:
-            recorded_in(x)[0].graph.narrowed.append(f"before {named(layer)}")
         return Layer.__call__(layer, x)
     finally:
         RECORDING.reset(token)

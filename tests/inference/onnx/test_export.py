@@ -284,13 +284,21 @@ def test_other_floats_are_refused_by_name(name, tmp_path):
         mpitrain.export_onnx(Function(lambda x: x.astype(name) * 2), ROWS, tmp_path / "net.onnx")
 
 
-@pytest.mark.parametrize(
-    ("last", "place"), [([], "in 'output'"), ([nn.Tanh()], "before"), ([Function(lambda x: x.astype(float))], None)]
-)
-def test_a_warning_says_where_the_file_drops_the_float64_of_predict(last, place, tmp_path, caplog):
-    model = nn.Sequential(OwnBackward(lambda x: x.astype(float) if place else x), *last)
-    mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx")
-    assert caplog.text.count(f"rounds float64 to float32 {place or ''}") == (model.predict(ROWS).dtype == np.float64)
+@pytest.mark.parametrize("last", [[], [nn.Tanh()]])
+def test_the_float64_of_a_custom_layer_is_rounded_to_float32(last, tmp_path):
+    model = nn.Sequential(OwnBackward(lambda x: x.astype(float)), *last)
+    assert mpitrain.export_onnx(model, ROWS, tmp_path / "net.onnx").difference < 1e-6
+
+
+def test_another_value_of_an_input_that_was_constant_gives_nan(tmp_path):
+    rows = np.random.default_rng(0).normal([5, 300], [1, 1e-5], (32, 2))
+    samples = mpitrain.data.Features("x", 2, rows, np.arange(32) % 2, rows, np.arange(32) % 2)
+    model = nn.Sequential(nn.Linear(2, 4, activation="relu"), nn.Linear(4, 2))
+    mpitrain.Trainer(mpitrain.init("solo"), model, mpitrain.models.CLASSES, samples, lr=0.1, global_batch=8)
+    written = mpitrain.export_onnx(model, rows, tmp_path / "net.onnx")
+    inputs = np.array([rows[0], [5, 301], [1e6, 300], [5, np.nan]], written.floats)
+    (found,) = onnxruntime.InferenceSession(tmp_path / "net.onnx").run(None, {"input": inputs})
+    assert np.isnan(found).tolist() == [[False] * 2, [True] * 2, [False] * 2, [False] * 2]
 
 
 def test_a_term_of_the_loss_is_left_out(tmp_path):
