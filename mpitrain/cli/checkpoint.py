@@ -20,7 +20,8 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.trained import saved_network, saved_run, weights_of
-from mpitrain.models import Pretrained, save_pretrained
+from mpitrain.models import Pretrained
+from mpitrain.models.published.export import check_base, save_pretrained
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.notes import annotate
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
@@ -140,13 +141,13 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
     weights = weights_of(run, saved, best)[0]
     share_adapters(model, weights)
     model.always_frozen += config.freeze or ()
+    if layout == "peft" and config.init_weights is not None:
+        check_base(model, weights)
     written = save_pretrained(model, output, weights, dtype=dtype, schema=schema, layout=layout)
     print(f"{output}: {written.tensors} tensors, {written.dtype}, {format_size(written.nbytes)}")
     if layout == "peft":
         labels = f"; load it with {model._task.outputs_setting}={len(model.classes)}" if model.classes else ""
         print(f"an adapter for {model.published.base}{labels}")
-        if config.init_weights is not None:
-            logger.warning("the adapter fits that model only if %s had its frozen weights", config.init_weights)
     return 0
 
 

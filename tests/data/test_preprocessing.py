@@ -80,14 +80,13 @@ def test_a_template_in_its_own_file_wins(tmp_path):
     assert preprocessing_of(tmp_path, "next token").template == "mine"
 
 
-def test_a_class_of_tokenizers_that_is_not_known_is_named(tmp_path):
+def test_a_class_of_tokenizers_that_is_not_known_is_refused(tmp_path):
     write_text_model(tmp_path, tokenizer_class="OddTokenizerFast")
-    assert load(
-        write_text(tmp_path / "a.txt", 2600), preprocessing=preprocessing_of(tmp_path, "next token")
-    ).report.notes == (
-        "tokenizer.json is used as it is, but transformers may give other ids with its class OddTokenizer; set "
-        "tokenizer_class in tokenizer_config.json to TokenizersBackend",
-    )
+    text, model = write_text(tmp_path / "a.txt", 2600), preprocessing_of(tmp_path, "next token")
+    assert "the tokenizer class OddTokenizer is not supported" in refused(load, text, preprocessing=model)
+    (tmp_path / "copy.json").write_bytes((tmp_path / "tokenizer.json").read_bytes())
+    samples = load(text, preprocessing=model, tokenizer=str(tmp_path / "copy.json"))
+    assert load(text, preprocessing=model, schema=samples.schema).schema.tokenizer == samples.schema.tokenizer
 
 
 def test_without_an_eos_token_documents_end_where_the_model_stops(tmp_path):

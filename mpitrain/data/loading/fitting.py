@@ -39,10 +39,16 @@ def check_kind(request: Request, kind: str) -> None:
 
 
 def check_task(request: Request, found: Schema) -> None:
-    """Raise `UsageError` if the network is built for a task that needs other data than those that were `found`."""
-    wanted = DATA_TASKS.get(request.options.preprocessing.task if request.options.preprocessing else "")
+    """Raise `UsageError` if a pretrained model's task or files do not serve for the data that were `found`."""
+    model = request.options.preprocessing
+    wanted = DATA_TASKS.get(model.task if model else "")
     if wanted is not None and found._task is not wanted:
         raise UsageError(f"{request.path}: expected {wanted.needs}, since the model has the task {wanted.name}")
+    is_models = request.options.tokenizer is None and (found.tokenizer or found.kind not in ("text", "texts"))
+    uses = (found.task, "chats" if found.dialogue else "", "inputs" if is_models else "")
+    for use, why in model.refusals if model is not None and request.schema is None else ():
+        if use in uses:
+            raise UsageError(why)
 
 
 IN_WORDS = {"table": "ratings", "texts": "texts with labels", "features": "rows of features"}

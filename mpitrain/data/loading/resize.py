@@ -14,11 +14,10 @@ import numpy as np
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.normalise import spread
-from mpitrain.data.samples.preprocessing import Preprocessing
+from mpitrain.data.samples.preprocessing import UNCUT_FROM, Preprocessing
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.errors import UsageError
 
-UNCUT_FROM = 384  # pixels
 THINNEST = 32
 """Scale only the middle of an image that is over this many times as long as the result. That saves memory."""
 

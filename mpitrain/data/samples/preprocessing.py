@@ -74,6 +74,8 @@ class Preprocessing:
         task: what the model learns; empty if the data are to tell. Empty in a schema.
         assumed: the model has no file that says all this, so the usual values are taken.
         doubts: notes on settings that transformers may follow in another way. Empty in a schema.
+        refusals: pairs of a use and the reason why the model's files do not serve for it. A use is "inputs" (its
+            tokenizer or processor), "chats", or a task. Empty in a schema.
         released: `tokenizer` and `special_tokens` as release 0.3.0 read them. Empty in a schema.
     """
 
@@ -104,6 +106,7 @@ class Preprocessing:
     task: str = ""
     assumed: bool = False
     doubts: tuple[str, ...] = ()
+    refusals: tuple[tuple[str, str], ...] = ()
     released: tuple[Any, ...] = field(default=(), repr=False)
 
     def frames(self, samples: Any) -> Any:
@@ -197,6 +200,7 @@ def _of_text(files: TokenizerFiles, takes: Takes, longest: int, vocabulary: int)
         longest=longest or (int(most) if 0 < most < 1e9 else 0),
         vocabulary=vocabulary,
         doubts=files.doubts(),
+        refusals=files.refusals(),
         released=files.as_released(),
     )
 
@@ -223,6 +227,10 @@ IMAGE_PROCESSORS = {
     ),
 }
 """The processors by the beginnings of their names."""
+
+OF_CONVNEXT = ("crop_pct", "feature_extractor_type")
+UNCUT_FROM = 384
+"""Pixels. From this size on, ConvNeXt's processor scales whole images."""
 
 
 def _usual_processor(folder: Path) -> dict[str, Any]:
@@ -314,10 +322,10 @@ def _scaled_and_cut(settings: Settings, usual: ImageProcessor) -> tuple[Any, flo
             settings.refuse("size", "height and width, or do_center_crop: all images need one size")
         return scaled, 1.0, True
     kept = _sides(settings.get("crop_size", usual.crop, _sides, "height and width"))
-    crop = kept[0] / scaled[0] if kept else 0.0
-    if kept and int(kept[0] / crop) < scaled[0]:  # the share was rounded up
+    crop = min(side / whole for side, whole in zip(kept, scaled, strict=True)) if kept else 0.0
+    if any(int(side / crop) < whole for side, whole in zip(kept, scaled, strict=False)):  # the share was rounded up
         crop = math.nextafter(crop, 0)
-    if not _is_share(crop) or int(kept[1] / crop) != scaled[1]:
+    if not _is_share(crop) or tuple(int(side / crop) for side in kept) != scaled:
         settings.refuse("crop_size", "0.1 to 1 times size, the same down and across")
     return kept, crop, squash
 
@@ -328,12 +336,23 @@ def image_processor_for(folder: Path, base: Path, trained: Preprocessing) -> dic
     settings = found.content or _usual_processor(base)
     if trained.size == _of_processor(base, found).size:
         return settings
-    if not trained.any_size:
-        return settings | {"size": {"shortest_edge": min(trained.size)}}
-    kept = trained.size if trained.squash else (min(trained.size),) * 2
-    scaled = tuple(int(side / trained.crop) for side in kept)
-    size = _as_setting(scaled) if trained.squash else {"shortest_edge": scaled[0]}
-    return settings | {"size": size, "crop_size": _as_setting(kept)}
+    is_square = trained.size[0] == trained.size[1]
+    if not trained.any_size and is_square:
+        return settings | {"size": {"shortest_edge": trained.size[0]}}
+    crop = trained.crop
+    if not trained.any_size:  # ConvNeXt's processor makes only squares; BiT's does the same for any size
+        usual = IMAGE_PROCESSORS["ConvNext"]
+        defaults = {
+            "resample": usual.resample,
+            "image_mean": list(usual.mean * 3),
+            "image_std": list(usual.deviation * 3),
+        }
+        own = {name: value for name, value in _given(settings).items() if name not in OF_CONVNEXT}
+        settings = defaults | own | {"image_processor_type": "BitImageProcessor", "do_center_crop": True}
+        crop = 1 if min(trained.size) >= UNCUT_FROM else crop
+    scaled = tuple(int(side / crop) for side in trained.size)
+    size = {"shortest_edge": scaled[0]} if is_square and not trained.squash else _as_setting(scaled)
+    return settings | {"size": size, "crop_size": _as_setting(trained.size)}
 
 
 def _of_timm(settings: Settings) -> Preprocessing:
@@ -406,4 +425,4 @@ def for_schema(preprocessing: Preprocessing | None) -> Preprocessing | None:
     """Return a preprocessing as a schema keeps it: without the tokenizer, which is large and has a field of its own."""
     if preprocessing is None:
         return None
-    return replace(preprocessing, tokenizer="", doubts=(), released=(), labels=(), task="")
+    return replace(preprocessing, tokenizer="", doubts=(), refusals=(), released=(), labels=(), task="")

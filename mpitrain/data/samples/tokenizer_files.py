@@ -107,15 +107,23 @@ class TokenizerFiles:
 
     def doubts(self) -> tuple[str, ...]:
         """Return notes on the settings that are not followed."""
-        notes = []
-        if self._text and self._class_name and self._class is None:
-            notes.append(
-                f"tokenizer.json is used as it is, but transformers may give other ids with its class "
-                f"{shortened(self._class_name)}; set tokenizer_class in tokenizer_config.json to TokenizersBackend"
-            )
         if self.config.content.get("sanitize_control_tokens"):
-            notes.append("sanitize_control_tokens is not followed: a special token in a message stays one")
-        return tuple(notes)
+            return ("sanitize_control_tokens is not followed: a special token in a message stays one",)
+        return ()
+
+    def refusals(self) -> tuple[tuple[str, str], ...]:
+        """Return `Preprocessing.refusals`: one if transformers would build a tokenizer that is not implemented."""
+        if not self._text or self._class_name in ("", *CLASSES):
+            return ()
+        why = (
+            f"{self.folder}: the tokenizer class {shortened(self._class_name)} is not supported, and may give "
+            f"other ids than tokenizer.json; to use that file as it is, give a copy of it as --tokenizer"
+        )
+        return (("inputs", why),)
+
+    def fits_class(self) -> bool:
+        """Return False if the class is for another kind of vocabulary. Then tokenizer.json is used as it is."""
+        return not self._class_name or self._class is not None
 
     def gives_token_types(self) -> bool:
         """Return whether transformers gives the model the token types of a pair."""

@@ -24,7 +24,7 @@ from mpitrain.data.samples.preprocessing import (
     processor_settings,
 )
 from mpitrain.data.samples.schema import Schema
-from mpitrain.data.samples.tokenizer_files import FIXED_CLASSES, USUAL_CLASSES
+from mpitrain.data.samples.tokenizer_files import FIXED_CLASSES, USUAL_CLASSES, TokenizerFiles
 from mpitrain.data.text.prompts import Prompting
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_of
 from mpitrain.errors import UsageError
@@ -53,6 +53,7 @@ from mpitrain.models.published.lora import modules_to_save, projections_of, targ
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.names import Stored, look_up, same
 from mpitrain.models.published.resnet import TIMM_RESNET
+from mpitrain.models.published.source import Published
 from mpitrain.models.published.stems import resized_positions
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
@@ -151,9 +152,28 @@ def save_pretrained(
         write_files(folder, companions | {config_file: as_json(config)})
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
-    if schema is not None:
-        _warn_of_differences(folder, model, schema)
+    if _hears_padding(model, schema):
+        logger.warning(
+            "%s: this model takes no mask, so it hears padding. For the answers of `predict`, call its feature "
+            "extractor with padding='max_length', max_length=extractor.max_length, truncation=True",
+            folder,
+        )
     return Exported(len(kinds), (folder / weights_file).stat().st_size, dtype)
+
+
+def check_base(model: Pretrained, weights: Mapping[str, Any]) -> None:
+    """Raise `UsageError` unless the frozen `weights` are those of the base model, to which its adapter is added."""
+    remedy = "use --layout transformers"
+    try:
+        base = Published.fetch(model.published.base)
+    except UsageError as error:
+        raise UsageError(f"--layout peft needs the base model, to compare its weights: {error}; or {remedy}") from None
+    tensors = _AdapterTensors(model, weights, None)
+    if other := sorted(tensors.differing(unmerged(base.tensors))):
+        raise UsageError(
+            f"--layout peft: {other[0]} is frozen with other values than {base.name} has, expected the same, since the "
+            f"adapter is added to that model; {remedy}"
+        )
 
 
 def _present(model: Pretrained) -> dict[str, Any]:
@@ -178,6 +198,8 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
             settings = image_processor_for(model.published.inputs, model.published.folder, trained)
         else:
             settings = processor_settings(model.published.inputs, own.takes).content or USUAL_EXTRACTOR
+            if schema is not None and _hears_padding(model, schema):
+                settings = settings | {"max_length": schema.shape[0]}
         files.pop(WHOLE_PROCESSOR, None)
         return files | {PROCESSOR: as_json(settings)}
     if schema is None:
@@ -204,11 +226,13 @@ def _with_tokenizer_class(files: dict[str, bytes], config: Mapping[str, Any]) ->
 def _describe_trained_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: Schema) -> bool:
     """Return whether transformers, given these `files` and the model's config.json, tokenizes as the training did.
 
-    It does not after --tokenizer FILE, nor always for the runs of earlier releases.
+    It does not after --tokenizer FILE, or with a class that does not fit, nor always for the runs of earlier releases.
     """
     own, trained = model.preprocessing, schema.preprocessing or model.preprocessing
     has_class = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}"))).get("tokenizer_class")
     if model.published.other_tokenizer and not has_class:  # then the model's family gives the class
+        return False
+    if not TokenizerFiles(model.published.inputs, model.published.folder).fits_class():
         return False
     same_steps = (schema.tokenizer, trained.token_types) == (own.tokenizer, own.token_types)
     return same_steps and set(trained.special_tokens) <= set(own.special_tokens)
@@ -243,23 +267,15 @@ def _ending(model: Pretrained, schema: Schema | None) -> dict[str, Any]:
     ends = list(model.published.end_tokens)
     try:
         ends += sorted(Prompting(schema).ends().difference(ends)) if schema.tokenizer else []
-    except UsageError:
-        logger.warning("the chat template does not show how an answer ends: check eos_token_id in the export")
+    except UsageError:  # the template of an early run does not show the end of an answer, which has no special token
+        added = json.loads(schema.tokenizer).get("added_tokens") or ()
+        ends += [token["id"] for token in added if token.get("special") and token["id"] not in ends]
     return {"eos_token_id": ends[0] if len(ends) == 1 else ends or None}
 
 
-def _warn_of_differences(folder: Path, model: Pretrained, schema: Schema) -> None:
-    """Say what of the training's inputs the exported files cannot describe."""
-    own = model.preprocessing
-    if schema.kind == "images" and schema.shape[0] != schema.shape[1] and own.library != "timm" and not own.squash:
-        logger.warning("%s: its processor makes square images; training had %d x %d", folder, *schema.shape[:2])
-    if schema.kind == "series" and not schema.task and not model.preprocessing.masked:
-        logger.warning(
-            "%s: this model takes no mask, so it hears padding. For the answers of `predict`, give its feature "
-            "extractor padding='max_length', max_length=%d, truncation=True",
-            folder,
-            schema.shape[0],
-        )
+def _hears_padding(model: Pretrained, schema: Schema | None) -> bool:
+    """Return whether the model was trained on padded clips without a mask."""
+    return schema is not None and schema.kind == "series" and not schema.task and not model.preprocessing.masked
 
 
 def _check_free(folder: Path, sources: list[Path], layout: str) -> None:
@@ -393,21 +409,27 @@ class _AdapterTensors(_Tensors):
         names = (part for name in stored.names for part in family.in_memory(dict(family.twins).get(name, name)))
         return stored._replace(names=tuple(names))
 
+    def _learning(self) -> set[str]:
+        model = self._model
+        return set(model.shapes()) - select(model, model.always_frozen, "freeze") - {b.name for b in model.buffers()}
+
     def _changed(self) -> set[str]:
         """Return the parameters that learn, and those that differ from the published weights, if these are at hand."""
-        model = self._model
-        changed = set(model.shapes()) - select(model, model.always_frozen, "freeze") - {b.name for b in model.buffers()}
-        if (model.published.folder / TYPES).exists():
-            return changed
-        base = unmerged(model.published.tensors)
-        for name, shape, stored in model.in_files():
+        published = self._model.published
+        is_at_hand = not (published.folder / TYPES).exists()
+        return self._learning() | (self.differing(unmerged(published.tensors)) if is_at_hand else set())
+
+    def differing(self, base: Mapping[str, Any]) -> set[str]:
+        """Return the frozen parameters whose values are not those in the tensors of a `base` model."""
+        learning, found = self._learning(), set()
+        for name, shape, stored in self._model.in_files():
             starts = dict.fromkeys(stored.names, 0)
-            for theirs, block in () if name in changed else self._blocks_of(name, shape, stored):
-                published = base[theirs][starts[theirs] : starts[theirs] + len(block)]
+            for theirs, block in () if name in learning else self._blocks_of(name, shape, stored):
+                published = base[theirs][starts[theirs] : starts[theirs] + len(block)] if theirs in base else block[:0]
                 starts[theirs] += len(block)
                 if not any(np.array_equal(block, published.astype(kind)) for kind in DTYPES):  # training may round
-                    changed.add(name)
-        return changed
+                    found.add(name)
+        return found
 
     def kinds(self, dtype: str | None) -> dict[str, tuple[np.dtype, tuple[int, ...]]]:
         kinds = {name: (np.dtype(dtype or "float32"), array.shape) for name, array in self._factor_tensors()}

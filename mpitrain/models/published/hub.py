@@ -18,7 +18,6 @@ from typing import Any
 
 from mpitrain.base.files import write_at_once
 from mpitrain.base.messages.escaping import one_line
-from mpitrain.base.messages.log import logger
 from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
 from mpitrain.models.published.files import (
@@ -176,12 +175,14 @@ def _complete(name: str, folder: Path, weights: bool, download: bool) -> None:
     except UsageError:
         if not _may_serve(folder, listed, weights):
             raise
-        if listed is None:
-            logger.warning(
-                "%s: the hub does not say which files the model has, so only those in the cache are used. A chat "
-                "template or other settings may be missing; run this once where there is a network",
-                name,
-            )
+
+
+def may_lack(folder: Path, file: str) -> bool:
+    """Return whether the hub may have a file that is not in the cache's `folder` of a commit."""
+    if folder.parent.name != "snapshots":
+        return False
+    is_known = (folder / file).exists() or (folder.parents[1] / ".no_exist" / folder.name / file).exists()
+    return not is_known and _kept_list(folder) is None
 
 
 def _missing(folder: Path, listed: list[str], weights: bool) -> list[str]:

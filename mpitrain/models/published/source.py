@@ -3,7 +3,7 @@
 import json
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -29,7 +29,9 @@ from mpitrain.models.published.files import (
     GENERATION,
     MODULES,
     SENTENCE_FILES,
+    TEMPLATE,
     TOKENIZER,
+    TOKENIZER_CONFIG,
     TYPES,
     base_of,
     files_in,
@@ -38,7 +40,7 @@ from mpitrain.models.published.files import (
     read_config,
     write_files,
 )
-from mpitrain.models.published.hub import folders_of, is_folder, tokenizer_folder
+from mpitrain.models.published.hub import folders_of, is_folder, may_lack, tokenizer_folder
 from mpitrain.models.published.lora import LORA_LR
 from mpitrain.models.published.names import look_up
 from mpitrain.models.published.resnet import TIMM_RESNET
@@ -197,7 +199,26 @@ class Published:
         cut = 0
         with suppress(UsageError):  # other tasks do not need these files; a network for vectors reports them
             cut = self.sentence_settings.longest if self.head is Head.VECTORS else 0
-        return replace(self._preprocessing, vocabulary=self.vocabulary, labels=labels, cut=cut)
+        refusals = (*self._preprocessing.refusals, *self._gaps_in_cache())
+        return replace(self._preprocessing, vocabulary=self.vocabulary, labels=labels, cut=cut, refusals=refusals)
+
+    def _gaps_in_cache(self) -> Iterator[tuple[str, str]]:
+        """Yield a refusal for each use that needs a file which the hub may have, but the cache has not."""
+        own = self._preprocessing
+        if is_folder(self.name) and self.other_tokenizer is None:
+            return
+        needed = {task_with(Head.VECTORS).name: (self.sentence_folder, MODULES)}
+        if own.assumed or own.tokenizer:
+            needed["inputs"] = self.inputs, PROCESSOR if own.assumed else TOKENIZER_CONFIG
+        if not own.template:
+            needed["chats"] = self.inputs, TEMPLATE
+        for use, (folder, file) in needed.items():
+            if may_lack(folder, file):
+                yield (
+                    use,
+                    f"{folder}: the cache has no {file}, and the hub does not say whether the model has one; run "
+                    f"this once where there is a network, or, if it has none, give a copy of that folder",
+                )
 
     @cached_property
     def _preprocessing(self) -> Preprocessing:
