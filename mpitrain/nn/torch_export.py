@@ -14,6 +14,7 @@ from mpitrain.nn.container import joined, owners_of
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.flatten_order import flatten_orders
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer_attributes import attribute_arrays
 
 
 def in_torch(
@@ -29,7 +30,8 @@ def in_torch(
         inputs: Some samples, whose forward shows that order. By default, they have the shapes of the model's trainer.
 
     Yields:
-        The name and the array of each entry of the `state_dict`.
+        The name and the array of each entry of the `state_dict`. The arrays that custom layers keep in attributes
+        come last, under their paths: register them there as buffers.
 
     Raises:
         UsageError: If a layer with weights has no conversion, or follows `Flatten` and is not `Linear`; or if a module
@@ -59,3 +61,4 @@ def in_torch(
         return entries
 
     yield from entries_of(model, "").items()
+    yield from ((name, np.array(arrays[name])) for name in attribute_arrays(arrays))
