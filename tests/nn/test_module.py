@@ -226,10 +226,8 @@ def test_pytorchs_ways_to_a_weight_are_refused_with_the_remedy():
     layer = nn.Linear(4, 4)
     with pytest.raises(AttributeError, match=r'expected layer.values\["weight"\]'):
         layer.weight.sum()
-    with pytest.warns(UserWarning, match="has no effect"):
+    with pytest.raises(UsageError, match=r"Linear.weight = ... has no effect: .* use `ties`"):
         layer.weight = nn.Weight(np.eye(4))
-    with pytest.raises(UsageError, match=r"first.weight was set, which a Linear does not read: .* self.ties"):
-        module_of(lambda self, x: x, first=layer)
 
 
 def test_a_plain_array_may_be_added_to_where_nothing_is_recorded():

@@ -441,8 +441,10 @@ def test_a_nan_at_any_scale_of_the_loss_ends_a_run_in_float16(ranks, strategy, e
         virtual.run(lambda world: in_float16(world, MaskedRoot(), epochs, strategy=strategy), ranks)
 
 
-def test_a_run_that_is_too_short_for_its_scale_to_fall_only_warns(caplog):
+def test_a_loop_that_is_too_short_for_its_scale_to_fall_is_not_evaluated():
     model = nn.Linear(WIDTH, 2, nn.initialise.normal(30.0))
-    assert in_float16(SoloWorld(), model, epochs=1) == 1
-    assert caplog.text.count("each step was skipped") == 1
-    assert 0 < in_float16(SoloWorld(), model, epochs=20) < 20 and caplog.text.count("each step was skipped") == 1
+    trainer = Trainer(SoloWorld(), model, models.NUMBERS, Fields(), lr=0.01, global_batch=COUNT, precision="fp16")
+    trainer.step()
+    with pytest.raises(Diverged, match="each step was skipped"):
+        trainer.evaluate()
+    assert 0 < in_float16(SoloWorld(), model, epochs=20) < 20

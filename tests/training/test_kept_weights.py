@@ -8,6 +8,7 @@ from itertools import cycle
 
 import numpy as np
 import pytest
+from traffic import on_nodes
 
 import mpitrain
 from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, virtual
@@ -243,7 +244,7 @@ def test_constant_weights_are_kept(monkeypatch, options):
         first = stepped(trainer_of(world, build(), freeze=["up", "head"], **options))
         assert_same(dict(trainer_of(world, first.model, seed=1).weights()), dict(first.weights()))
 
-    virtual.run(program, 4, network=NETWORK)
+    on_nodes(program, 4, 2)
 
 
 def test_a_trainer_that_is_refused_leaves_the_model_as_it_was():

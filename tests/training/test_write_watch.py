@@ -181,8 +181,8 @@ def test_a_write_after_the_last_checkpoint_gets_a_warning(tmp_path, caplog, hook
     assert caplog.text.count(f"{hook}: a callback has written into the weights after the last checkpoint") == 1
 
 
-@pytest.mark.parametrize(("writers", "warns"), [((0, 1), False), ((1,), True)])
-def test_tensor_ranks_must_all_write_a_frozen_weight_that_each_has(tmp_path, caplog, writers, warns):
+@pytest.mark.parametrize("writers", [(0, 1), (1,)])
+def test_tensor_ranks_must_all_write_a_frozen_weight_that_each_has(tmp_path, writers):
     def act(trainer):
         if trainer.world.rank in writers:
             trainer.model.layers["norm"].values["gain"][...] = 0.25
@@ -192,8 +192,8 @@ def test_tensor_ranks_must_all_write_a_frozen_weight_that_each_has(tmp_path, cap
         trainer = Trainer(world, model, NUMBERS, SAMPLES, lr=0.1, global_batch=12, mesh="tensor=2", freeze="norm")
         fit(trainer, tmp_path, callbacks=[calling("after_step", act)], progress="none")
 
-    virtual.run(program, 2)
-    assert ("expected the same write on all ranks" in caplog.text) == warns
+    with nullcontext() if len(writers) == 2 else pytest.raises(UsageError, match="the same write on all ranks"):
+        virtual.run(program, 2)
 
 
 def test_a_hook_that_is_set_on_an_object_may_write(tmp_path):
@@ -278,30 +278,32 @@ def test_a_write_of_one_shard_alone_is_refused_before_it_is_saved(tmp_path, way,
     assert not list(tmp_path.rglob("*.safetensors"))
 
 
-@pytest.mark.parametrize("precision", ["bf16", "fp32"])
-def test_a_write_of_one_replica_after_the_last_evaluation_ends_the_run(tmp_path, precision):
-    with pytest.raises(WrongBits, match="code that changes them on some ranks"):
+@pytest.mark.parametrize(("precision", "error"), [("bf16", UsageError), ("fp32", WrongBits)])
+def test_a_write_of_one_replica_after_the_last_evaluation_ends_the_run(tmp_path, precision, error):
+    with pytest.raises(error, match=r"the same write on all ranks|code that changes them on some ranks"):
         on_ranks("plain bf16", fitted(tmp_path, calling("after_evaluation", prune_on(1))), precision=precision, steps=2)
 
 
-@pytest.mark.parametrize("options", [{}, {"strategy": "local(every=2)", "freeze": "up"}])
-def test_a_write_of_one_replica_in_a_loop_gets_one_warning(caplog, options):
+@pytest.mark.parametrize("options", [{}, {"precision": "fp32"}, {"strategy": "local(every=2)", "freeze": "up"}])
+def test_a_write_of_one_replica_in_a_loop_is_refused(options):
     def program(trainer):
-        for _ in range(2):
-            trainer.step()
-            prune_on(1)(trainer)
+        trainer.step()
+        prune(trainer)
+        trainer.evaluate()
+        trainer.step()
+        if trainer.world.rank == 1:
+            trainer.model.layers["up"].values["bias"][...] = 1
+        with pytest.raises(UsageError, match=r"^step 2: the replicas differ after a write into their weights"):
             trainer.evaluate()
 
     on_ranks("plain bf16", program, **options)
-    assert caplog.messages == [
-        "step 1: the replicas differ after a write into their weights: expected the same write on all ranks"
-    ]
 
 
-@pytest.mark.parametrize(("act", "warnings"), [(prune_on(1), 1), (lambda trainer: None, 0)])
-def test_a_parameter_server_says_that_it_drops_a_write(tmp_path, caplog, act, warnings):
-    on_ranks("plain bf16", fitted(tmp_path, calling("after_step", act)), strategy="server", precision="fp32")
-    assert caplog.text.count("a write into the weights has no effect") == warnings
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_parameter_server_refuses_a_write(tmp_path, writes):
+    callback = calling("after_step", prune_on(1 if writes else None))
+    with pytest.raises(UsageError, match="fetches them from the servers") if writes else nullcontext():
+        on_ranks("plain bf16", fitted(tmp_path, callback), strategy="server", precision="fp32")
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])

@@ -102,8 +102,9 @@ class CheckedAttributes(NativeArguments):
                 return super().__setattr__(name, value)
             # The methods of a subclass may keep an attribute of any name for themselves.
             if caller.f_locals.get("self") is not self:
-                if name in vars(self) and (value is old or (type(value) is type(old) is int and value == old)):
+                if type(value) is type(old) is int and value == old:
                     return None
-                if why := self._why_unread(name, value) or (is_argument and self._why_in_vain(name)):
+                why = "" if value is old else self._why_unread(name, value)
+                if why := why or (self._why_in_vain(name) if is_argument else ""):
                     raise UsageError(f"{type(self).__name__}.{name} = ... has no effect: {why}")
             return self._set_argument(name, value) if is_argument else super().__setattr__(name, value)

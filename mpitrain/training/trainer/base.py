@@ -248,8 +248,6 @@ class BaseTrainer(FixedArguments, ABC):
         self.done = done
         if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
             compare_rates(self)
-        if self._is_fitting and together and done == self.batches.last:
-            self._check_updated()
         if self._is_left_to_program:
             self._watch_writes()
         if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):

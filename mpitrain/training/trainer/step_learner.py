@@ -143,9 +143,6 @@ class StepLearner(BoundLearner):
         if self.learner.lr != self._known_rate:
             raise UsageError(f"{self.name}.lr was set after the trainer was made, which has no effect: {RATE}")
 
-    def warn_of_new_rate(self) -> None:
-        self.check_rate()
-
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         super().take(samples, shown)
         self.replica.own(self.network, self.scaling)

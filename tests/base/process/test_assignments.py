@@ -1,15 +1,14 @@
-"""To set an argument of a constructor later gives the object that was built so, or one warning and no change."""
+"""To set an argument of a constructor later gives the object that was built so, or an error and no change."""
 
 import copy
 import inspect
-import warnings
 from copy import deepcopy
 from functools import partial
 
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, models, nn, optim, virtual
+from mpitrain import Trainer, UsageError, models, nn, optim, virtual
 from mpitrain.data import Features
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.initialise import normal
@@ -69,11 +68,12 @@ def check(kind, given, outcome):
         if name == "activation" and kind is nn.SwiGLU:
             value = "gelu"
         changed = kind(**deepcopy(given))
-        with warnings.catch_warnings(record=True) as said:
-            warnings.simplefilter("always")
+        try:
             setattr(changed, name, value)
-        assert [(one.filename, "has no effect" in str(one.message)) for one in said] in ([], [(__file__, True)])
-        expected = given if said else given | {name: value}
+            expected = given | {name: value}
+        except UsageError as error:
+            assert "has no effect" in str(error)
+            expected = given
         np.testing.assert_equal(outcome(changed, expected), outcome(kind(**deepcopy(expected)), expected), name)
 
 
@@ -117,7 +117,7 @@ def test_each_argument_of_an_optimiser(name):
 
 def test_the_length_of_a_history_cannot_change():
     optimiser = optim.LBFGS(np.zeros(3), history_size=2)
-    with pytest.warns(UserWarning, match=r"^LBFGS\.history_size = \.\.\. has no effect: only the constructor reads it"):
+    with pytest.raises(UsageError, match=r"^LBFGS\.history_size = \.\.\. has no effect: only the constructor reads it"):
         optimiser.history_size = 5
     assert optimiser.history_size == 2
 
@@ -131,7 +131,7 @@ def test_tasks_and_losses_refuse_a_change(task):
 
 @pytest.mark.parametrize("kind", [nn.Sequential, nn.Branches])
 def test_a_container_says_that_it_keeps_its_layer(kind):
-    with pytest.warns(UserWarning, match="head = ... has no effect"):
+    with pytest.raises(UsageError, match=r"head = ... has no effect"):
         kind(head=nn.Tanh()).head = nn.ReLU()
 
 
@@ -200,22 +200,20 @@ def test_the_stages_of_a_pipeline_follow_a_layer_with_weights():
 def test_a_layer_that_ranks_have_divided_says_so():
     def program(world):
         model = nn.Sequential(up=nn.Linear(4, 4), down=nn.Linear(4, 4))
-        Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6, mesh="tensor=2")
-        model.layers["up"].activation = "tanh"
-        return model
-
-    with pytest.warns(UserWarning, match="has no effect: the ranks of a mesh have divided this layer"):
-        model = virtual.run(program, 2).results[0]
-    Trainer(SoloWorld(), model, models.NUMBERS, SAMPLES, lr=0, global_batch=6)
-    with warnings.catch_warnings(action="error"):
+        Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6, mesh="tensor=2").close()
+        with pytest.raises(UsageError, match="has no effect: the ranks of a mesh have divided this layer"):
+            model.layers["up"].activation = "tanh"
+        Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6)
         model.layers["up"].activation = "relu"
+
+    virtual.run(program, 2)
 
 
 def test_an_optimiser_of_groups_says_that_it_has_no_settings_itself():
     groups = [optim.ParameterGroup("up", lr_scale=0.5)]
     model = nn.Sequential(up=nn.Linear(4, 4), down=nn.Linear(4, 4))
     trainer = Trainer(SoloWorld(), model, models.NUMBERS, SAMPLES, optim.SGD, lr=0, global_batch=6, groups=groups)
-    with pytest.warns(UserWarning, match="momentum = ... has no effect: each group of parameters has its own"):
+    with pytest.raises(UsageError, match=r"momentum = ... has no effect: each group of parameters has its own"):
         trainer.update.optimiser.momentum = 0.5
 
 
@@ -227,8 +225,9 @@ def test_a_copy_of_a_layer_that_works_twice_leaves_the_model_alone():
 
 
 @pytest.mark.parametrize("name", ["lr", "learning_rate"])
-def test_an_optimiser_has_no_rate_to_set_unless_it_is_a_subclass(name):
-    with pytest.warns(UserWarning, match=f"Adam.{name} = ... has no effect: the rate comes with each step; give the"):
-        setattr(optim.Adam(np.zeros(3)), name, 0.1)
-    with warnings.catch_warnings(action="error"):
-        setattr(type("Own", (optim.Adam,), {"__module__": __name__})(np.zeros(3)), name, 0.1)
+def test_an_optimiser_has_no_rate_to_set_unless_a_subclass_keeps_one(name):
+    own = partial(type, "Own", (optim.Adam,))
+    for kind in optim.Adam, own({"__module__": __name__}):
+        with pytest.raises(UsageError, match=f".{name} = ... has no effect: the rate comes with each step; give the"):
+            setattr(kind(np.zeros(3)), name, 0.1)
+    setattr(own({"__module__": __name__, name: 1.0})(np.zeros(3)), name, 0.1)
