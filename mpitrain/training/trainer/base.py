@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 import numpy as np
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.base.messages.log import logger
 from mpitrain.base.process.assignments import HOLDERS
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.data.wording import listed
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.ops.product_precision import Products
@@ -36,9 +34,6 @@ from mpitrain.world import World
 if TYPE_CHECKING:
     from mpitrain.training.trainer.own_pace import OwnPace
     from mpitrain.training.trainer.reproducible import ReproduciblePasses
-
-MOST_NAMED = 20
-"""Parameters in one warning."""
 
 
 class _StepFields(NamedTuple):
@@ -107,7 +102,6 @@ class BaseTrainer(FixedArguments, ABC):
         self._first_step: int | None = None  # of this process
         self._rates_hash = 0  # of the learning rates of all steps so far
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
-        self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
         self._connect()
         self._is_left_to_program = True  # its code may run between any two steps
         self._watch_writes()
@@ -250,16 +244,6 @@ class BaseTrainer(FixedArguments, ABC):
             compare_rates(self)
         if self._is_left_to_program:
             self._watch_writes()
-        if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):
-            return
-        self._checks_gradients = False
-        names = [name for learner in self._learners.values() for name in learner.without_gradient()]
-        if names and self.world.rank == 0:
-            logger.warning(
-                "no gradient in the first epoch for %s: the loss does not depend on these parameters, but they still "
-                "decay; use them, remove them, or name them in freeze=",
-                listed(names, MOST_NAMED),
-            )
 
     @property
     def flops(self) -> float:

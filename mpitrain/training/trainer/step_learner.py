@@ -179,6 +179,8 @@ class StepLearner(BoundLearner):
         accumulator.end()
         self.replica.check_bound()
         wait_for_passes(self.world)
+        if self.unused is not None:
+            self.unused.find()
         exchanged, updated = strategy.step(lr)
         self.writes.masters.refresh()
         self.check_vectors()
