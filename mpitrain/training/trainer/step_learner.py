@@ -32,6 +32,7 @@ from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
 from mpitrain.training.trainer.assembly import checked_group
 from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.coupling_probes import LessonProbe
 from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.trainer.initial import Initial, start_of
 from mpitrain.training.trainer.keywords import translated
@@ -133,6 +134,7 @@ class StepLearner(BoundLearner):
         run, given = agreed(world, lambda: translated(world, objective, Task(_no_loss), samples, keywords))
         given = given._replace(frozen=frozenset(joined(name, one) for one in frozen))
         super().__init__(world, replace(run, own_step=True), given)
+        self._probe = LessonProbe(self.replica, self.world)
 
     @property
     def learns(self) -> bool:
@@ -165,6 +167,8 @@ class StepLearner(BoundLearner):
         strategy, accumulator, objective = self.strategy, self.passes.gradients, self.partition.stage.parts[0]
         assert call.samples is not None
         strategy.begin(call.step)
+        if fault := self._probe.couples(loss, arguments, call, samples, partial(self._try_loss, loss)):
+            raise UsageError(f"{self.name}.learn: {fault}", agreed=True)
         self.replica.terms.begin()
         own = {at: one for at, one in enumerate(arguments) if isinstance(one, list | dict)}  # which it may fill
         arguments = tuple(None if at in own else mapped(plain, one) for at, one in enumerate(arguments))
@@ -202,6 +206,12 @@ class StepLearner(BoundLearner):
         for name, total in self.replica.terms.summands[:-1]:  # the last is the loss itself
             terms[name] = terms.get(name, 0.0) + total
         return Learnt(mean, exchanged, terms)
+
+    def _try_loss(self, loss: Callable[..., Array], arguments: tuple[Any, ...], call: Call) -> None:
+        """Compute a loss as `learn` does, but without an update. Collective."""
+        assert call.samples is not None
+        lesson = Lesson(partial(self._add_loss, loss, len(call.samples), {}), mapped(plain, arguments))
+        self.partition.stage.parts[0].forward(lesson, call)
 
     def _add_loss(self, loss: Callable[..., Array], rows: int, own: dict[int, Any], *arguments: Any) -> None:
         each = loss(*(own.get(at, one) for at, one in enumerate(arguments)))
