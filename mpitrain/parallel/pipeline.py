@@ -147,8 +147,10 @@ class PipelineSplit:
                 held[name] = TiedParameters(used)
         parts[-1] = held | parts[-1]
         whole = Sequential(ties, **held, **own)
-        vars(whole)["_is_stage"] = True
-        return whole, [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
+        chains = [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
+        for chain, names in zip(chains, self.names[number :: self.stages], strict=True):
+            chain._stand_in(self.model, names)
+        return whole, list(chains)
 
     def places_of_ties(self) -> dict[str, list[int]]:
         """Return, for each tied parameter, the places of the parts that use it, in order."""
