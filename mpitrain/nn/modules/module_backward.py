@@ -34,13 +34,16 @@ from mpitrain.ops.tape.traced import flattened
 Gradients = dict[int, Array]
 """Gradients of parameters by the address of their arrays, which tied parameters have in common."""
 
+REACHED = "."
+"""In `Conditions.missed`, the key of the parameters that some module has reached, though one within it has not."""
+
 
 class Learning:
     """The gradients that the layers of an `outline` have, as they are bound now. One serves many steps.
 
     Attributes:
         units: The name and the gradients of each unit that learns, in the order of the reports.
-        all: The addresses of all gradients.
+        names: Those of the parameters in the whole network; of a tied one, each name.
         fresh: The gradients that a backward overwrites, since no later layer outside shares them.
         binding: What the layers are bound to. It is held, so that no other mapping gets one of its addresses.
     """
@@ -48,7 +51,10 @@ class Learning:
     def __init__(self, outline: Outline, binding: list[Any]):
         self.binding = binding
         self.units = [(unit, own) for unit, holders in outline.units if (own := _learning(holders))]
-        self.all = frozenset(_learning(outline.whole.holders))
+        holders = [(layer, name) for layer, name in outline.whole.holders if name not in notes_on(layer).frozen]
+        self._named = [(joined(layer.path, name), id(layer.gradients[name])) for layer, name in holders]
+        self.names = frozenset(name for name, _ in self._named)
+        self._last_names: tuple[frozenset[int], frozenset[str]] = frozenset(), frozenset()
         self.fresh = frozenset(_learning([holder for holder in outline.whole.holders if not _is_shared(holder)]))
         self._members: dict[int, tuple[Gradients, bool]] = {}
 
@@ -60,6 +66,12 @@ class Learning:
             outline.learning = cls(outline, binding)
         found: Learning = outline.learning
         return found
+
+    def names_of(self, gradients: frozenset[int]) -> frozenset[str]:
+        """Return the `names` of the parameters whose gradients have these addresses."""
+        if gradients != self._last_names[0]:
+            self._last_names = gradients, frozenset(name for name, key in self._named if key in gradients)
+        return self._last_names[1]
 
     def within(self, member: Member) -> tuple[Gradients, bool]:
         """Return the gradients of a layer, and whether it shares one of them with a later layer."""
@@ -102,8 +114,9 @@ def run_backward(
     found = recording.end_backward(backward)
     if weights and (missed := recording.conditions.missed) is not None:
         is_empty = recording.call.samples is not None and not len(recording.call.samples)
-        names = _names_of(recording.outline, learning.all if is_empty else learning.all - sink.reached)
-        with_effects(partial(_note_missed, missed, root, names))
+        found_by = (frozenset(() if is_empty else some) for some in (sink.reached, sink.reached | sink.handed_on))
+        reached, perhaps = map(learning.names_of, found_by)
+        with_effects(partial(_note_missed, missed, root, learning.names - perhaps, reached))
     if not input_gradient:
         return None
     return recording.nested_inputs(map(_whole, found, recording.blanks))
@@ -122,17 +135,10 @@ def _learning(holders: Sequence[Holder]) -> Gradients:
     return {id(array): array for array in arrays}
 
 
-def _names_of(outline: Outline, gradients: frozenset[int]) -> set[str]:
-    """Return the names that the parameters with these gradients have in the whole network; of tied ones, each name."""
-    if not gradients:
-        return set()
-    holders = outline.whole.holders
-    return {joined(layer.path, name) for layer, name in holders if id(layer.gradients[name]) in gradients}
-
-
-def _note_missed(missed: dict[str, set[str]], root: str, names: set[str]) -> None:
-    """Take note that a backward of the module at the path `root` has not reached the parameters of these `names`."""
-    missed[root] = missed.get(root, names) & names
+def _note_missed(missed: dict[str, set[str]], root: str, names: frozenset[str], reached: frozenset[str]) -> None:
+    """Take note that a backward of the module at the path `root` has missed some parameters, and `reached` others."""
+    missed.setdefault(root, set(names)).intersection_update(names)
+    missed.setdefault(REACHED, set()).update(reached)
 
 
 def _is_shared(holder: Holder) -> bool:
@@ -163,6 +169,7 @@ class ParameterGradients:
         buckets: The bucket of each gradient, if only one has memory at a time; else None for each.
         bucket: The one that has memory now.
         reached: The gradients that have got a part.
+        handed_on: Those of layers that have a module in them, which alone knows what it has reached.
     """
 
     def __init__(
@@ -173,6 +180,7 @@ class ParameterGradients:
         self.buckets: dict[int, int | None] = {}
         self.bucket: int | None = None
         self.reached: set[int] = set()
+        self.handed_on: set[int] = set()
         self._unwritten = set() if accumulate else set(learning.fresh)
         self._spare: Gradients = {}
 
@@ -185,7 +193,7 @@ class ParameterGradients:
         if not (learns and self._weights):
             return layer.backward_input(*layer.prepare_backward(contexts.pop(), dy)) if input_gradient else None
         own, shares = self._learning.within(member)
-        self.reached.update(own)
+        (self.handed_on if member.adds_terms else self.reached).update(own)
         if self._later is None and not (shares or self.buckets):  # the usual case, in few steps
             if self._unwritten.isdisjoint(own):
                 return layer.backward(contexts.pop(), dy, True, None, input_gradient)

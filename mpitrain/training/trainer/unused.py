@@ -6,6 +6,7 @@ import numpy as np
 
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.modules.module_backward import REACHED
 from mpitrain.nn.modules.outline import own_parameters
 from mpitrain.parallel.mesh import INSIDE
 from mpitrain.training.trainer.passes import Passes
@@ -38,7 +39,8 @@ class UnusedParameters:
     def find(self) -> None:
         """Look at the backward passes since the last call. Collective for the ranks whose samples make one gradient."""
         reports, terms = self._replica.missed, self._replica.terms
-        if reports and (missed := set[str]().union(*reports.values())) != self._missed:  # a CUDA graph reports once
+        missed = set[str]().union(*reports.values()) - reports.get(REACHED, set())
+        if reports and missed != self._missed:  # a CUDA graph reports only while it is recorded
             self._missed = missed
             self._reached = self._reached_here()
         reports.clear()
