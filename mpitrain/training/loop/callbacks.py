@@ -45,7 +45,10 @@ class Callback(NativeArguments):
         """Act after the last evaluation of `run`. This is not called if a signal or an error ends the program."""
 
     def state(self) -> dict[str, Any]:
-        """Return what a checkpoint is to keep, by name: NumPy arrays, and whatever JSON holds. Rank 0's is saved."""
+        """Return what a checkpoint is to keep, by name: NumPy arrays, and whatever JSON holds. Each rank's is saved.
+
+        Without this method, it keeps the attributes that change during the run, but those named in `not_stored`.
+        """
         return {}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
@@ -61,6 +64,8 @@ class Standing(NamedTuple):
 
 class Monitor(Callback):
     """A callback that watches one of the results, and knows its best value so far. The loss breaks ties."""
+
+    not_stored = ("_sign", "_best", "_waited", "_loaded", "_about")  # `on_start` restores them, also for a subclass
 
     def __init__(self, metric: str = "loss", *, mode: Literal["min", "max"] | None = None):
         if mode not in (None, "min", "max"):
@@ -208,13 +213,14 @@ class KeepBest(Monitor):
             return
         self._best = standing
         self._about = {"metric": self.metric, "value": standing.value, "step": run.step, "epoch": run.epoch}
-        about = {**self._about, "loss": standing.loss}
+        about, attributes = {**self._about, "loss": standing.loss}, trainer._attribute_weights()
 
         def write() -> None:
             weights = trainer._weight_blocks(omitted_names(run._omitted), to_all=False)
             try:
                 if run.world.rank == 0:
-                    write_best(run.files.best, trainer._shapes, weights, about, run._omitted, run.files.write_or_keep)
+                    file, shapes = run.files.best, trainer._shapes
+                    write_best(file, shapes, weights, about, run._omitted, run.files.write_or_keep, attributes)
             finally:
                 for _ in weights:  # all ranks send their parts, also if the disk is full
                     pass
