@@ -1,7 +1,7 @@
 """Replicas that are groups of ranks, beside plain replicas. combinations.py joins them with all other options."""
 
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import numpy as np
@@ -267,9 +267,9 @@ def test_a_program_that_forgets_the_groups_gets_warnings(caplog, is_wrong):
         stream = Stream(lambda step: (POINTS + ranks.rank, LABELS), 2, held_out=(POINTS, LABELS))
         Trainer(world, Holding(ranks), CLASSES, stream, lr=0.1, mesh=mesh).step()
 
-    on_nodes(program, 4, 2 + is_wrong)
-    for words in "its collectives miss samples", "span two nodes":
-        assert caplog.text.count(words) == is_wrong
+    with pytest.raises(UsageError, match="its collectives miss samples") if is_wrong else nullcontext():
+        on_nodes(program, 4, 3)
+    assert caplog.text.count("span two nodes") == (not is_wrong)
 
 
 @pytest.mark.thorough
