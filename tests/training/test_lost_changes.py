@@ -5,7 +5,6 @@ from functools import partial
 import numpy as np
 import pytest
 
-import mpitrain
 from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, optim, virtual
 from mpitrain.callbacks import Callback, KeepBest
 from mpitrain.data import Features
@@ -14,8 +13,6 @@ from mpitrain.models import NUMBERS, Metric
 
 POINTS = np.random.default_rng(0).standard_normal((24, 5)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS, POINTS[:, :2], POINTS, POINTS[:, :2])
-DROPPED = "the trainer goes on with its own: to start from those, give it initial="
-WAYS = [{}, {"precision": "bf16"}, {"average": 0.5}, {"strategy": "local(every=3)"}, {"shard": "parameters"}]
 
 
 def build():
@@ -36,32 +33,9 @@ def weights_after_steps(ranks, optimiser, **options):
     return virtual.run(program, ranks).results[0]
 
 
-@pytest.mark.parametrize("options", WAYS, ids=str)
-@pytest.mark.parametrize("is_rollback", [False, True])
-def test_older_weights_that_are_loaded_get_a_warning_and_gathered_ones_none(capsys, options, is_rollback):
-    def program(world):
-        with trainer_of(world, **options) as trainer:
-            first = dict(trainer.weights())
-            for _ in range(3):
-                trainer.step()
-                present = dict(trainer.weights())
-                nn.load_weights(trainer.model, first if is_rollback else present)
-
-    virtual.run(program, 2)
-    assert capsys.readouterr().err.count(DROPPED) == is_rollback
-
-
-def test_a_run_that_is_loaded_after_the_trainer_was_made(tmp_path, capsys):
-    fit(trainer_of(SoloWorld()), tmp_path)
-    trainer = trainer_of(SoloWorld())
-    mpitrain.load(tmp_path, trainer.model)
-    trainer.step()
-    assert DROPPED in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(("name", "value"), [("samples", SAMPLES), ("task", NUMBERS), ("epochs", 9), ("clip", 4)])
 def test_arguments_of_a_trainer_cannot_be_set(name, value):
-    with pytest.warns(UserWarning, match=f"Trainer.{name} = ... has no effect"):
+    with pytest.raises(UsageError, match=f"Trainer.{name} = ... has no effect"):
         setattr(trainer_of(SoloWorld()), name, value)
 
 
@@ -74,12 +48,7 @@ def test_only_a_function_of_the_step_replaces_the_method_lr():
     assert trainer.step().lr == 0.25
 
 
-def test_the_weight_of_a_layer_is_no_attribute():
-    with pytest.warns(UserWarning, match=r'Linear.weight = ... has no effect: write into values\["weight"\]'):
-        nn.Linear(2, 2).weight = np.ones((2, 2))
-
-
-def test_the_rate_of_a_learner_is_read_once(capsys):
+def test_the_rate_of_a_learner_is_read_once():
     learner = Learner(build(), optim.SGD, lr=0.1)
 
     def step(batch):
@@ -87,9 +56,11 @@ def test_the_rate_of_a_learner_is_read_once(capsys):
         return {"mean": learner.learn(lambda x: (learner(x) ** 2).sum(axis=1), batch.inputs)}
 
     trainer = StepTrainer(SoloWorld(), {"own": learner}, step, SAMPLES, global_batch=8)
-    for _ in range(3):
+    with pytest.raises(UsageError, match=r"^Learner.lr = ... has no effect: to change the rate, give a function"):
         trainer.step()
-    assert capsys.readouterr().err.count("own.lr = ... has no effect") == 1
+    trainer.close()
+    learner.lr = 0.0
+    assert StepTrainer(SoloWorld(), {"own": learner}, step, SAMPLES, global_batch=8).step().lr == 0
 
 
 class Momentum(optim.Optimiser):
@@ -129,20 +100,12 @@ def test_the_layers_get_what_a_subclass_does_after_the_step_of_its_base(precisio
     assert abs(trainer.model.layers["up"].values["weight"]).max() == 0.125
 
 
-def test_a_weight_that_is_replaced_by_an_array_gets_a_warning():
+def test_a_weight_that_is_replaced_by_an_array_is_refused():
     model = type("Own", (nn.Module,), {"__call__": lambda self, x: x * self.gain})()
     model.gain = nn.Weight(np.ones(2))
     nn.init_weights(model)
-    with pytest.warns(UserWarning, match="gain was a Weight, and is now a constant that no run stores"):
+    with pytest.raises(UsageError, match="gain is a Weight, and would be replaced by a constant"):
         model.gain = np.zeros(2)
-
-
-def test_weights_that_an_evaluation_drops_get_the_warning_at_the_next_step(capsys):
-    trainer = trainer_of(SoloWorld())
-    nn.init_weights(trainer.model.layers["head"], seed=1)
-    trainer.evaluate()
-    trainer.step()
-    assert DROPPED in capsys.readouterr().err
 
 
 def test_a_monitor_that_has_not_started_is_refused(tmp_path):

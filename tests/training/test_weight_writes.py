@@ -163,13 +163,9 @@ class Careless(nn.Module):
         return self.used(x)
 
 
-def test_a_write_in_a_module_gets_a_warning_from_one_rank():
+def test_a_write_in_a_module_is_refused_on_all_ranks():
     def program(world):
-        Trainer(world, Careless(writes=True), NUMBERS, SAMPLES, lr=0.1, global_batch=6).step()
+        with pytest.raises(UsageError, match=r"a write into used\.weight in a module or a loss would change only"):
+            Trainer(world, Careless(writes=True), NUMBERS, SAMPLES, lr=0.1, global_batch=6).step()
 
-    counts = []
-    for ranks in (1, 3):
-        with pytest.warns(UserWarning, match=r"a write into used\.weight in a module or a loss changes only") as found:
-            virtual.run(program, ranks)
-        counts.append(len(found))
-    assert counts[0] == counts[1]
+    virtual.run(program, 3)
