@@ -6,7 +6,6 @@ from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.process.assignments import CheckedAttributes, parameters_of
-from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 from mpitrain.ops.flat import Spans
 
@@ -85,7 +84,7 @@ class Optimiser(CheckedAttributes):
         self._weights, self.decayed = weights, Spans(weights, len(self.values))
 
     def _takes_argument(self, name: str) -> bool:
-        return super()._takes_argument(name) or (name in RATES and is_ours(type(self)))
+        return super()._takes_argument(name) or (name in RATES and not hasattr(self, name))
 
     def _why_in_vain(self, name: str) -> str:
         if name in RATES:
