@@ -4,7 +4,6 @@ It runs its `forward` on plain arrays, and later its `backward`. So its kernels,
 work as in a `Sequential`.
 """
 
-import warnings
 import zlib
 from collections.abc import Callable
 from typing import Any
@@ -18,14 +17,14 @@ from mpitrain.nn.captured import for_capture
 from mpitrain.nn.declaration import overridden_passes
 from mpitrain.nn.layer import Call, Layer, Paused, named
 from mpitrain.nn.modules.exchanges import ALONE, Exchanges
-from mpitrain.nn.modules.graph_rows import NO_KIND
+from mpitrain.nn.modules.graph_rows import NO_KIND, report_unknown_rows
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Recording, like_parameter
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.padding import on_host
 from mpitrain.ops.tape.counting import LISTENER
 from mpitrain.ops.tape.primitive import fitted, record_first_order, record_step, tapes_in
-from mpitrain.ops.tape.refusals import refusal, users_line
+from mpitrain.ops.tape.refusals import refusal
 from mpitrain.ops.tape.traced import (
     Distributed,
     Operand,
@@ -193,18 +192,18 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
         earlier += zlib.crc32(recording.outline.root.path.encode())
     if earlier:
         call = call._replace(seed=(call.seed + earlier * SEED_STEP) % (1 << 63))
-    drops = member.drops and call.training
+    drops, conditions = member.drops and call.training, recording.conditions
     if recording.graph_rows is not None and call.samples is not None and shape:
         numbers = recording.graph_rows.numbers((layer.path, earlier), shape[0], warns=drops)
-        if numbers is None and drops and recording.conditions.warns:
-            warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_GRAPHS}", stacklevel=1)
+        if numbers is None and drops:
+            report_unknown_rows(f"{named(layer)} {UNKNOWN_GRAPHS}", conditions.is_reproducible, conditions.warns)
         call = call._replace(samples=_samples_of_rows(call.samples, shape[0], None) if numbers is None else numbers)
     elif CAPTURE.get() is not None and not drops and is_built_in(layer) and not layer.children():
         pass  # it never reads its samples, whose order may depend on the numbers of an index
     elif call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
         order = None if recording.orders is None else recording.orders.of(shape[0])
-        if drops and order is None and recording.orders is not None and recording.conditions.warns:
-            warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_ROWS}", stacklevel=1)
+        if drops and order is None and recording.orders is not None:
+            report_unknown_rows(f"{named(layer)} {UNKNOWN_ROWS}", conditions.is_reproducible, conditions.warns)
         if shape[0] != len(call.samples):
             call = call._replace(samples=one_call(_samples_of_rows, call.samples, shape[0], order))
     forgetting = not is_nested and (call.forgetting or not is_step)

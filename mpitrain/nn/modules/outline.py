@@ -46,6 +46,7 @@ class Conditions(NamedTuple):
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
         missed: For the path of each module, the trainable parameters that none of its backwards has reached so far.
         warns: Whether this rank gives the warnings that all ranks would give.
+        is_reproducible: Whether random numbers that may depend on the ranks are refused.
         lend: Takes the name and the array of a parameter that the root's code reads, and does as `LentWeights.lend`.
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
@@ -70,6 +71,7 @@ class Conditions(NamedTuple):
     adapt: Callable[[Layer], Layer] | None = None
     parts: Parts | None = None
     row_kinds: dict[Any, set[str]] | None = None
+    is_reproducible: bool = False
 
     @property
     def concern_calls(self) -> bool:
