@@ -41,6 +41,7 @@ class LearnerDescription(NamedTuple):
         loss: The name of its loss, if that is one of those for regression; else empty.
         name: What a run with a step of its own calls it; else empty.
         options: In such a run, the options that it has for itself, such as `lr`.
+        start: A checksum of the weights that a program has given it to start from; else empty.
     """
 
     network: Network
@@ -54,6 +55,7 @@ class LearnerDescription(NamedTuple):
     loss: str = ""
     name: str = ""
     options: Mapping[str, Any] = {}
+    start: str = ""
 
 
 class Exchange(NamedTuple):
