@@ -141,7 +141,8 @@ def test_an_adapter_is_exported_only_for_the_weights_that_it_was_trained_on(comm
     write_model(tmp_path / "tiny", "llama")
     for name, first in (("adapted", "--lora 2"), ("changed", "--lr 0.1")):
         command(f"--model tiny --data letters.txt {first} --steps 2 --folder {name}")
-        command(f"--model tiny --data letters.txt --lora 2 --init-weights {name} --steps 1 --folder {name}2")
+        start = f"--init-weights {name} --reinitialise *.lora_*"
+        command(f"--model tiny --data letters.txt --lora 2 {start} --steps 1 --folder {name}2")
     assert here("checkpoint", "export", "adapted2", "--layout", "peft", "-o", "a")[::2] == (0, "")
     code, _, error = here("checkpoint", "export", "changed2", "--layout", "peft", "-o", "b")
     assert code == 2 and "is frozen with other values than" in error and not Path("b").exists()
@@ -371,10 +372,11 @@ def test_a_cache_that_lacks_a_file_is_completed_and_then_asks_nobody(hub, mpitra
 
 
 @pytest.mark.jobs
-def test_without_a_network_a_file_that_is_known_to_be_missing_is_refused(hub, mpitrain, tmp_path):
+def test_without_a_network_a_file_that_is_or_may_be_missing_is_refused(hub, mpitrain, tmp_path):
     add_files(hub.folder, MORE_FILES)
     fetch_as_another_program(hub, SOME_FILES)
-    assert mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network)[0] == 0
+    code, _, err = mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network)
+    assert code == 2 and "the cache has no tokenizer_config.json, and the hub does not say whether" in err
     assert mpitrain("--model", "our/tiny", *TRAINING, **hub.variables)[0] == 0
     next(tmp_path.glob("cache/hub/*/snapshots/*/chat_template.jinja")).unlink()
     code, _, err = mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network | {"HF_HUB_OFFLINE": "1"})
