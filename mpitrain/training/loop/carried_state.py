@@ -12,7 +12,7 @@ On another mesh, a generator that was a rank's own gets a new seed, since no ran
 import pickle
 import random
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -21,11 +21,11 @@ import numpy as np
 from mpitrain.base.process.global_generators import BORROWED
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.data.samples.adapters import Stream
-from mpitrain.engines.agreement import agreed, first_rank
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.nn.attributes import Attributes, Decoder, Digest, Encoded, Encoder, digest_of, not_stored_by
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.stream_state import Skipping, watches_of
+from mpitrain.training.loop.stream_state import StreamState, holds_iterator
 from mpitrain.training.store.checkpoint import PROGRAM
 from mpitrain.training.store.rank_states import RankState, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
@@ -45,10 +45,9 @@ class CarriedState:
             if not is_ours(type(one)) and (is_ours(one.state) or is_ours(one.load_state))
         }
         self._started: dict[str, Digest] = {}  # the attributes of those after `on_start`
-        self._skipping = Skipping(trainer.world)
-        if isinstance(trainer.samples, Stream):
-            self._watches |= {f"stream {name}": one for name, one in watches_of(trainer.samples.next_batch).items()}
-            trainer.batches.reading = self._skipping
+        self._stream = StreamState(trainer.batches) if isinstance(trainer.samples, Stream) else None
+        if self._stream is not None:
+            self._watches |= {f"stream {name}": one for name, one in self._stream.watches.items()}
         with BORROWED:
             self._watches["generators"] = Attributes(_global_generators())
         self._steps, self._foreign = 0, dict[str, list[Any]]()
@@ -64,8 +63,8 @@ class CarriedState:
             states = agreed(world, self._hooks.states)
             entries = {f"state/{name}": Encoder().encode("", state) for name, state in states.items()}
         elsewhere = list(entries)
-        if self._skipping.first is not None:
-            entries[FIRST_BATCH] = Encoder().encode("", self._skipping.first)
+        if self._stream is not None and self._stream.first is not None:
+            entries[FIRST_BATCH] = Encoder().encode("", self._stream.first)
         with BORROWED:
             for path, watch in self._watches.items():
                 for name, one in watch.encoded().items():
@@ -80,19 +79,15 @@ class CarriedState:
     def load(self, saved: SavedState) -> dict[str, Any]:
         """Continue from a checkpoint. Return those states of callbacks that are not rank 0's, by name. Collective."""
         self._saved = own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
-        if own.is_same_mesh and FIRST_BATCH in own.entries:
-            self._skipping.first = Decoder().restored(own.entries[FIRST_BATCH])
-        if not own.is_same_mesh and isinstance(self._trainer.samples, Stream):
-            of_stream = {key: one for key, one in own.entries.items() if key.startswith(("stream", "generators"))}
-            is_lost = any(key in own.differing for key in of_stream)
-            is_lost &= not any(one.generators for one in of_stream.values())
-            self._skipping.must_skip = first_rank(self._trainer.world, is_lost) is not None
-        with BORROWED:
-            for key in own.entries:
-                if not (self._skipping.must_skip and key.startswith("stream")):
-                    self._restore(key)
+        self._restore_all("callback", "started")
         states = {key.partition("/")[2]: one for key, one in own.entries.items() if key.startswith("state/")}
         return {name: Decoder().restored(one) for name, one in states.items()}
+
+    def _restore_all(self, *kinds: str) -> None:
+        with BORROWED:
+            for key in self._saved.entries:
+                if key.startswith(kinds):
+                    self._restore(key)
 
     def _restore(self, key: str) -> None:
         """Give a variable the value that the checkpoint has under a `key`."""
@@ -110,15 +105,26 @@ class CarriedState:
             watch.known_to_change.add(name)
 
     def start(self) -> None:
-        """Take note that `on_start` is over. What the steps had changed is as in the checkpoint again. Collective."""
+        """Restore what the steps had changed, after `on_start`, which may have reset it. Collective."""
         for path, watch in self._watches.items():
             if path.startswith("callback"):
                 self._started |= {f"{path}/{name}": one.digest() for name, one in watch.encoded().items()}
-        for key in self._saved.entries:
-            if key.startswith("callback"):
-                self._restore(key)
-        self._saved = RankState({})
         agreed(self._trainer.world, self._refuse_now)
+        if not self._skip_batches() or self._saved.is_same_mesh:
+            self._restore_all("stream")
+        self._restore_all("callback", "generators")
+        self._saved = RankState({})
+
+    def _skip_batches(self) -> bool:
+        """Let a stream that begins anew skip the batches of the steps that are done. Return whether it has."""
+        saved, trainer = self._saved, self._trainer
+        if self._stream is None or not 0 < trainer.done < trainer.batches.last:
+            return False
+        first = Decoder().restored(saved.entries[FIRST_BATCH]) if FIRST_BATCH in saved.entries else None
+        own = {key: one for key, one in saved.entries.items() if key.startswith(("stream", "generators"))}
+        lacks_state = not saved.is_same_mesh and any(key in saved.differing for key in own)
+        has_generators = any(one.generators for one in own.values())  # whose new seeds make new batches
+        return self._stream.resume(trainer.done, first, saved.is_same_mesh, lacks_state and not has_generators)
 
     def after_step(self) -> None:
         """Raise `UsageError` in the first steps for state that changes, and that no checkpoint can hold. Collective."""
@@ -147,7 +153,7 @@ class CarriedState:
         callbacks = {path.rpartition(".")[0]: one for path, one in self._watches.items() if path.startswith("callback")}
         for path, watch in (callbacks | self._layers()).items():
             for name in watch.names():
-                if any(isinstance(one, Iterator) and not hasattr(one, "write") for one in watch.walked([name]).foreign):
+                if holds_iterator(watch.walked([name]).foreign):
                     raise _cannot_store(f"{path or 'the model'}: self.{name}", "an iterator")
 
 

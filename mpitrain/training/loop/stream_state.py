@@ -6,7 +6,7 @@ of an iterator, shows at a resume: the first batch comes again. The batches of t
 
 import pickle
 import zlib
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import suppress
 from functools import partial
 from types import CodeType, FunctionType, MethodType
@@ -15,7 +15,6 @@ from typing import Any
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
 from mpitrain.nn.attributes import Attributes, not_stored_by
-from mpitrain.world import World
 
 
 class Variables(MutableMapping[str, Any]):
@@ -81,35 +80,71 @@ def watches_of(function: Any) -> dict[str, Attributes]:
     return watches
 
 
-class Skipping:
-    """Gives a stream's batches to the ranks of a `world`, and skips those that a resumed run has had. Collective.
+def holds_iterator(objects: Iterable[Any]) -> bool:
+    """Return whether one of some objects is an iterator, whose place nothing can store. A file to write to is none."""
+    return any(isinstance(one, Iterator) and not _takes_writes(one) for one in objects)
+
+
+def _takes_writes(thing: Any) -> bool:
+    with suppress(AttributeError, ValueError):  # it is no file, or a closed one
+        return bool(thing.writable())
+    return hasattr(thing, "write")
+
+
+class StreamState:
+    """Watches the stream of some `batches`, whose reading it takes over. Its methods are collective.
 
     Attributes:
+        watches: What its function can change, by the name of a function.
         first: The checksum of this rank's first batch of the run; None if that is not known.
-        must_skip: Whether the stream is known to begin anew.
     """
 
-    def __init__(self, world: World):
+    def __init__(self, batches: Any):
+        self.watches = watches_of(batches.samples.next_batch)
         self.first: int | None = None
-        self.must_skip = False
-        self._world, self._has_begun = world, False
+        self._world, self._read = batches.mesh.world, batches._next
+        self._is_checked = False
+        self._is_same_mesh = True
+        batches.reading = self._checked_read
 
-    def __call__(self, read: Callable[[int], Any], step: int) -> Any:
-        """Return the batch of a `step`, which the stream gives by `read`."""
-        if self._has_begun:
-            return read(step)
-        self._has_begun, done = True, 0
-        if not (step and self.must_skip):
-            checksum = _checksum(batch := read(step))
-            if not step:
-                self.first = checksum
-            if not step or first_rank(self._world, checksum != self.first) is not None:
-                return batch
-            if first_rank(self._world, _checksum(batch := read(step)) != checksum) is None:
-                return batch  # the step alone decides it
-            done = 2
-        for earlier in range(done, step + 1):
-            batch = read(earlier)
+    def resume(self, step: int, first: int | None, is_same_mesh: bool, lacks_state: bool) -> bool:
+        """Skip the batches before a `step`, if the stream is known to begin anew. Return whether it has.
+
+        `first` is the stored checksum. The stream `lacks_state` if the checkpoint has none that fits these ranks.
+        """
+        self.first, self._is_same_mesh, done = first, is_same_mesh, 0
+        if not self._on_any(lacks_state):
+            if not self._on_any(any(holds_iterator(one.foreign) for one in self.watches.values())):
+                return False
+            self._is_checked, done = True, 1
+            if not self._is_first(self._read(0)):
+                return False
+        for earlier in range(done, step):
+            self._read(earlier)
+        self._is_checked = True
+        return True
+
+    def _on_any(self, holds: bool) -> bool:
+        return first_rank(self._world, holds) is not None
+
+    def _is_first(self, batch: Any) -> bool:
+        """Return whether the ranks have the run's first batch. On another mesh, one rank may be all that shows it."""
+        is_first = _checksum(batch) == self.first
+        return not self._on_any(not is_first) if self._is_same_mesh else self._on_any(is_first)
+
+    def _checked_read(self, read: Callable[[int], Any], step: int) -> Any:
+        """Return the batch of a `step`. If a resumed run gets its first batch again, skip those that it has had."""
+        batch = read(step)
+        if self._is_checked:
+            return batch
+        self._is_checked = True
+        if not step:
+            self.first = _checksum(batch)
+        elif self._is_first(batch):
+            checksum, batch = _checksum(batch), read(step)
+            if self._on_any(_checksum(batch) != checksum):  # else the step alone decides it
+                for earlier in range(2, step + 1):
+                    batch = read(earlier)
         return batch
 
 

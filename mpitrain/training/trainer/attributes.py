@@ -97,6 +97,17 @@ class LayerAttributes:
             for watch in self.working().values():
                 watch.forget_traced()
 
+    def follow(self, leader: "LayerAttributes", decay: float) -> None:
+        """Move towards the arrays that the training of a `leader` changes, as buffers do."""
+        theirs = {path.partition(".")[2]: watch for path, watch in leader.working().items()}  # without the learner
+        for path, watch in self.working().items():
+            if decay == 1 or (other := theirs.get(path.partition(".")[2])) is None:
+                continue
+            for name, target in other.changed().items():
+                if target.has_arrays:
+                    own = watch.encoded([name])[name] if name in watch.space else None
+                    watch.restore(name, _moved(own, target._replace(generators={}), decay), self._xp)
+
     # What is common to the ranks
 
     def _now(self) -> dict[str, Encoded]:
@@ -268,6 +279,9 @@ class LayerAttributes:
         own = read_by_rank(self._mesh, LAYERS, saved, self._starts())
         spaces = {path: watch.space for path, watch in watches.items()}
         agreed(world, lambda: give_attributes(self._layers, weights, self._xp, own.is_same_mesh, spaces))
+        for watch in self.working().values():  # a constant that was drawn anew has the stored numbers now
+            constants = {name: one for name, one in watch.changed().items() if name not in watch.known_to_change}
+            watch.first |= {name: one.digest() for name, one in constants.items() if one.has_arrays}
         for key, one in own.entries.items():
             path, _, name = key.rpartition("/")
             if path in watches and (own.is_same_mesh or key not in own.differing):
@@ -275,6 +289,15 @@ class LayerAttributes:
             elif path in watches:
                 watches[path].reseed([name], step)
         self._show()
+
+
+def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
+    """Return the moving average of the floats in an attribute, and the `target`'s of all else."""
+    if own is None or own.outline() != target.outline():
+        return target
+    floats = {name: array for name, array in target.arrays.items() if array.dtype.kind == "f"}
+    means = {name: decay * own.arrays[name] + (1 - decay) * array for name, array in floats.items()}
+    return target._replace(arrays={**target.arrays, **means})
 
 
 def _compared(peers: World, rows: Mapping[str, list[Any]]) -> tuple[dict[str, list[Any]], dict[str, list[bool]]]:
