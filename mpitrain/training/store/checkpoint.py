@@ -86,7 +86,7 @@ STAND_IN = 1e-3
 """Not 0, so that a strategy's copy of such weights can be told from its other vectors."""
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
-LAYERS, PROGRAM = "layers", "program"
+LAYERS, PROGRAM, EVALUATED = "layers", "program", "evaluated"
 
 
 def vector_of(key: str) -> str:
@@ -682,7 +682,8 @@ class Weights(Mapping[str, np.ndarray]):
         for key in self._state.keys:
             vector, _, name = key.partition("/")
             vectors.setdefault(vector, {})[name] = None
-        self._averages = [] if latest else [vector for vector in vectors if vector_of(vector) == "average.average"]
+        evaluated = EVALUATED if EVALUATED in vectors else "average.average"
+        self._averages = [] if latest else [vector for vector in vectors if vector_of(vector) == evaluated]
         self._averaged = vectors[self._averages[0]] if self._averages else {}  # of several networks, some may keep none
         self._values = [vector for vector in vectors if vector_of(vector) == "values"]
         self._buffers = vectors.get(STATISTICS, {})

@@ -11,6 +11,7 @@ statistics/norm.mean               a buffer: one row for each rank, or one if al
 statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
 layers/block.mean                  of a custom layer, as the weights have it (nn/layer_attributes.py)
 layers.first, layers.each          the same, where ranks have their own (store/rank_states.py)
+evaluated/fc1.weight               a parameter as the `consensus` of a subclass gives it
 epoch, run, callbacks/, program.   what `TrainingLoop` adds
 
 What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
@@ -40,6 +41,7 @@ from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, p
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import (
     CALLBACKS,
+    EVALUATED,
     FROZEN,
     LAYERS,
     PROGRAM,
@@ -68,6 +70,7 @@ BESIDES = (
     STATISTICS,
     FROZEN,
     CALLBACKS,
+    EVALUATED,
     LAYERS,
     *keys_of(LAYERS),
     *keys_of(PROGRAM),
@@ -103,6 +106,10 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     for name, one in trainer._learners.items():
         own = _state_of_network(one, trainer._statistics_differ_in(one)) | one.attributes.state(one.shapes)
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
+    if type(trainer).consensus is not BaseTrainer.consensus:
+        learning = {name for one in trainer._learners.values() for name in one.partition.whole.parameters}
+        weights = {f"{EVALUATED}/{name}": one for name, one in trainer.weights() if name in learning - trainer.frozen}
+        state |= weights if trainer.world.rank == 0 else {}
     return state
 
 
@@ -295,6 +302,14 @@ def load_saved(
 @contextmanager
 def loaded_on_trial(trainer: BaseTrainer, saved: SavedState) -> Iterator[None]:
     """Let the trainer have a saved state while this lasts, but its own constant weights. Collective."""
+    with undone(trainer):
+        load_saved(trainer, saved, with_constants=False)
+        yield
+
+
+@contextmanager
+def undone(trainer: BaseTrainer) -> Iterator[None]:
+    """Give the trainer its present state again at the end. Collective."""
     with ExitStack() as undo:
         for name in ("done", "last_loss"):
             undo.callback(setattr, trainer, name, getattr(trainer, name))
@@ -308,7 +323,6 @@ def loaded_on_trial(trainer: BaseTrainer, saved: SavedState) -> Iterator[None]:
             undo.enter_context(one.statistics_kept())
             undo.enter_context(one.attributes.put_back())
             undo.enter_context(one.replica.frozen.kept())
-        load_saved(trainer, saved, with_constants=False)
         yield
 
 
