@@ -25,7 +25,7 @@ INDEX = "stored_attributes"
 CHANGING = "_changing_attributes"
 """Names the attributes of a layer that some training has changed. They are stored even if the next leaves them."""
 
-BOUND = ("values", "gradients", "running", "path", "_draws_outside", "_is_stage", "_follows_custom_code", CHANGING)
+BOUND = ("values", "gradients", "running", "path", "_draws_outside", CHANGING)
 """What mpitrain sets on any layer."""
 
 

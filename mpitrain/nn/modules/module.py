@@ -24,7 +24,7 @@ from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.declaration import Declaration, TorchName
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Hook, Later, Layer, Parameter
 from mpitrain.nn.modules.calls import call_module
-from mpitrain.nn.modules.direction import Code, from_forward_input
+from mpitrain.nn.modules.masks import forward_with_masks
 from mpitrain.nn.modules.module_backward import run_backward
 from mpitrain.nn.modules.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
@@ -168,7 +168,6 @@ class Module(Inlined):
     __source: "Module | None" = None
     __outline: Outline | None = None
     _conditions = Conditions()
-    _follows_custom_code = False
 
     def __init__(self) -> None:
         pass
@@ -298,10 +297,8 @@ class Module(Inlined):
         return self._source(*x) if isinstance(x, tuple) and _takes_several(type(self).__call__) else self._source(x)
 
     def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
-        code: Code = self._apply
-        if call.mask is not None and not self._follows_custom_code:
-            code = from_forward_input(code, call.mask)
-        return Recording.of_forward(self._outline(), code, x, call, self._conditions)
+        run = partial(Recording.of_forward, self._outline(), call=call, conditions=self._conditions)
+        return forward_with_masks(self, x, call, run)
 
     def backward(
         self,

@@ -106,7 +106,7 @@ class Origin(NamedTuple):
     data: str = ""  # a checksum of some samples
     schema: str = ""  # the checksum of schema.json; none if there is no such file
     instruction_set: str = ""  # on which a reproducible run has computed
-    old_padding: str = ""  # of a format without marks: the rule of its recurrent layers; see nn/marks.py
+    old_padding: str = ""  # of an older format: the rules of its layers, with spaces between them; see nn/marks.py
 
     @property
     def global_batch(self) -> int | None:
@@ -690,7 +690,7 @@ class Weights(Mapping[str, np.ndarray]):
         self._attributes = vectors.get(LAYERS, {})
         self._frozen = vectors.get(FROZEN, {})
         self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
-        self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding)
+        self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding, checkpoint.origin.description)
 
     def __getitem__(self, name: str) -> np.ndarray:
         return np.array(self._lazy(name))
@@ -721,7 +721,7 @@ class Weights(Mapping[str, np.ndarray]):
 
     @property
     def marks(self) -> dict[str, np.ndarray]:
-        """The marks of recurrent layers that an earlier release has trained; see nn/marks.py."""
+        """The marks of the layers that an earlier release has trained; see nn/marks.py."""
         return {name: MARK for name in self._buffers if is_mark(name)} | self._implied
 
     def stand_ins(self) -> dict[str, Any]:
