@@ -46,7 +46,7 @@ class Marked(Layer):
     @property
     def _needs_mask(self) -> bool:
         """Whether it must have the mask of its own input, and so refuses one that does not fit."""
-        return not (self._hears_padding or COUNTS_PADDING in self._marks)
+        return not (self._hears_padding or self._marks)
 
     def __getstate__(self) -> Any:
         return {**(super().__getstate__() or {}), "_marks": self._marks}
@@ -63,9 +63,10 @@ def is_mark(name: str) -> bool:
     return name.rpartition(".")[2] in RULES
 
 
-def has_new_rule(kind: type) -> bool:
-    """Return whether a layer of this class may give a padded batch other results than in 0.7.0."""
-    return not is_ours(kind) or getattr(kind, "_counted_padding", False)
+def has_new_rule(kinds: Collection[type]) -> bool:
+    """Return whether a model of layers of these classes may give a padded batch other results than in 0.7.0."""
+    marked = [kind for kind in kinds if issubclass(kind, Marked)]
+    return any(kind._counted_padding for kind in marked) or (bool(marked) and not all(map(is_ours, kinds)))
 
 
 def marks_of(model: Layer) -> dict[str, np.ndarray]:
@@ -81,7 +82,7 @@ def take_marks(model: Layer, weights: Collection[str]) -> None:
     """
     marks = {name for name in weights if is_mark(name)}
     owners = owners_of(model) if marks else {}
-    has_changed = bool(marks) and any(has_new_rule(type(layer)) for _, layer in descendants(model))
+    has_changed = bool(marks) and has_new_rule({type(layer) for _, layer in descendants(model)})
     for path, layer in _marked_layers(model):
         names = [joined(path, parameter.name) for parameter in layer.parameters()] if marks else []
         stored_as = [owners.get(name, name) for name in names]
@@ -126,4 +127,6 @@ def _paths_down_to(path: str) -> Iterator[str]:
 
 
 def _marked_layers(model: Layer) -> Iterator[tuple[str, Marked]]:
-    return ((path, layer) for path, layer in descendants(model) if isinstance(layer, Marked))
+    return (
+        (path, layer) for path, layer in descendants(model) if isinstance(layer, Marked) and not layer._hears_padding
+    )

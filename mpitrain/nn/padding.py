@@ -158,6 +158,25 @@ def tamed(model: Layer, x: Any, mask: Array) -> Any:
     return x if BEHIND.get() is not None else mapped(tame, x) if isinstance(x, tuple) else tame(x)
 
 
+def check_targets(model: Layer, mask: Array, counted: Array) -> None:
+    """Raise `UsageError` if a target of a position is `counted`, and the model's result is padding there."""
+    if namespace(mask) is not np or counted.shape[:2] != mask.shape or (after := model.mask_after(mask)) is mask:
+        return
+    if after is not None and after.shape == mask.shape and counted[np.logical_not(after)].any():
+        raise UsageError(
+            "the model changes the length of a padded sequence and back, and has no prediction for some of its "
+            "targets: expected lengths that the strides divide, with the padding at one end; or put those layers "
+            "into nn.Skip"
+        )
+
+
+def reads_mask_on_host(model: Layer) -> bool:
+    """Return whether the forward of a padded batch may need the numbers of its mask, which a CUDA graph cannot read."""
+    layers = list(_all_in(model))
+    has_windows = any(hasattr(one, "_padding_number") and needs_mask(one) for one in layers)
+    return has_windows or (any(one._runs_on_tape and not is_built_in(one) for one in layers) and needs_mask(model))
+
+
 def states_its_mask(layer: Layer) -> bool:
     """Return whether `mask_after` of a layer is certain: it is ours or its own, or the layer is `positionwise`."""
     return is_built_in(layer) or layer.positionwise or type(layer).mask_after is not Layer.mask_after

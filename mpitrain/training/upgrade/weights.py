@@ -5,20 +5,23 @@ and up to format 15 only recurrent layers had any.
 """
 
 from collections.abc import Collection, Iterator, Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.files.tensor_files import map_safetensors
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.lora import shared_adapters
-from mpitrain.nn.marks import ALL_COUNT_PADDING, COUNTS_PADDING, MARK, UNKNOWN_RULE, has_new_rule
+from mpitrain.nn.layers.recurrent import Recurrent
+from mpitrain.nn.marks import ALL_COUNT_PADDING, COUNTS_PADDING, MARK, UNKNOWN_RULE, has_new_rule, is_mark
 from mpitrain.training.store.export_metadata import RUN_FORMAT, exported_schema
 
-NEVER_PADDED = ("images", "features", "table")
-"""The kinds of samples that have no padding mask."""
+NEVER_PADDED = ("images", "features", "table", "text")
+"""The kinds of samples that have no padding; or, for the next token of a text, none that a prediction sees."""
 
 
 def with_own_adapters(model: Layer, weights: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -31,27 +34,39 @@ def with_own_adapters(model: Layer, weights: Mapping[str, Any]) -> Mapping[str, 
 
 
 def implied_marks(
-    parameters: Collection[str], rules: str, description: Mapping[str, Any] | None = None
+    names: Collection[str], rules: str, description: Mapping[str, Any] | None = None
 ) -> dict[str, np.ndarray]:
     """Return the marks for weights that were stored without them.
 
     Args:
-        parameters: The names of the parameters.
+        names: Those of the parameters and buffers.
         rules: The rules that they were trained by, with spaces between them.
         description: That of their run, which may list its layers.
     """
-    recurrent = [path for path, _, name in (one.rpartition(".") for one in parameters) if name == "state_weight"]
+    recurrent = [path for path, _, name in (one.rpartition(".") for one in names) if name == "state_weight"]
     marks = [joined(path, rule) for rule in rules.split() if rule != COUNTS_PADDING for path in recurrent]
     if COUNTS_PADDING in rules.split():
         learners = (description or {}).get("learners") or [{}]
-        marks += [joined(one.get("name", ""), ALL_COUNT_PADDING) for one in learners if _may_have_changed(one)]
+        are_states_marked = bool(marks) or any(map(is_mark, names))
+        changed = (one for one in learners if _may_have_changed(one, are_states_marked))
+        marks += [joined(one.get("name", ""), ALL_COUNT_PADDING) for one in changed]
     return dict.fromkeys(marks, MARK)
 
 
-def _may_have_changed(learner: Mapping[str, Any]) -> bool:
-    """Return whether a learner's description lists no layers, or one that may treat padding by a new rule."""
-    same = {kind.__name__ for kind in _classes_from(Layer) if not has_new_rule(kind)}
-    return "network" not in learner or not same.issuperset(layer["kind"] for layer in learner["network"].values())
+def _may_have_changed(learner: Mapping[str, Any], are_states_marked: bool) -> bool:
+    """Return whether a learner's description lists no layers, or some that may treat padding by a new rule.
+
+    If its recurrent layers have older marks, they need no further one.
+    """
+    if "network" not in learner:
+        return True
+    import_module("mpitrain.models.published.model")  # so that its layers are known as ours
+    ours = {kind.__name__: kind for kind in _classes_from(Layer) if is_ours(kind)}
+    layers = [(ours.get(one["kind"]), "layers" in one.get("settings", {})) for one in learner["network"].values()]
+    if any(kind is None and not is_container for kind, is_container in layers):
+        return True  # it may derive from any of ours
+    kinds = {kind or object for kind, _ in layers}
+    return has_new_rule({kind for kind in kinds if not (are_states_marked and issubclass(kind, Recurrent))})
 
 
 def _classes_from(base: type) -> Iterator[type]:
