@@ -127,7 +127,6 @@ class GraphedPasses(Passes):
         self.strategy.scored(*self.own_sums)
         self.gradients.end()
         if self._settings is None:
-            self.replica.mark_trained()  # which would else change the layers after this step
             self._settings = Settings(roots_of(self.replica))
 
     def make_room(self) -> None:
