@@ -147,6 +147,7 @@ class Passes:
         """
         if not self.options.graphs:
             return
+        all_come &= not self.has_own_pace  # such ranks meet only when they must
         with Products(self.options.precision):
             fault = self._check_last_record()
         if fault := first_text(self.world, fault) if all_come else fault:
@@ -193,7 +194,7 @@ class Passes:
             UsageError: This step has shown that the loss couples samples, or that a recorded pass is stale.
         """
         if self._checks_records:
-            self.confirm_records(all_come=not self.has_own_pace)
+            self.confirm_records()
         self.probe.end_step(samples)
         return self.replica.terms.means(self._one_model, samples, self.replica.task)
 

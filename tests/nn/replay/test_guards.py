@@ -15,7 +15,7 @@ POINTS = np.random.default_rng(0).standard_normal((8, 4)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS, POINTS, POINTS, POINTS)
 
 PROGRAM = """
-import argparse, configparser, dataclasses, enum, fractions, functools, logging
+import argparse, collections, configparser, dataclasses, enum, fractions, functools, logging
 import numpy as np
 from mpitrain import nn
 
