@@ -37,16 +37,18 @@ class IdleParameters:
         self.now: Sequence[str] = ()
         self.counts = np.zeros((len(names) + 1, 1), np.int64)  # with two axes, so that it is never taken for a vector
 
+    def count_step(self, gradients: Array) -> bool:
+        """Take note of a step down these `gradients`. Return whether it must be taken within `skipped`."""
+        if self.now:
+            self.now = [name for name in self.now if self._is_idle(name, gradients)]
+            self.counts[[self._rows[name] for name in self.now]] += 1
+        self.counts[-1, 0] += 1
+        return np.count_nonzero(self.counts) > 1
+
     @contextmanager
-    def skipped(self, gradients: Array, copy: Array | None) -> Iterator[None]:
-        """Undo what a step down the `gradients` within the block does to the idle parameters, also in their `copy`."""
-        self.counts[-1] += 1
-        for name in self.now:
-            self.counts[self._rows[name]] += 1
-        if not self.counts[:-1].any():
-            yield
-            return
-        spans = [self._spans[name] for name in self.now if name in self._spans and self._is_idle(name, gradients)]
+    def skipped(self, copy: Array | None) -> Iterator[None]:
+        """Undo what a step within the block does to the idle parameters, also in their `copy` of a half type."""
+        spans = [self._spans[name] for name in self.now if name in self._spans]
         kept = [] if copy is None else [({"": copy}, "", span, copy[span].copy()) for span in spans]
         for whole, _, optimiser in self._segments:
             own = [part for span in spans if (part := _within(span, whole))]
@@ -61,7 +63,7 @@ class IdleParameters:
     def _is_idle(self, name: str, gradients: Array) -> bool:
         """Return whether to skip an unused parameter: a strategy may bring it a gradient of another step or rank."""
         was_never_used = self._is_exact and self.counts[self._rows[name]] == self.counts[-1]
-        return bool(was_never_used or not gradients[self._spans[name]].any())
+        return bool(was_never_used or not gradients[self._spans.get(name, slice(0))].any())
 
     def _tell(self, optimiser: Any, whole: slice, idle: list[slice]) -> None:
         """Tell Adam how many steps each part of the range `whole` has missed, and L-BFGS which parts are `idle`."""

@@ -259,22 +259,23 @@ class Update:
             self.skipped += not finite
         if not finite:
             return False
-        if self.idle is None and self._custom is None:
-            self.optimiser.step(gradients, lr, clipped.scale, self.copy)
-        else:
+        has_idle = self.idle is not None and self.idle.count_step(gradients)
+        if has_idle or self._custom is not None:
             step = self.optimiser.step if self._custom is None else partial(self._custom.step, self.optimiser)
-            with self._stepping(gradients):
+            with self._stepping(has_idle):
                 step(gradients, lr, clipped.scale, self.copy)
+        else:
+            self.optimiser.step(gradients, lr, clipped.scale, self.copy)
         if self.average is not None:
             self.average.update()
         return True
 
     @contextmanager
-    def _stepping(self, gradients: Array) -> Iterator[None]:
+    def _stepping(self, has_idle: bool) -> Iterator[None]:
         """Let the step within the block skip the idle parameters, and check what a custom optimiser keeps."""
         if self.attributes is not None:
             self.attributes.begin()
-        with nullcontext() if self.idle is None else self.idle.skipped(gradients, self.copy):
+        with self.idle.skipped(self.copy) if self.idle and has_idle else nullcontext():
             yield
         if self.attributes is not None:
             self.attributes.count_step()
@@ -295,7 +296,7 @@ class Update:
     def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
         self._note_norm(self._clipped(gradients))
-        with self._stepping(gradients):
+        with self._stepping(self.idle is not None and self.idle.count_step(gradients)):
             searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
         if self.average is not None and math.isfinite(searched.loss):
             self.average.update()

@@ -49,4 +49,4 @@ class UnusedParameters:
             reached[-1] = bool(terms.summands)  # so that most steps need no other exchange for their terms
             reached = self._allreduce(reached.copy(), "max")
             terms.have_none = None if reached[-1] else self._ranks
-        self._idle.now = [self._names[row] for row in np.flatnonzero(reached[:-1] == 0)]
+        self._idle.now = [name for name, has in zip(self._names, reached.tolist(), strict=False) if not has]
