@@ -7,6 +7,7 @@ lists, dicts and arrays in these, and random generators. Objects of mpitrain and
 import pickle
 import random
 import sys
+import zlib
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -127,6 +128,11 @@ class Generators:
     def __init__(self, objects: list[Any] | None):
         self._global = {} if objects is None else global_states()
         self._own = [(*pair, pickle.dumps(pair[0]())) for pair in map(_accessors_of, objects or ()) if pair]
+
+    @property
+    def checksum(self) -> str:
+        """A checksum of the states of those that are not global."""
+        return f"{zlib.crc32(b''.join(state for *_, state in self._own)):08x}"
 
     def have_drawn(self) -> bool:
         """Return whether any has drawn a number since."""

@@ -11,7 +11,7 @@ import pytest
 import mpitrain
 from mpitrain import UsageError, nn, virtual
 from mpitrain.callbacks import Callback, KeepBest
-from mpitrain.data import Features, Graph, from_dataset
+from mpitrain.data import Features, Graph, Stream, from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, Metric, Task
 
@@ -270,6 +270,77 @@ def test_other_held_out_samples_are_refused_and_more_training_samples_are_not(tm
     with pytest.raises(UsageError, match="other samples are held out than before"):
         train(2, slice(16, 28), slice(0, 12))
     assert train(2, slice(0, 16), slice(16, 28))["resumed_at"] == 2
+
+
+def test_another_augmentation_needs_steps_that_are_left(tmp_path):
+    def train(size):
+        noisy = type(
+            "Noisy", (list,), {"__getitem__": lambda _, at: (POINTS[at] + np.random.normal(0, size), LABELS[at])}
+        )
+        return fit(
+            trainer(written(), samples=from_dataset(noisy(range(12)), [*zip(POINTS, LABELS, strict=True)])), tmp_path
+        )
+
+    assert train(0.1) == train(0.1)
+    with pytest.raises(UsageError, match="has ended at step 2, and the training samples have changed"):
+        train(0.2)
+
+
+def test_another_loss_of_a_stream_is_an_edit(tmp_path):
+    def train(*edit):
+        stream = Stream(lambda step: (POINTS[step::4], LABELS[step::4]), 2, example=POINTS[:1])
+        return fit(trainer(written(*edit), samples=stream, global_batch=None), tmp_path)
+
+    assert train() == train()
+    with pytest.raises(UsageError, match="the task gives other losses"):
+        train(*OF_THE_TRAINING[2])
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_another_step_is_an_edit_and_its_trial_changes_no_bit(tmp_path, ranks):
+    def train(world, folder, epochs, power=2, noise=lambda: 0):
+        learner = mpitrain.Learner(model := nn.Linear(4, 2), "adam", lr=0.1)
+
+        def step(batch):
+            learner.learn(lambda x: (model(x + noise()) ** power).sum(axis=1), batch.inputs)
+
+        made = mpitrain.StepTrainer(world, {"net": learner}, step, SAMPLES, global_batch=6, epochs=epochs)
+        return fit(made, tmp_path / folder)["parameters_sha256"]
+
+    def on_ranks(*arguments, **options):
+        return virtual.run(lambda world: train(world, *arguments, **options), ranks).results[0]
+
+    assert on_ranks("parts", 1) == on_ranks("parts", 1) != on_ranks("parts", 2) == on_ranks("whole", 2)
+    with pytest.raises(UsageError, match="the first step gives other results"):
+        on_ranks("parts", 2, power=4)
+    for epochs in 1, 2:
+        on_ranks("noisy", epochs, noise=lambda: np.random.default_rng().normal())
+
+
+# Writes at the end
+
+
+@pytest.mark.parametrize(("hook", "steps"), [("on_end", None), ("after_evaluation", None), ("after_evaluation", 1)])
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_late_change_is_stored_and_scored_and_the_best_weights_are_the_evaluated_ones(tmp_path, hook, steps, ranks):
+    def train(world):
+        program, callback = written(), Callback()
+
+        def change(*_):
+            program.model.head.values["weight"][:2] = 0
+            program.model.waves = program.model.waves * 0.5
+
+        setattr(callback, hook, change)
+        return fit(trainer(program, world, steps=steps), tmp_path, callbacks=[callback, KeepBest()])
+
+    def loss_of(best):
+        program = written()
+        return program.loss(mpitrain.load(tmp_path, program.model, best=best).predict(POINTS[12:]), LABELS[12:]).mean()
+
+    summary = virtual.run(train, ranks).results[0]
+    assert not mpitrain.load(tmp_path, written().model).head.values["weight"][:2].any()
+    assert [loss_of(False), loss_of(True)] == pytest.approx([summary["test_loss"], summary["best"]["value"]], 1e-5)
+    assert summary["test_loss"] != pytest.approx(summary["best"]["value"])
 
 
 # Ranks

@@ -5,24 +5,29 @@ it was at `last`. A callback may change a model or a loss on the way, so a progr
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.process.ownership import is_ours
-from mpitrain.engines.agreement import from_rank_0
+from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
+from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.training.store.summary_file import without_added
-from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.base import BaseTrainer, StepDone
+from mpitrain.training.trainer.diagnosis import squared_norm
 from mpitrain.training.trainer.evaluation import LARGE
 from mpitrain.training.trainer.readings import Reading, is_rough, is_same
-from mpitrain.training.trainer.trial import Trial, first_reading, has_custom_code
+from mpitrain.training.trainer.state import undone
+from mpitrain.training.trainer.trial import Trial, apart_from_programs, first_reading, has_custom_code
 
 Readings = dict[str, Reading | None]
 
 Notes = Mapping[str, Any]
 """What a checkpoint stores of the trials, by learner."""
+
+OTHER_LOSS = "the task gives other losses or scores for the same outputs"
 
 LOSS_ROUNDING, SCORE_ROUNDING = 1e-3, 0.02
 """By how much two evaluations of the same weights may differ. One sample may turn a score, and 16 bits do so, too."""
@@ -33,6 +38,7 @@ class ProgramTrials:
 
     def __init__(self, trainer: BaseTrainer):
         self._trainer = trainer
+        self._first_step: Reading | None = None
         self.renew()
         self._first = {name: self._first_readings(name) for name in self._trials}
 
@@ -45,7 +51,7 @@ class ProgramTrials:
         if has_custom_code(self._trainer._learners[name].model):
             with trial.without_zeros():
                 own = {"outputs": trial.outputs(), "training": trial.training()}
-        return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates()})
+        return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates(), "samples": trial.samples()})
 
     def _of_all(self, own: Readings) -> Readings:
         return {kind: first_reading(self._trainer.world, reading) for kind, reading in own.items()}
@@ -75,12 +81,14 @@ class ProgramTrials:
         """Return what a checkpoint stores. The program `may_vary` if some code of its own runs between the steps."""
         outputs, notes = self._outputs(), {}
         for name, trial in self._trials.items():
-            last = self._of_all({"loss": trial.loss(), "rates": trial.rates()}) if may_vary else {}
+            targets = trial.form_of_targets()
+            last = self._of_all({"loss": trial.loss(targets), "rates": trial.rates()}) if may_vary or targets else {}
             notes[name] = {
                 "first": self._first[name],
                 "last": last | {"outputs": None if trial.communicates else outputs.get(name)},
                 "inputs": trial.form,
-                "precision": self._trainer.precision,
+                "targets": targets,
+                "step": self._first_step,
                 "may_vary": may_vary,
             }
         return notes
@@ -99,9 +107,47 @@ class ProgramTrials:
         for name in filter(stored.__contains__, self._trials):
             follows_data = new_data and self._trainer.task._loss.class_weights is not None
             if self._differs(stored, name, "loss") and not follows_data:
-                yield "the task gives other losses or scores for the same outputs"
+                yield OTHER_LOSS
             if self._begins_alike(stored, name) and self._differs(stored, name, "training"):
                 yield f"{_model(name)} computes other outputs or terms in training"
+
+    def edits_of_streams(self, stored: Notes) -> list[str]:
+        """Return a sentence if the loss of a stream is another one. It has no first reading if nothing is held out."""
+        own = stored.get("", {})
+        if not own.get("targets") or own["may_vary"] or self._trainer.samples.test_count:
+            return []
+        now = first_reading(self._trainer.world, self._trials[""].loss(own["targets"]))
+        return [OTHER_LOSS] if is_same(own["last"].get("loss"), now) is False else []
+
+    def first_step(self, take: Callable[[], StepDone]) -> StepDone:
+        """Return the result of the first step of a `StepTrainer`, which this is to `take`. Note it as a reading."""
+        trainer: Any = self._trainer
+        generators = Generators(reachable(trainer._step, trainer.model, trainer.samples, through_all=True))
+        norms = (f"{squared_norm(one.strategy.masters):.4g}" for one in trainer._learners.values())
+        conditions = text_of(trainer.world, f"{trainer.mesh} {' '.join(norms)}")
+        done = take()
+        results = np.array([done.loss, *(value for _, value in sorted(done.results.items()))])
+        own = Reading.of(results, None, trainer.precision, f"{conditions} {sorted(done.results)}")
+        has_drawn = first_rank(trainer.world, generators.have_drawn()) is not None
+        self._first_step = None if has_drawn else first_reading(trainer.world, own)
+        return done
+
+    def edits_of_steps(self, stored: Notes) -> list[str]:
+        """Take the first step of a `StepTrainer` again, and undo it. Return a sentence if its results are others."""
+        trainer: Any = self._trainer
+        first = next((one.get("step") for one in stored.values()), None)
+
+        def repeated() -> Reading | None:
+            generators = Generators(reachable(trainer.samples, through_all=True))
+            with undone(trainer), apart_from_programs(trainer.world, trainer._step, trainer.model):
+                self.first_step(trainer.step)
+            trainer.batches.close()
+            generators.put_back()
+            return self._first_step
+
+        is_edited = first and not trainer.done and is_same(first, now := repeated()) is False and now == repeated()
+        self._first_step = first
+        return ["the first step gives other results"] if is_edited else []
 
     def edits_of_models(self, stored: Notes) -> list[str]:
         """Return a sentence for each model that computes something else with the stored weights, which it has now."""
@@ -119,6 +165,10 @@ class ProgramTrials:
         """Return a sentence for each function as `lr` that gives other rates."""
         names = [name for name in self._trials if name in stored and self._differs(stored, name, "rates")]
         return [f"the function as lr{f' of {name}' if name else ''} gives other rates" for name in names]
+
+    def changed_samples(self, stored: Notes) -> bool:
+        """Return whether the first training samples are others, as after an edit of their augmentation."""
+        return any(name in stored and self._differs(stored, name, "samples") for name in self._trials)
 
     def begin_as(self, stored: Notes) -> bool:
         """Return False if the loss, the schedule or the training has begun otherwise. This sends nothing."""

@@ -12,7 +12,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Any, Protocol
 
 import numpy as np
@@ -114,7 +114,8 @@ class RunLife:
         self._signals = signals
         self._every = every
         self._own_pace = own_pace
-        self.writer = Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
+        self._make_writer = lambda: Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
+        self.writer = self._make_writer()
         self.first = run.step
         is_there = folder.saved is not None and not (folder.saved.is_snapshot or folder.is_branching)
         self.saved = run.step if is_there else -1
@@ -219,6 +220,12 @@ class RunLife:
         if self.saved < self._run.step:
             self.save()
         self._wait_for_disk()
+
+    def save_again(self) -> None:
+        """Replace the last checkpoint, whose model a callback has changed; also after `running`. Collective."""
+        with closing(self._make_writer()) as writer:
+            writer.begin(*self._run.confirmed_state(compares_cores=False))
+            writer.finish()
 
     def save_for_signal(self) -> str:
         """Save, unless time is short and that was just done. Return the answer to the signal. Collective."""

@@ -259,6 +259,9 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
             "%s: computed on %s, and continues on %s: its bits will differ from now on", saved.path, first, own
         )
 
+    readings = notes.get("trials", {})
+    of_steps = [] if folder.trials is None else folder.trials.edits_of_steps(readings)  # which needs the first weights
+
     def load() -> list[str]:
         try:
             return load_saved(trainer, saved.state, Weights(saved).marks)
@@ -277,19 +280,25 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
             )
         changed.append("the data have changed since")
         folder.new_data = True
-    return changed + _edits(folder, saved, notes.get("trials", {}))
+    return changed + _edits(folder, readings, [] if folder.new_data else of_steps)
 
 
-def _edits(folder: OpenFolder, saved: Checkpoint, stored: Mapping[str, Any]) -> list[str]:
-    """Return what a program has changed in a run that it has loaded. Only a branch may compute something else."""
+def _edits(folder: OpenFolder, stored: Mapping[str, Any], known: list[str]) -> list[str]:
+    """Return what a program has changed in a run that it has loaded. Only a branch may compute something else.
+
+    `known` are the edits that were found before the load.
+    """
     if (trials := folder.trials) is None:
         return []
     trials.renew()
-    edits = [*trials.edits_at_start(stored, folder.new_data), *trials.edits_of_models(stored)]
+    other_samples = not folder.new_data and trials.changed_samples(stored)
+    edits = [] if other_samples else known
+    edits += [*trials.edits_at_start(stored, folder.new_data), *trials.edits_of_streams(stored)]
+    edits += trials.edits_of_models(stored)
     if edits and not folder.is_branching:
         raise edited(folder, edits[0])
     folder.new_data |= bool(edits)  # so that earlier results are not compared with later ones
-    return edits + trials.changed_schedules(stored)
+    return edits + trials.changed_schedules(stored) + (["the training samples have changed"] if other_samples else [])
 
 
 def edited(folder: OpenFolder, edit: str) -> UsageError:

@@ -15,13 +15,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.files import parsing
-from mpitrain.base.messages.log import logger
+from mpitrain.data import Stream
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
+from mpitrain.ops.changes import checksum
 from mpitrain.training.description.changes import learners_of, stored_network
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
@@ -47,6 +48,7 @@ from mpitrain.training.store.checkpoint import (
 )
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
+from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.diagnosis import Diagnosis
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.same_data import fingerprint
@@ -60,10 +62,6 @@ LONG_EVALUATION = 1.0
 
 SAVING_FIRST = 0.1
 """The largest share of an evaluation's time that the checkpoint before it may take."""
-
-TOO_LATE = "after the last checkpoint, so the run lacks that: expected after_step; or store trainer.weights() yourself"
-
-BEFORE_BEST = "that KeepBest stores with the results of the old ones: expected KeepBest first in the list"
 
 
 @dataclass
@@ -140,7 +138,6 @@ class TrainingLoop(Run):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
-        self._warned: set[str] = set()
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
@@ -355,8 +352,8 @@ class TrainingLoop(Run):
         run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
         self._life.save_last()  # first: to evaluate may average what ranks keep apart
         if self._held_out[0] == self.step:
-            if self._written_after == self.step and self._held_out[1] is not None:  # the summary is of what is stored
-                self._held_out = self.step, self.trainer.evaluate()
+            if self._written_after == self.step:
+                self._evaluate_written()
             return
         self._shares.resolve()
         stopped = self._hooks.stopped
@@ -366,7 +363,15 @@ class TrainingLoop(Run):
             raise self._life.with_last_checkpoint(error) from None
         self._hooks.stopped = stopped
         if self._written_after == self.step:
-            self._warn_of_write("after_evaluation", TOO_LATE)
+            self._evaluate_written()
+            self._life.save_again()
+
+    def _evaluate_written(self) -> None:
+        """Evaluate the last weights again, after a callback has changed them: the summary is of what is stored."""
+        self.trainer._settle_writes()
+        self._checks.check_replicas()
+        if self._held_out[1] is not None:
+            self._held_out = self.step, self.trainer.evaluate()
 
     def _all_totals(self) -> EpochTotals:
         """Return the totals of all replicas, where each has its own. Collective."""
@@ -382,7 +387,7 @@ class TrainingLoop(Run):
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:
-            done = trainer.step(asked) if self._profile is None else self._profiled_step(self._profile, asked)
+            done = self._first_step(asked) if not self.step else self._next_step(asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._last_done = done
@@ -416,33 +421,37 @@ class TrainingLoop(Run):
         }
         self._write("step", done.step, done.epoch, {**values, **done.terms, **done.results})
 
-    def _call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
+    def _call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False, **how: Any) -> None:
         """Call the callbacks as `Hooks.call` does, and adopt what those of the program write into the weights."""
         trainer = self.trainer
         is_watched = self._hooks.has_custom(hook) or trainer._is_left_to_program
         if is_watched:
             trainer._watch_writes()
-        self._hooks.call(hook, arguments, agreeing)
+        self._hooks.call(hook, arguments, agreeing, **how)
         if is_watched and not trainer._is_left_to_program:
             trainer._end_watch()
 
-    def _writes_in(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> bool:
-        """Do as `_call`. Return whether a callback has written into the weights on any rank. Collective."""
-        watches = [one.writes for one in self.trainer._learners.values()] if self._hooks.has_custom(hook) else []
-        before = [one.checksum_of_all() for one in watches]
-        self._call(hook, arguments, agreeing)
-        return (
-            bool(watches) and first_rank(self.world, before != [one.checksum_of_all() for one in watches]) is not None
-        )
+    def _writes_in(
+        self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False, **how: Any
+    ) -> bool:
+        """Do as `_call`. Return whether a callback has changed the model on any rank. Collective."""
+        learners = list(self.trainer._learners.values()) if self._hooks.has_custom(hook) else []
+        before = list(map(_checksums_of, learners))
+        self._call(hook, arguments, agreeing, **how)
+        return bool(learners) and first_rank(self.world, before != list(map(_checksums_of, learners))) is not None
 
-    def _warn_of_write(self, hook: str, fault: str) -> None:
-        """Say once what is wrong with a write into the weights at a `hook`."""
-        if self.world.rank == 0 and fault not in self._warned:
-            self._warned.add(fault)
-            logger.warning("%s: a callback has written into the weights %s", hook, fault)
+    def _first_step(self, asked: Asked) -> StepDone:
+        """Take the first step. That of a `StepTrainer` is noted, since no other trial shows what its code computes."""
+        trainer, trials = self.trainer, self._opened.trials
+        is_repeatable = trainer.description.own_step and not isinstance(trainer.samples, Stream)
+        if trials is None or not is_repeatable or self._hooks.has_custom("on_start"):
+            return self._next_step(asked)
+        return trials.first_step(lambda: self._next_step(asked))
 
-    def _profiled_step(self, profile: StepProfile, asked: Asked) -> StepDone:
-        """Take a step. After the last one of the profile, store that and show it."""
+    def _next_step(self, asked: Asked) -> StepDone:
+        """Take a step. After the last one of a profile, store that and show it."""
+        if (profile := self._profile) is None:
+            return self.trainer.step(asked)
         done = profile.step(lambda: self.trainer.step(asked))
         if profile.is_complete:
             self._profile = None
@@ -503,11 +512,16 @@ class TrainingLoop(Run):
             own |= {f"train_{name}": value for name, value in totals.mean_results.items()}
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
+            logged = self._hooks.latest.copy()
+
+            def is_urgent(callback: Callback) -> bool:
+                """Return whether `KeepBest` has its result: then no later callback may change the weights before it."""
+                name = callback.metric if type(callback) is KeepBest else None
+                return name is not None and (name in own or self._hooks.latest.get(name) != logged.get(name))
+
             with self._cut_short_by_signals(self._life.saved == self.step):  # else half of the callbacks would be saved
-                if self._writes_in("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True):
+                if self._writes_in("after_evaluation", lambda: (self, own | self._hooks.latest), True, first=is_urgent):
                     self._written_after = self.step
-                    if self._hooks.follows_custom("after_evaluation", KeepBest):
-                        self._warn_of_write("after_evaluation", BEFORE_BEST)
             self._evaluated = self.step
             if self._hooks.has_custom("after_evaluation"):  # its writes may be saved before the next step
                 self.trainer._settle_writes()
@@ -540,25 +554,34 @@ class TrainingLoop(Run):
             self._screen.close()
             self._signals.answer(answer)
 
+    def _write_result(self, seconds: float) -> dict[str, Any]:
+        """Write the weights of the last checkpoint, and return our entries of the summary. Collective."""
+        trainer, files, loss = self.trainer, self.files, self._all_totals().loss
+        summary = summarise(trainer, self._shares, loss, self._held_out[1], seconds, self._opened.network)
+        summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
+        if self.world.rank == 0:
+            files.end_backlog()
+            write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
+        return summary | {"resumed_at": self._life.first} | ({} if self.stopped is None else {"stopped": self.stopped})
+
     def _finish(self, progress: str) -> dict[str, Any]:
         """Write the weights and the summary, show it, and return it. Collective."""
         trainer, files, world = self.trainer, self.files, self.world
         self._questions.close()
-        seconds, loss = world.now() - self._opened.began, self._all_totals().loss
-        summary = summarise(trainer, self._shares, loss, self._held_out[1], seconds, self._opened.network)
-        summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
-        summary |= {"resumed_at": self._life.first} | ({} if self.stopped is None else {"stopped": self.stopped})
-        if world.rank == 0:
-            files.end_backlog()
-            write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
-            if type(trainer).consensus is not BaseTrainer.consensus:
-                logger.warning(
-                    "%s and the checkpoints lack what your `consensus` does to the weights; for those that were "
-                    "evaluated, use trainer.weights() or KeepBest",
-                    files.weights,
-                )
+        seconds = world.now() - self._opened.began
+        summary = self._write_result(seconds)
+        averaging = [one.writes for one in trainer._learners.values() if one.options.average]
+        before = [one.checksum_of_all() for one in averaging]
         if self._writes_in("on_end", lambda: (self,)):
-            self._warn_of_write("on_end", TOO_LATE)
+            if first_rank(world, before != [one.checksum_of_all() for one in averaging]) is not None:
+                raise UsageError(
+                    "on_end: a callback has written into the weights, but the run stores their moving average: "
+                    "expected no change after the last step; change what mpitrain.load returns, or train without average",
+                    agreed=True,
+                )
+            self._evaluate_written()
+            self._life.save_again()
+            summary = self._write_result(seconds)
         if self._hooks.has_pending:
             self._write("end", self.step, self.epoch, {})
         summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}
@@ -566,3 +589,9 @@ class TrainingLoop(Run):
         if world.rank == 0 and progress != "none":
             show(terminal(progress), without_added(summary), str(files.path), trainer.task)
         return summary
+
+
+def _checksums_of(learner: BoundLearner) -> tuple[int, ...]:
+    """Return the checksums of this rank's parameters, its buffers, and the attributes of its custom layers."""
+    attributes = [np.ascontiguousarray(one) for one in learner.attribute_weights().values()]
+    return learner.writes.checksum_of_all(), checksum([learner.own_statistics(), *attributes])

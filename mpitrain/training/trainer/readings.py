@@ -48,7 +48,7 @@ def form_of(inputs: Any, mask: np.ndarray | None) -> InputForm:
     if isinstance(inputs, Graph):
         return {"graph": {kind: describe(getattr(inputs, kind)) for kind in FEATURES}, "rows": 2}
     arrays = inputs if isinstance(inputs, tuple) else (inputs,)
-    positions = max(pixels_in(arrays), *(one[:1].size for one in arrays if one.dtype.kind in "iu"), 1)
+    positions = max([pixels_in(arrays), *(one[:1].size for one in arrays if one.dtype.kind in "iu")])
     return {
         "arrays": [describe(one) for one in arrays],
         "tuple": isinstance(inputs, tuple),

@@ -1,27 +1,24 @@
 """Refuse a learner whose ranks would train different models, or whose bits its seed does not decide."""
 
 import json
-import pickle
 import zlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from mpitrain.base.array import to_host
 from mpitrain.base.process.assignments import constructor_parameters
-from mpitrain.base.process.global_generators import seeded
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
-from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.training.description.changes import changes, stored
 from mpitrain.training.trainer.readings import is_same
-from mpitrain.training.trainer.trial import Trial, first_reading, has_custom_code
+from mpitrain.training.trainer.trial import Trial, first_reading, first_samples, has_custom_code
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer.base import BaseTrainer
@@ -112,7 +109,8 @@ def _constants_of(model: Layer) -> dict[str, int]:
 
 def _refuse_other_randomness(learner: "BoundLearner") -> None:
     trial, fault = Trial(learner), ""
-    if first_rank(learner.world, _draws_unseeded(learner.samples)) is not None:
+    first = first_samples(learner.samples) if learner.world.rank == 0 else None
+    if first_rank(learner.world, first is not None and (bool(first.generators) or not first.repeats)) is not None:
         fault = f"{learner.batches.name} draws from a generator of its own; draw from np.random, random or torch"
     elif has_custom_code(learner.model) and not trial.repeats():
         fault = (
@@ -123,16 +121,3 @@ def _refuse_other_randomness(learner: "BoundLearner") -> None:
         fault = "the loss draws random numbers; draw them in the model, from self.random"
     if fault:
         raise UsageError(f"reproducible=True: expected only numbers that the seed decides, but {fault}", agreed=True)
-
-
-def _draws_unseeded(samples: Any) -> bool:
-    """Return whether the first training samples depend on another generator than the global ones."""
-
-    def read() -> bytes:
-        with seeded((0,)):
-            return pickle.dumps(tuple(samples.batch(np.arange(min(2, samples.count)))))
-
-    generators = Generators(reachable(samples, through_all=True))
-    is_steady = read() == read() and not generators.have_drawn()
-    generators.put_back()
-    return not is_steady

@@ -4,23 +4,28 @@
     training    the same in training, with the terms that it adds to the loss
     loss        and its gradient, for seeded outputs and the first held-out targets
     rates       of a function as lr, for some steps
+    samples     the first training samples, as seeded generators augment them
 
 Each replica computes all of it. A trial puts back what the program's code changes (nn/program_state.py). There is no
 reading of code that draws from a generator, or that refuses the seeded inputs.
 """
 
 import json
+import pickle
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.base.array import namespace
+from mpitrain.base.graph import Graph, arrays_of
+from mpitrain.base.process.global_generators import seeded
 from mpitrain.base.process.ownership import is_ours
-from mpitrain.data.samples.batch import Batch, count_samples
+from mpitrain.data import Stream
+from mpitrain.data.samples.batch import Batch, as_batch, count_samples, unpacked_targets
 from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.models.function_loss import FunctionLoss
 from mpitrain.nn.container import descendants
@@ -32,6 +37,7 @@ from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.training.batches import name_of
 from mpitrain.training.trainer.evaluation import LARGE
 from mpitrain.training.trainer.readings import (
     NUDGE,
@@ -80,6 +86,44 @@ def _calls_in(world: Any) -> object:
     return progress.tally.collectives, progress.tally.begun
 
 
+@contextmanager
+def apart_from_programs(world: World, *roots: Any, with_generators: bool = True) -> Iterator[ProgramState]:
+    """Put back at the end what the code in some `roots` can reach. Collective: virtual ranks share their globals."""
+    meet = world.barrier if getattr(world, "engine", "") == "virtual" else lambda: None
+    meet()
+    state = ProgramState(*roots, with_generators=with_generators)
+    meet()
+    yield state
+    meet()
+    state.put_back()
+    meet()
+
+
+class FirstSamples(NamedTuple):
+    """The first training samples as a `batch`, with the global generators seeded.
+
+    Attributes:
+        generators: A checksum of the states of the samples' own generators, if they have drawn from any; else "".
+        repeats: Whether these states decide the batch. If not, the samples make generators without a seed.
+    """
+
+    batch: Batch
+    generators: str
+    repeats: bool
+
+
+def first_samples(samples: Any) -> FirstSamples:
+    """Read the first training samples, and leave all generators as they were."""
+    generators, found = Generators(reachable(samples, through_all=True)), []
+    for _ in range(2):
+        with seeded((0,)):
+            batch = as_batch(samples.batch(np.arange(min(2, samples.count))), name_of(samples))
+        found.append(pickle.dumps(batch))
+        has_drawn = generators.have_drawn()
+        generators.put_back()
+    return FirstSamples(pickle.loads(found[0]), generators.checksum if has_drawn else "", found[0] == found[1])
+
+
 class Trial:
     """The trials of one `learner`. All methods are collective.
 
@@ -94,7 +138,6 @@ class Trial:
         self._model: Layer = getattr(learner, "network", learner.model)  # of a `StepTrainer`, without its wrapper
         self._useless: set[str] = set()  # the readings that have failed, and are not tried again
         self._tried: set[str] = set()
-        self._held_out: Batch | None = None
         if learner.samples.test_count:
             example = learner.batches.example()
             self.form: InputForm = form_of(example.inputs, example.mask)
@@ -116,28 +159,57 @@ class Trial:
         is_steady = reading is None or reading.noise == 0
         return not self.draws and first_rank(self._world, not is_steady) is None
 
-    def loss(self) -> Reading | None:
-        """Return the reading of the loss and the score, if the run has held-out samples."""
+    def loss(self, targets: InputForm | None = None) -> Reading | None:
+        """Return the reading of the loss and the score. If none are held out, give the form of the `targets`."""
         learner, loss = self._learner, self._learner.replica.objective
-        if self._model is not learner.model or not learner.samples.test_count:
+        if self._model is not learner.model or not (learner.samples.test_count or targets):
             return None
         if loss.is_built_in and (self.form["rows"] < ROWS or learner.partition.whole.size > LARGE):  # which is dear
             weights = learner.task._loss.class_weights
             return Reading.of((weights, np.array([zlib.crc32(loss.name.encode()) % 97])), None, "fp32", "built-in")
         code = loss.function
         roots = [code.function, code.score] if isinstance(code, FunctionLoss) else [code]
-        if self._held_out is None:
-            with self._apart():
-                generators = Generators(reachable(learner.samples, through_all=True))
-                self._meet()
-                count = min(HELD_OUT if self.form["rows"] > 1 else 1, learner.samples.test_count)
-                self._held_out = learner.batches.held_out(slice(0, count))
-                self._meet()
-                generators.put_back()
-        conditions = f"{self._cut} {zlib.crc32(self._held_out.targets.tobytes())}"
+        batch = self._first_held_out if targets is None else self._seeded_batch(targets)
+        conditions = f"{self._cut} {zlib.crc32(batch.targets.tobytes())}"
         if any(isinstance(one, Layer) for one in reachable(*roots)):  # so it may read the weights
             conditions += f" {learner.squares_at_start:.3g}"
-        return self._read("loss", [self._model, *roots], self._losses, first_text(self._world, conditions))
+        compute = partial(self._losses, batch)
+        return self._read("loss", [self._model, *roots], compute, first_text(self._world, conditions))
+
+    @cached_property
+    def _first_held_out(self) -> Batch:
+        learner = self._learner
+        count = min(HELD_OUT if self.form["rows"] > 1 else 1, learner.samples.test_count)
+        with apart_from_programs(self._world):
+            generators = Generators(reachable(learner.samples, through_all=True))
+            batch = learner.batches.held_out(slice(0, count))
+            generators.put_back()
+        return batch
+
+    def _seeded_batch(self, targets: InputForm) -> Batch:
+        inputs, _ = seeded_inputs(self.form)
+        arrays = seeded_inputs({**targets, "rows": self.form["rows"]})[0]
+        found = dict(zip(targets["names"], arrays, strict=True)) if targets["names"] else next(iter(arrays), None)
+        return self._learner.batches.checked((inputs, found))
+
+    def form_of_targets(self) -> InputForm | None:
+        """Return the form of the targets in the last step of a stream that holds nothing out; else None."""
+        batches, own = self._learner.batches, ""
+        if not self._learner.samples.test_count and batches._of_step and "graph" not in self.form:
+            found = unpacked_targets(batches._of_step[0].targets)
+            arrays = tuple(one for one in flattened(found)[0] if one is not None)
+            own = json.dumps({**form_of(arrays, None), "names": list(found) if isinstance(found, dict) else []})
+        return json.loads(first_text(self._world, own) or "null")
+
+    def samples(self) -> Reading | None:
+        """Return the reading of the first training samples, on rank 0. Its conditions are their own generators."""
+        samples = self._learner.samples
+        if self._world.rank or isinstance(samples, Stream):
+            return None
+        found = first_samples(samples)
+        inputs = found.batch.inputs
+        arrays = arrays_of(inputs) if isinstance(inputs, Graph) else inputs, np.array([getattr(samples, "augment", 0)])
+        return Reading.of(arrays, None, "fp32", found.generators) if found.repeats else None
 
     def rates(self) -> Reading | None:
         """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
@@ -171,18 +243,6 @@ class Trial:
         sides = self._learner.mesh.sides
         return " ".join(str(sides[side]) for side in ("tensor", "sequence", "space", "expert"))
 
-    def _meet(self) -> None:
-        """Wait for the ranks with which this one shares its globals."""
-        if getattr(self._world, "engine", "") == "virtual":
-            self._world.barrier()
-
-    @contextmanager
-    def _apart(self) -> Iterator[None]:
-        """Keep the programs of virtual ranks out of this block."""
-        self._meet()
-        yield
-        self._meet()
-
     def _read(
         self, name: str, roots: list[Any], compute: Callable[[], Any], conditions: str = "", precision: str = ""
     ) -> Reading | None:
@@ -194,9 +254,11 @@ class Trial:
             return None
         learner, is_first, found = self._learner, name not in self._tried, None
         self._tried.add(name)
-        with self._apart(), learner.statistics_kept(), np.errstate(all="ignore"):
-            state = ProgramState(*roots, with_generators=is_first)
-            self._meet()
+        with (
+            learner.statistics_kept(),
+            apart_from_programs(self._world, *roots, with_generators=is_first) as state,
+            np.errstate(all="ignore"),
+        ):
             calls = list(map(_calls_in, worlds := worlds_among(state.objects)))
             try:
                 found, has_failed = compute(), False
@@ -206,10 +268,7 @@ class Trial:
                     raise
                 has_failed = True
             has_called = name == "outputs" and calls != list(map(_calls_in, worlds))
-            self._meet()
             has_drawn = state.generators.have_drawn()
-            self._meet()
-            state.put_back()
         facts = np.array([has_failed, has_called, has_drawn], np.int32)
         has_failed, has_called, has_drawn = map(bool, self._world.allreduce(facts, "max"))
         self.communicates |= has_called
@@ -234,19 +293,19 @@ class Trial:
             self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), training, keep, has_targets=False)
         return (found[0], found[1]) if found else None
 
-    def _losses(self) -> tuple[Any, Any] | None:
+    def _losses(self, given: Batch) -> tuple[Any, Any] | None:
         learner, found, errors = self._learner, list[Any](), list[Exception]()
         predictions = learner.batches.predictions if learner.partition.ring is None else None
 
         def results(output: Any, batch: Batch, lowest: int) -> Any:
             generator = np.random.RandomState(0)
 
-            def seeded(like: Any) -> Any:
+            def drawn(like: Any) -> Any:
                 numbers = (2 * generator.randint(lowest, 64, PERIOD) + 1) / (32 if lowest else 128)
                 numbers = np.resize(numbers.astype(like.dtype), like.shape)
                 return namespace(like).asarray(numbers) if is_inexact(like.dtype) else like
 
-            scored = learner.replica.loss(mapped(seeded, output), batch, 1.0, predictions=predictions)
+            scored = learner.replica.loss(mapped(drawn, output), batch, 1.0, predictions=predictions)
             gradients = [widened_copy(one.ravel()[:PERIOD]) for one in flattened(scored.gradient)[0] if one is not None]
             return np.array([float(scored.loss_sum), float(scored.score_sum)]), gradients[:3]
 
@@ -256,9 +315,9 @@ class Trial:
             except Exception as error:  # the stages of a pipeline must end their pass
                 errors.append(error)
 
-        assert self._held_out is not None
-        inputs = rows_of(self._held_out.inputs, slice(None))
-        self._pass(self._held_out._replace(inputs=inputs, targets=self._held_out.targets.copy()), False, keep, True)
+        self._pass(
+            given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy()), False, keep, True
+        )
         if errors:
             raise errors[0]
         return (found[0], found[1]) if found else None
