@@ -35,6 +35,7 @@ from mpitrain.base.process.global_generators import global_states, set_global_st
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
+from mpitrain.ops.tape.traced import Traced
 
 MOST_OBJECTS, MOST_ITEMS = 20_000, 1_000
 """The most objects that are followed, the nearest first; and the most items of one list or dict."""
@@ -183,6 +184,8 @@ def _undoing(thing: Any) -> Iterator[Callable[[], Any]]:
     if isinstance(thing, np.ndarray):
         if thing.flags.writeable and not isinstance(thing, np.memmap):
             yield partial(np.copyto, thing, thing.copy())
+    elif type(thing) is Traced:  # a write gives it another value
+        yield from (partial(setattr, thing, name, getattr(thing, name)) for name in ("value", "tape", "place"))
     elif hasattr(type(thing), "__array_function__") and hasattr(type(thing), "get") and namespace(thing) is not np:
         yield partial(thing.__setitem__, ..., thing.copy())
     elif isinstance(thing, dict | set | list | deque):
