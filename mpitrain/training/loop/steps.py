@@ -27,6 +27,7 @@ from mpitrain.training.description.changes import learners_of, stored_network
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
+from mpitrain.training.loop.carried_state import CarriedState
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
@@ -141,13 +142,15 @@ class TrainingLoop(Run):
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
+        self._carried = CarriedState(trainer, self._hooks)
         if (saved := folder.saved) is not None:
             keys = [key for key in saved.state.keys if key in ("epoch", "run") or key.startswith(f"{CALLBACKS}/")]
             state = saved.state.broadcast(self.world, keys)
-            agreed(self.world, lambda: self._load(saved, state))
+            of_rank = self._carried.load(saved.state)
+            agreed(self.world, lambda: self._load(saved, state, of_rank))
             self._hooks.agree()
 
-    def _load(self, saved: Checkpoint, state: Mapping[str, np.ndarray]) -> None:
+    def _load(self, saved: Checkpoint, state: Mapping[str, np.ndarray], of_rank: Mapping[str, Any]) -> None:
         trainer = self.trainer
         try:
             totals = EpochTotals.of(state.get("epoch", np.empty(0)), trainer.batches.predictions or 1)
@@ -161,7 +164,7 @@ class TrainingLoop(Run):
         self._totals = EpochTotals(seconds=totals.seconds) if theirs else totals
         self._evaluated = own.get("evaluated", -1)
         self.evaluation_due = bool(own.get("due"))
-        self._hooks.load_state(own, state)
+        self._hooks.load_state(own, state, of_rank)
 
     @property
     def has_steps_left(self) -> bool:
@@ -192,7 +195,7 @@ class TrainingLoop(Run):
             text = json.dumps(plain | due | known).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
-        return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
+        return state | self._carried.state() | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
 
     def _changed_settings(self) -> dict[str, Any]:
         """Return the settings of those layers that the program has changed during the run, by learner and path."""
@@ -217,7 +220,7 @@ class TrainingLoop(Run):
         self._profile = StepProfile(trainer) if profile else None
         with self._life.running(), closing(self._timeline):
             self._call("on_start", lambda: (self,), agreeing=True)
-            agreed(self.world, self._hooks.state)  # a state that cannot be saved is refused now
+            self._carried.start()
             is_virtual = self._opened.network is not None
             batches = trainer.batches
             self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
@@ -390,6 +393,7 @@ class TrainingLoop(Run):
             done = self._first_step(asked) if not self.step else self._next_step(asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
+        self._carried.after_step()
         self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
