@@ -286,6 +286,16 @@ def test_another_augmentation_needs_steps_that_are_left(tmp_path):
         train(0.2)
 
 
+def test_an_ended_run_is_not_the_result_of_other_starting_weights(tmp_path):
+    def train(value):
+        initial = {"weight": np.full((4, 2), value), "bias": np.zeros(2)}
+        return fit(trainer(SimpleNamespace(model=nn.Linear(4, 2), task=CLASSES, rate=0.1), initial=initial), tmp_path)
+
+    assert train(0.1) == train(0.1)
+    with pytest.raises(UsageError, match="the weights to start from have changed"):
+        train(0.2)
+
+
 def test_another_loss_of_a_stream_is_an_edit(tmp_path):
     def train(*edit):
         stream = Stream(lambda step: (POINTS[step::4], LABELS[step::4]), 2, example=POINTS[:1])

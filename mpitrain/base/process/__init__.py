@@ -4,7 +4,6 @@ resource_limits.py      the processor, and the CPUs and the memory that the job 
 garbage_collection.py   keeps the collector out of places where it does harm
 global_generators.py    the random generators that a program's code may draw from
 ownership.py            whether code is ours, Python's, a library's or the user's
-bytecode.py             which names a user's function reads
 assignments.py          `dropout.p = 0` takes effect, or gets a warning
 capturing.py            whether the running code is being captured for a replay
 lazy_names.py           names whose modules are imported when they are first used

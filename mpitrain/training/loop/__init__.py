@@ -13,7 +13,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.training.description.changes import stored
+from mpitrain.training.description.changes import learners_of, stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.loop.callbacks import Callback
@@ -164,6 +164,12 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str], is_quiet
             f"an earlier checkpoint",
             agreed=True,
         )
+    starts = [
+        learners_of(one).get("", {}).get("start")
+        for one in (folder.saved.origin.description, stored(run.trainer.description))
+    ]
+    if folder.trials is not None and all(starts) and starts[0] != starts[1]:
+        changes = [*changes, "the weights to start from have changed"]
     is_passed = folder.has_ended_in_job(run.world, last)  # then a later stage may have made changes
     if changes and not is_passed:
         raise UsageError(

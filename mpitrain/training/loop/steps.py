@@ -580,7 +580,7 @@ class TrainingLoop(Run):
             if first_rank(world, before != [one.checksum_of_all() for one in averaging]) is not None:
                 raise UsageError(
                     "on_end: a callback has written into the weights, but the run stores their moving average: "
-                    "expected no change after the last step; change what mpitrain.load returns, or train without average",
+                    "expected no change after the last step; change what mpitrain.load returns, or omit average",
                     agreed=True,
                 )
             self._evaluate_written()

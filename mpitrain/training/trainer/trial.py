@@ -254,6 +254,7 @@ class Trial:
             return None
         learner, is_first, found = self._learner, name not in self._tried, None
         self._tried.add(name)
+        roots = [*roots, *learner.attributes.workers().values()]
         with (
             learner.statistics_kept(),
             apart_from_programs(self._world, *roots, with_generators=is_first) as state,
