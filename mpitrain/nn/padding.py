@@ -171,10 +171,13 @@ def check_targets(model: Layer, mask: Array, counted: Array) -> None:
 
 
 def reads_mask_on_host(model: Layer) -> bool:
-    """Return whether the forward of a padded batch may need the numbers of its mask, which a CUDA graph cannot read."""
-    layers = list(_all_in(model))
-    has_windows = any(hasattr(one, "_padding_number") and needs_mask(one) for one in layers)
-    return has_windows or (any(one._runs_on_tape and not is_built_in(one) for one in layers) and needs_mask(model))
+    """Return whether the forward of a padded batch may need the numbers of its mask, which a CUDA graph cannot read.
+
+    Windows and group norms do, and recurrent layers whose input a module may reverse.
+    """
+    readers = [one for one in _all_in(model) if getattr(one, "_needs_mask", False)]
+    has_code = any(one._runs_on_tape and not is_built_in(one) for one in _all_in(model))
+    return any(hasattr(one, "_padding_number") or (has_code and hasattr(one, "gates")) for one in readers)
 
 
 def states_its_mask(layer: Layer) -> bool:

@@ -156,7 +156,7 @@ def with_stated_mask(layer: Layer, code: Code, x: Any, mask: Array | None) -> An
         _note_inputs(masks, arguments)
         if (note.direction == -1) != (mask.ndim > 1 and mask.strides[1] < 0):  # it may be meant for a layer inside
             masks.noted(arguments, masks.note_on(arguments)._replace(direction=0))
-        if _is_mirrored(note.mask, mask) and any(one._runs_on_tape for _, one in descendants(layer)):
+        if any(one._runs_on_tape for _, one in descendants(layer)) and _is_mirrored(note.mask, mask):
             arguments = masks.noted(alias(arguments), Note(note.mask, keeps_end=False))
     token = MASKS.set(masks)
     try:

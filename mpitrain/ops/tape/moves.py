@@ -120,6 +120,8 @@ class Masks:
             return Note(UNKNOWN, note.keeps_end and not any(map(_reorders, parts[:2])))
         if has_same_rows and type(parts[1]) is slice:
             return Note(note.mask[:, ::-1], False, -note.direction) if _reorders(parts[1]) else note
+        if _is_whole(parts[0]) and type(parts[1]) is slice and y.ndim == x.ndim:
+            return Note(UNKNOWN, note.keeps_end and not _reorders(parts[1]) and (parts[1].start or 0) >= 0)
         return _indexed_note(note, x.shape, index)
 
     def reordered(self, x: Any, axes: Any) -> None:
