@@ -240,6 +240,7 @@ class StepLearner(BoundLearner):
                 )
         for name, array in own.items():
             array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])
+        self.attributes.follow(leader.attributes, decay)
         if decay < 1:
             copy_marks(leader.network, self.network)
         self.strategy.publish()
