@@ -18,7 +18,6 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
 from mpitrain.nn.modules.outline import all_with_conditions
 from mpitrain.nn.notes import as_stored, notes_on
-from mpitrain.nn.recurrent_padding import mark_after_custom_code
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import INTERCHANGEABLE, Products
 from mpitrain.ops.tape.traced import flattened, mapped
@@ -74,8 +73,6 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int | None) ->
     batch = batch or samples_at_once(SAMPLES_AT_ONCE, pixels_in(inputs), namespace(like) is np)
     products = Products(notes_on(model).precision)
     scaling = notes_on(model).scaling
-    if mask is not None:
-        mark_after_custom_code(model)
     if isinstance(inputs, Graph):
         check_takes_graphs(model)
         kinds = find_row_kinds(model, inputs[:1], partial(_placed, like=like), training=False)

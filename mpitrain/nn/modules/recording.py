@@ -82,7 +82,6 @@ class Recording:
         orders: In training on several samples: how the code has moved their rows. Else None.
         graph_rows: For a batch of graphs: the numbers of its nodes, edges and graphs. Else None.
         learning: In a loss: the addresses of the layers of the network that is trained.
-        has_reversed: Whether a layer has got a reversed sequence with the batch's padding mask.
     """
 
     def __init__(self, outline: Outline | None, call: Call, conditions: Conditions, tape: Tape | None):
@@ -102,7 +101,6 @@ class Recording:
         self.orders: RowOrders | None = None
         self.graph_rows: GraphRows | None = None
         self.learning: Collection[int] = ()
-        self.has_reversed = False
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
         self._publish: set[Callable[[], None]] = set()  # they bring writes into lent weights to the layers
         self._given: list[tuple[Traced, Array, Layer, str]] = []  # what it has got for them, each with its value
@@ -184,7 +182,6 @@ class Recording:
         other.counts, other.like, other.rows = dict(self.counts), self.like, self.rows
         other.orders, other.graph_rows = copy(self.orders), self.graph_rows
         other.field = self.field
-        other.has_reversed = self.has_reversed
         return other
 
     # For the layers that its code calls

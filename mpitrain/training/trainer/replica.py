@@ -36,6 +36,7 @@ from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
 from mpitrain.nn.modules.recording import in_a_loss
 from mpitrain.nn.notes import NO_NOTES, annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import announce_mask, packed, skippable
+from mpitrain.nn.padding import check_targets
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import widened_copy
 from mpitrain.ops.cross_entropy import check_labels
@@ -59,23 +60,19 @@ class LayerBinding(NamedTuple):
     gradients: Mapping[str, Array]
     running: Mapping[str, Array]
     path: str
-    follows_custom_code: bool | None  # None for the layers to which that does not matter
 
     @classmethod
     def of(cls, layer: Layer) -> "LayerBinding":
         """Return what the layer is bound to now."""
-        follows = vars(layer).get("_follows_custom_code")
-        return cls(layer, layer.values, layer.gradients, layer.running, layer.path, follows)
+        return cls(layer, layer.values, layer.gradients, layer.running, layer.path)
 
     def restore(self) -> None:
         """Bind the layer to this again."""
-        layer, values, gradients, running, path, follows_custom_code = self
+        layer, values, gradients, running, path = self
         own = vars(layer)
         own["values"] = values
         if not (layer.gradients is gradients and layer.running is running and layer.path is path):
             layer.gradients, layer.running, layer.path = gradients, running, path
-        if follows_custom_code is not None:
-            own["_follows_custom_code"] = follows_custom_code
 
 
 @contextmanager
@@ -386,6 +383,8 @@ class Replica:
         For a CUDA graph the batch is on the device, and so may be the scale of a loss that takes labels.
         """
         loss, targets, counted = self.objective, batch.targets, batch.target_mask
+        if batch.mask is not None and counted is not None:
+            check_targets(self.partition.stage.parts[-1], batch.mask, counted)
         if loss.is_taped:
             count = count_targets(batch, predictions)
             with in_a_loss(self._addresses):
