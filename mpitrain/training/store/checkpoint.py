@@ -690,7 +690,8 @@ class Weights(Mapping[str, np.ndarray]):
         self._attributes = vectors.get(LAYERS, {})
         self._frozen = vectors.get(FROZEN, {})
         self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
-        self._implied = implied_marks(self._parameters, checkpoint.origin.old_padding, checkpoint.origin.description)
+        origin = checkpoint.origin
+        self._implied = implied_marks(self._parameters | self._buffers, origin.old_padding, origin.description)
 
     def __getitem__(self, name: str) -> np.ndarray:
         return np.array(self._lazy(name))
