@@ -155,12 +155,12 @@ class Rounding(Trainer):
             self.strategy.masters[...] = exact
 
 
-def test_the_weights_and_the_best_weights_obey_an_overridden_consensus(tmp_path, caplog):
+def test_the_weights_and_the_best_weights_obey_an_overridden_consensus(tmp_path):
     fit(training := trainer(kind=Rounding), tmp_path, callbacks=[KeepBest("loss")])
-    assert "weights.safetensors and the checkpoints lack what your `consensus` does" in caplog.text
     weights, exact = dict(training.weights()), dict(training.parameters())
     np.testing.assert_equal(weights, {name: array.round(1) for name, array in exact.items()})
-    np.testing.assert_equal(load_file(tmp_path / "best.safetensors"), weights)
+    for name in "best", "weights":
+        np.testing.assert_equal(load_file(tmp_path / f"{name}.safetensors"), weights)
     assert (weights["0.weight"] != exact["0.weight"]).all()
 
 
