@@ -24,10 +24,12 @@ from mpitrain.nn.layers.convolution import Conv2d
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.pooling import GlobalAveragePool
 from mpitrain.nn.layers.shape import AxisWindow, Windowed
+from mpitrain.nn.layers.unpadded import without_padding
 
 STAGES = (16, 32, 64)
 
 
+@without_padding
 class Subsample(Windowed):
     """(batch, height, width, inputs) to every second pixel of it, with zeros for channels up to `outputs`."""
 
