@@ -11,7 +11,7 @@ from mpitrain import Learner, StepTrainer, Trainer, UsageError, nn, virtual
 from mpitrain.base.array import to_host
 from mpitrain.data import Features, from_dataset
 from mpitrain.device import find
-from mpitrain.models import CLASSES, NUMBERS
+from mpitrain.models import CLASSES, NUMBERS, wav
 from mpitrain.training.store.checkpoint import seal
 
 RANDOM = np.random.default_rng(0)
@@ -199,11 +199,30 @@ def test_a_training_depends_neither_on_the_padding_nor_on_the_ranks(ranks, mesh)
     assert_same(padded(12)(ranks, mesh=mesh, microbatches=2), padded(8)(1, microbatches=2))
 
 
+class Backwards(nn.Module):
+    """Normalises a shortened sequence from its end, and then one row for each sample."""
+
+    def __init__(self):
+        self.conv, self.pool = nn.Conv1d(4, 3, 3, stride=2, padding=1, bias=False), nn.GlobalAveragePool()
+        self.norm, self.pooled, self.head = nn.BatchNorm(3), nn.BatchNorm(3), nn.Linear(3, 2)
+
+    def __call__(self, x):
+        return self.head(self.pooled(self.pool(self.norm(self.conv(x)[:, ::-1]))))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("build", [Backwards, partial(wav, 4, 2, (3, 3))])
+def test_the_mask_follows_convolutions_to_the_norm(build):
+    items = [(one, len(one) % 2) for one in SERIES]
+    short, long = (from_dataset(items, items, length=length) for length in (8, 13))
+    assert_same(trained(5, build, long), trained(1, build, short))
+
+
 @pytest.mark.parametrize("shape", [(2, 3, 4), (3, 5, 4), (10, 4)])
 def test_a_mask_that_does_not_fit_is_refused(shape):
     norm, call = nn.BatchNorm(4), nn.Call(True, mask=np.arange(10).reshape(2, 5) < 7)
     nn.init_weights(norm)
-    with pytest.raises(UsageError, match=r"expected the positions of the padding mask, \(2, 5\); .* mask=None"):
+    with pytest.raises(UsageError, match=r"expected the positions of the padding mask, \(2, 5\).* mask=None"):
         norm.forward(np.ones(shape, np.float32), call)
     for rows in (2, 7):  # one for each sample, as behind a pooling; or the real positions
         np.testing.assert_array_equal(norm.forward(X[:rows], call)[0], norm.forward(X[:rows], nn.Call(True))[0])
