@@ -169,8 +169,11 @@ def test_options_that_would_do_nothing_are_refused(folders, tmp_path):
 
 def test_rounded_copies_of_weights_are_not_exported(folders, tmp_path):
     model, samples = pretrained(folders["gpt2"]), OneBatch(batch_for("GPT2"))
-    with mpitrain.Trainer(SoloWorld(), model, CLASSES, samples, lr=0.1, global_batch=6, precision="bf16"):
-        assert "pass dict(trainer.weights())" in refused(save_pretrained, model, tmp_path)
+    with mpitrain.Trainer(SoloWorld(), model, CLASSES, samples, lr=0.1, global_batch=6, precision="bf16") as trainer:
+        trainer.step()
+        save_pretrained(model, tmp_path / "own")
+        save_pretrained(model, tmp_path / "exact", dict(trainer.weights()))
+    np.testing.assert_equal(*(load_file(tmp_path / name / "model.safetensors") for name in ("own", "exact")))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import mpitrain
 from mpitrain import Trainer, UsageError, init, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
-from mpitrain.nn import BatchNorm, Linear, Sequential, load_weights
+from mpitrain.nn import BatchNorm, Linear, Sequential
 
 POINTS = np.random.default_rng(0).normal(100, 10, (90, 2)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 100) * 1
@@ -57,17 +57,9 @@ def test_a_new_head(run, way):
     np.testing.assert_equal(dict(second.weights()), expected)
 
 
-def test_what_may_be_a_mistake_is_said(run, capsys):
-    folder, first = run
-    load_weights(model := network(), dict(first.weights()))
-    trainer(model)
-    mpitrain.load(folder, network(activation="relu"))
-    random, other = capsys.readouterr().err.splitlines()
-    assert random == "the training starts from random weights: to keep those of load_weights, pass them as initial="
-    assert other == (
-        f"{folder}: the weights fit, but the model's layers or their settings differ from the run's: it was saved "
-        f"with activation='tanh' in layer encoder.a, found activation='relu' in layer encoder.a"
-    )
+def test_load_names_the_setting_that_differs(run):
+    with pytest.raises(UsageError, match=r"activation='tanh' in layer encoder\.a, found activation='relu' in layer"):
+        mpitrain.load(run[0], network(activation="relu"))
 
 
 def test_rows_in_another_order_on_each_rank_are_refused():

@@ -126,6 +126,24 @@ def test_a_normalisation_that_is_not_known_is_refused(tmp_path):
     np.testing.assert_allclose(found, earlier.predict(POINTS), atol=1e-5)
 
 
+@pytest.mark.thorough
+def test_a_learner_needs_samples_that_mean_the_same(tmp_path):
+    plain, first = CODES["plain"][0], table(tmp_path / "a.csv")
+    fitted(Net(plain), first, run := tmp_path / "run")
+
+    def start(samples):
+        learners = {"net": mpitrain.Learner(Net(plain), "sgd", lr=0.1, initial=run)}
+        return mpitrain.StepTrainer(init("solo"), learners, lambda batch: {}, samples, global_batch=16)
+
+    start(first)
+    with pytest.raises(UsageError, match="learner net: its weights were trained on data with other inputs or outputs"):
+        start(table(tmp_path / "b.csv", classes=("cat", "dog", "ant")).normalised_by(first.statistics))
+    shifted = Features("x", 3, POINTS + 1, LABELS, POINTS, LABELS)
+    with pytest.raises(UsageError, match="with another normalisation"):
+        start(shifted)
+    start(shifted.normalised_by(first.statistics))
+
+
 def outputs(here, run, data):
     assert here("predict", run, data, "-o", "out.npy")[0] == 0
     return np.load("out.npy")
@@ -162,6 +180,20 @@ def test_mirrored_and_transposed_fields_are_refused(here):
         code, _, error = here(*start)
         assert code == 2 and words in error
         assert here(*start, "--reinitialise", re.search(r"or name (.*) in reinit", error)[1])[0] == 0
+
+
+@pytest.mark.thorough
+def test_entries_of_a_channel_axis_in_another_order_give_the_same_answers(here):
+    xarray = pytest.importorskip("xarray")
+    values, axes = np.random.default_rng(0).normal([0, 5], [1, 3], (2, 20, 8, 8, 2)), ("time", "y", "x", "part")
+    data = xarray.Dataset({"a": (axes, values[0]), "b": (axes, values[1])}, {"part": ["p", "q"]})
+    data.to_netcdf("a.nc")
+    data.isel(part=[1, 0]).to_netcdf("b.nc")
+    options = ["--model", "unet", "--target", "b", "--axes", "part=channel", *STILL]
+    assert here(*options, "--data", "a.nc", "--folder", "a")[0] == 0
+    for data, run in (("a.nc", "same"), ("b.nc", "b")):  # their step changes the statistics of batch norm
+        assert here(*options, "--data", data, "--folder", run, "--init-weights", "a")[::2] == (0, "")
+    np.testing.assert_allclose(outputs(here, "b", "b.nc")[..., ::-1], outputs(here, "same", "a.nc"), atol=1e-3)
 
 
 @pytest.mark.thorough

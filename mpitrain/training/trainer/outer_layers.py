@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.process.global_generators import put_back
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import Sequential, descendants, joined, leaves
@@ -25,6 +24,7 @@ from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.probe import probe_of
+from mpitrain.nn.program_state import state_put_back
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.world import World
 
@@ -84,7 +84,7 @@ def _tried(model: Layer, samples: Any, count: int, last: bool) -> OuterLayers | 
     if any(isinstance(value, World) for _, layer in descendants(model) for value in vars(layer).values()):
         return None
     try:
-        with put_back(), np.errstate(all="ignore"):
+        with state_put_back(model, samples), np.errstate(all="ignore"):
             batch = as_batch(samples.test_batch(slice(0, 1)), "samples") if samples.test_count else None
             trial = _Trial(model, *((samples.example, None) if batch is None else (batch.inputs, batch.mask)))
             return trial.last_layers(count) if last else trial.first_layers(count)
