@@ -83,6 +83,7 @@ RECIPES = {
     "int16": Recipe(2, 13, f"--hidden 4 128 128 --global-batch 500 --lr 0.01 --precision int16 {SHORT}"),
     "fit_summary": Recipe(2, None, "inputs/own_summary.py"),
     "fit_gaps": Recipe(2, 6, "inputs/gaps.py"),
+    "fit_strides": Recipe(2, 6, "inputs/strides.py"),
     "fit_marks": Recipe(2, 8, "inputs/gaps.py"),  # in format14/ it has continued a copy of 0.5.0's run
 }
 
@@ -115,7 +116,7 @@ def weights_digest(path):
     """Return a checksum of the names, types, shapes and numbers in a safetensors file, without any marks."""
     digest = hashlib.sha256()
     for name, array in sorted(load_file(path).items()):
-        if name.endswith((".reads_padding", ".unreversed_mask")):
+        if name.endswith((".reads_padding", ".unreversed_mask", "all_count_padding")):
             continue
         digest.update(f"{name} {array.dtype} {array.shape}".encode() + array.tobytes())
     return digest.hexdigest()[:16]

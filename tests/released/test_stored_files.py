@@ -40,6 +40,7 @@ QUICK |= {"931fe60": ("table",), "3887757": ("table",), "b27cdc7": ("space", "fi
 QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
 QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",), "43d6af1": ("table",)}
 QUICK |= {"b27cdc7-gaps": (), "ba89107": ()}  # test_old_padding.py has these
+QUICK |= {"acee443-padding": ()}  # and test_counted_padding.py this
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
