@@ -18,7 +18,8 @@
     14   the same, with a mark among the statistics for each recurrent layer that an earlier release has trained
     15   the same; a PyTorch loop has its frozen weights in frozen/, no wrappers in its names, its first settings in the
          description, and the processor with a checksum in its instruction set
-    16   the same, with marks for any layer, and several for one; a batch norm has the setting `local`
+    16   the same, with marks for any layer, and several for one; a batch norm has the setting `local`;
+         the attributes of custom layers, and each rank's state of callbacks, streams and generators (rank_states.py)
 
 The entry "run" of a state may have the sketches of a custom forward, the shapes of the inputs, and a mark that the data
 were read with seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass
