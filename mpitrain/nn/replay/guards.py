@@ -48,11 +48,17 @@ class Settings:
         self._names: list[str] = []
         self._readers: list[Reader] = []
         self._values: list[Any] = []
+        self._lengths: set[int] = set()  # which of those are lengths of lists
         self._packages = {package_of(root) for _, root in roots if not is_ours(root)} - {"numpy", "scipy", "torch"}
         self.reached: dict[int, Any] = {id(root): root for _, root in roots}  # so that each keeps its name
         for name, root in roots:
             self.reached.pop(id(root), None)
             self._enter(name, root, DEPTH)
+
+    def allow_appending(self) -> None:
+        """Let lists grow from now on, as a program's log of losses does."""
+        for at in self._lengths:
+            self._readers[at] = partial(int, self._values[at])
 
     def changed(self) -> str:
         """Return the name of a setting that has another value now; "" if there is none."""
@@ -88,6 +94,8 @@ class Settings:
         elif isinstance(thing, set):
             self._watch(name, partial(operator.eq, thing, set(thing)))
         elif isinstance(thing, list | tuple | dict | deque):
+            if isinstance(thing, list):
+                self._lengths.add(len(self._readers))
             self._watch(name, thing.__len__)
             if len(thing) <= MOST_ITEMS:
                 for label, read in _items(name, thing):

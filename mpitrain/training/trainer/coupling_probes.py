@@ -77,13 +77,14 @@ class CouplingProbe:
         self._tries_loss = self._is_custom and (is_cut or loss.is_taped)
         whole = replica.model if replica.partition.split is None else replica.partition.split.model  # of all stages
         self._suspects = _custom_classes(whole) if is_cut and not _says_local(*layers_in(whole)) else []
-        self._steps = 0 if self._tries_loss or self._suspects else DUE[-1] + 1
+        self._due = DUE[: None if is_cut else 1] if self._tries_loss or self._suspects else ()
+        self._steps = 0
         self._outputs, self._most = Pieces(), PROBED_SAMPLES
 
     @property
     def is_due(self) -> bool:
         """Whether the present step has a trial, for which its passes must be plain."""
-        return self._steps in DUE
+        return self._steps in self._due
 
     def try_model(self, batches: Batches, call: Call) -> None:
         """Raise `UsageError` if the model couples samples, or its loss on graphs. Call it before a step. Collective."""
@@ -106,7 +107,7 @@ class CouplingProbe:
             except Exception:
                 if len(chosen) > 1 or replica.partition.stage.world.size > 1:
                     raise
-                return {}  # a batch of one is not to its taste; its twins will tell
+                return {}  # the code may not take a batch of one; the twins decide then
             return dict(results)
 
         def finish(output: Any, batch: Batch, call: Call) -> Scored:

@@ -128,6 +128,7 @@ class GraphedPasses(Passes):
         self.gradients.end()
         if self._settings is None:
             self._settings = Settings(roots_of(self.replica))
+            self._settings.allow_appending()
 
     def make_room(self) -> None:
         self.graphs.make_room()
@@ -152,8 +153,8 @@ class GraphedPasses(Passes):
         if not launches or settings is None or settings.changed():
             return self._fault
         tolerance = HALF_TOLERANCE if is_half(self.strategy.gradients.dtype) else TOLERANCE
-        for launch in launches:
-            graphed, plain = (self._outcome(run, launch) for run in (self.graphs.run, self.graphs.run_plainly))
+        for launch in (one for one in launches if self.graphs.is_recorded(*one[1:])):
+            graphed, plain = (self._outcome(run, launch) for run in (self.graphs.launch, self.graphs.run_plainly))
             if not np.allclose(graphed, plain, tolerance, 0, equal_nan=True):
                 self._fault = STALE.format(step=self._step + 1)
         self._settings = settings
@@ -281,10 +282,7 @@ class Graphs:
         kind = _kind_of(given, constants)
         if (recorded := self._recorded.get(kind)) is not None:
             self._recorded[kind] = self._recorded.pop(kind)
-            for place, host in zip(recorded.arrays, arrays, strict=True):
-                if place is not None:
-                    place.set(np.ascontiguousarray(host))
-            recorded.graph.launch()
+            self.launch(work, given, constants)
             note_checks(recorded.checks)
             return recorded.results
         if kind in self._recorded:  # the pass that ran as it is has left blocks, of which no input may take a part
@@ -299,6 +297,16 @@ class Graphs:
             del self._recorded[oldest], self._plans[oldest]
         self._recorded[kind], self._plans[kind] = None, {}
         return self.run_plainly(work, given, constants)
+
+    def launch(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
+        """Launch the graph that `run` has recorded of such arguments, and return its results."""
+        recorded = self._recorded[_kind_of(given, constants)]
+        assert recorded is not None
+        for place, host in zip(recorded.arrays, flattened(given)[0], strict=True):
+            if place is not None:
+                place.set(np.ascontiguousarray(host))
+        recorded.graph.launch()
+        return recorded.results
 
     def run_plainly(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
         """Do what `run` has done before with such arguments, but without a graph."""

@@ -282,6 +282,8 @@ class Replay:
         elif changed := settings.changed():
             self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
         else:
+            if self._is_asked:
+                settings.allow_appending()
             self._keep(kind, Record(capture, self._arena), settings, step)
         capture.close()
         for report in reports:

@@ -72,6 +72,7 @@ SEEN = {
 }
 UNSEEN = {
     "a long list": ("held = [1] * 999", "sum(self.held) / 999", "held[-1] = 2"),
+    "an appended item": ("held = [1]", "self.held[-1]", "held.append(2)"),
     "a large array": ("held = np.ones(99999)", "self.held[:4]", "held[...] = 2"),
     "a cache": ("f = functools.cache(lambda: Plain(b=1))", "f().b", "f().b = 2"),
     "a library's object": (
@@ -83,6 +84,7 @@ UNSEEN = {
 }
 HARMLESS = {
     "a named tuple that is built": ("T = collections.namedtuple('T', 'b')", "T(1).b", "pass"),
+    "a growing list": ("", "1", "model.losses.append(1.0)"),
     "a logger beside what is used": ("held = {'b': 1, 'log': logging.getLogger()}", "self.held['b']", "pass"),
     "values": (
         "held = fractions.Fraction(1), np.dtype('f'), slice(2), enum.Enum('E', 'a').a",
@@ -127,4 +129,4 @@ def test_a_change_that_no_guard_sees_ends_the_run(trained, name):
 @pytest.mark.parametrize("name", HARMLESS)
 def test_what_the_pass_does_not_use_or_cannot_change_is_no_obstacle(trained, name, caplog):
     losses, replayed = trained(HARMLESS[name], True, range(12))
-    assert (losses, replayed, caplog.messages) == (trained(HARMLESS[name], False, range(12))[0], 6, [])
+    assert (losses, replayed, caplog.messages) == (trained(HARMLESS[name], False, range(12))[0], 7, [])
