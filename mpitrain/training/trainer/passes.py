@@ -155,7 +155,8 @@ class Passes:
 
     def _check_last_record(self) -> str:
         """Compare the latest recorded pass with a plain one. Return the error of this or an earlier check, or ""."""
-        assert self.replay is not None
+        if self.replay is None:  # the passes sum over ranks, and so are plain
+            return ""
         self.replay.check_last()
         return self.replay.fault
 
