@@ -28,6 +28,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.nn.modules.random_numbers import RandomNumbers
+from mpitrain.nn.padding import reads_mask_on_host
 from mpitrain.nn.replay.guards import Settings
 from mpitrain.ops.cast import is_half
 from mpitrain.ops.dropout import counting_from
@@ -75,6 +76,7 @@ class GraphedPasses(Passes):
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
         self.graphs = Graphs(self.replica.device)
+        self._reads_masks = reads_mask_on_host(self.replica.model)
         self._classes = 0  # of the network's output, if the loss takes labels
         self._settings: Settings | None = None  # of the layers, after their code has last run
         self._renewals = 0  # steps in a row that have begun with a changed setting
@@ -90,7 +92,7 @@ class GraphedPasses(Passes):
         return batches
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
-        if self.is_plain or self._reads or self.probe.is_due:
+        if self.is_plain or self._reads or self.probe.is_due or self._needs_masks_on_host(batches, step):
             return super().forward_and_backward(batches, step, counted)
         self._note_step(batches, step)
         self._step = step
@@ -129,6 +131,11 @@ class GraphedPasses(Passes):
         if self._settings is None:
             self._settings = Settings(roots_of(self.replica))
             self._settings.allow_appending()
+
+    def _needs_masks_on_host(self, batches: Batches, step: int) -> bool:
+        """Return whether a microbatch of this step has a padding mask whose numbers the model may need."""
+        numbers = range(batches.microbatches if self._reads_masks and not batches.fixed else 0)
+        return any(batches.take(step, number).mask is not None for number in numbers)
 
     def make_room(self) -> None:
         self.graphs.make_room()
