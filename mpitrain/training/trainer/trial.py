@@ -316,9 +316,10 @@ class Trial:
             except Exception as error:  # the stages of a pipeline must end their pass
                 errors.append(error)
 
-        self._pass(
-            given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy()), False, keep, True
-        )
+        # Only the shape of the output counts. A stored model has no marks yet, and might refuse the padding.
+        mask = None if given.mask is None else np.ones_like(given.mask)
+        own = given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy(), mask=mask)
+        self._pass(own, False, keep, True)
         if errors:
             raise errors[0]
         return (found[0], found[1]) if found else None
