@@ -51,6 +51,11 @@ def may_saturate(op: object, dtype: np.dtype) -> bool:
     return op == "sum" and dtype.kind in "iu" and dtype.itemsize <= 2
 
 
+def may_lose_nan(op: object, dtype: np.dtype) -> bool:
+    """Return True for a minimum or a maximum of floats. NCCL's drops a NaN, and MPI's may; NumPy's keeps it."""
+    return op in ("min", "max") and is_float(dtype)
+
+
 def as_op(op: str | Op | Callable[[Any, Any], Any]) -> Op:
     """An `Op` from its name, or from a function (left, right) -> array, which is taken not to commute."""
     if isinstance(op, Op):

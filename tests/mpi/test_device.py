@@ -73,6 +73,22 @@ def test_types_and_operations(worlds, transport):
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
+@pytest.mark.thorough(except_for=["nccl"])
+def test_a_maximum_and_a_minimum_keep_a_nan(worlds, transport):
+    """Each rank has NaN at another place."""
+    world = worlds[transport]
+    for kind in map(np.dtype, ("float32", ml_dtypes.bfloat16)):
+        own = np.where(np.arange(2 * world.size) == 2 * world.rank, np.nan, 1).astype(kind)
+        for op in ("max", "min"):
+            for call in (world.allreduce, world.reduce, world.reduce_scatter):
+                with np.errstate(invalid="ignore"):
+                    got = call(on_device(own), op)
+                assert got is None or np.isnan(got.get().astype(float)).tolist() == [True, False] * (got.size // 2)
+    if transport == "nccl" and world.size > 1:
+        assert (world.allreduce(on_device(own.astype(float)), "max", algorithm=LIBRARY).get() == 1).all()
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
 def test_what_is_only_moved_may_be_of_any_type(worlds, transport):
     world = worlds[transport]
     for dtype in ("complex64", "int8", "bool"):

@@ -25,7 +25,7 @@ from mpitrain.engines.devices import nccl_watch
 from mpitrain.engines.devices.streams import DevicePlan, StreamWorld, stream_works
 from mpitrain.engines.execute import BoundStep, Messages, NoMessages, Requests
 from mpitrain.engines.progress import Progress
-from mpitrain.engines.reductions import OPS, Action
+from mpitrain.engines.reductions import OPS, Action, may_lose_nan
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
@@ -247,7 +247,7 @@ class NcclWorld(StreamWorld):
         return Choice(collective, LIBRARY, NCCL, REASON, str(ours.way))
 
     def _library_can(self, call: Call) -> bool:
-        return library_can(call)
+        return library_can(call) and not (call.reduces and may_lose_nan(call.op.name, call.dtype))
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> DevicePlan:
         steps = [BoundStep([library_call(self.nccl, call)], None, call.epilogue(self.arithmetic))]

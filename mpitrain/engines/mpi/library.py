@@ -17,7 +17,7 @@ from mpitrain.engines.mpi.messages import MPIMessenger, as_bytes, as_words
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.window import BY_NAME
 from mpitrain.engines.plan import Again
-from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float, may_saturate
+from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, may_lose_nan, may_saturate
 from mpitrain.errors import ScheduleError
 from mpitrain.world import Operation
 
@@ -272,7 +272,7 @@ def library_can(call: Call) -> bool:
         return False
     if not call.reduces or call.collective == "barrier":
         return True
-    if (call.op.name in ("min", "max") and is_float(call.dtype)) or may_saturate(call.op.name, call.dtype):
+    if may_lose_nan(call.op.name, call.dtype) or may_saturate(call.op.name, call.dtype):
         return False
     try:
         _op(call.op, call.array.dtype)

@@ -25,6 +25,9 @@ TYPES = (
 OPS = ("sum", "prod", "max", "min")
 """In NCCL's order (nccl.h, ncclRedOp_t)."""
 
+REDUCTIONS = ("sum", "prod", np.fmax, np.fmin)
+"""The same, as a world takes them. NCCL's maximum and minimum drop a NaN."""
+
 
 TAKEN = len(TYPES)
 """The tag by which a receiver lets its sender go on: here even the shortest send waits for its receive."""
@@ -152,17 +155,17 @@ class Communicator:
         module.receives.append(module.message(address, count, kind, peer))
 
     def allReduce(self, source: int, target: int, count: int, kind: int, op: int, stream: int) -> None:
-        self._collective("allreduce", source, count, target, count, kind, op=OPS[op])
+        self._collective("allreduce", source, count, target, count, kind, op=REDUCTIONS[op])
 
     def reduce(self, source: int, target: int, count: int, kind: int, op: int, root: int, stream: int) -> None:
-        self._collective("reduce", source, count, target, count, kind, op=OPS[op], root=root)
+        self._collective("reduce", source, count, target, count, kind, op=REDUCTIONS[op], root=root)
 
     def broadcast(self, source: int, target: int, count: int, kind: int, root: int, stream: int) -> None:
         self._collective("bcast", source, count, target, count, kind, root=root)
 
     def reduceScatter(self, source: int, target: int, count: int, kind: int, op: int, stream: int) -> None:
         whole = count * self._alive().host.size
-        self._collective("reduce_scatter", source, whole, target, count, kind, op=OPS[op])
+        self._collective("reduce_scatter", source, whole, target, count, kind, op=REDUCTIONS[op])
 
     def allGather(self, source: int, target: int, count: int, kind: int, stream: int) -> None:
         self._collective("allgather", source, count, target, count * self._alive().host.size, kind)

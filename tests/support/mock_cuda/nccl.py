@@ -19,7 +19,7 @@ from ml_dtypes import bfloat16
 from mock_cuda.gpu import Refused, as_int, put
 
 TYPES = (np.int8, np.uint8, np.int32, np.uint32, np.int64, np.uint64, np.float16, np.float32, np.float64, bfloat16)
-REDUCTIONS = (np.add, np.multiply, np.maximum, np.minimum, np.add)  # ncclRedOp_t
+REDUCTIONS = (np.add, np.multiply, np.fmax, np.fmin, np.add)  # ncclRedOp_t; NCCL drops a NaN
 AVERAGE = 4
 
 
