@@ -32,6 +32,7 @@ from mpitrain.engines.chunks import even_lengths
 from mpitrain.nn.modules.recording import present_recording
 from mpitrain.ops.tape.primitive import Function, Rule, copied, primitive, zeros
 from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.rules.reductions import shared_among
 from mpitrain.ops.tape.rules.shapes import as_operand
 from mpitrain.ops.tape.tape import OPEN, Pull
 from mpitrain.ops.tape.traced import Operand, any_traced, constant, is_array, plain
@@ -335,8 +336,7 @@ def _allreduce_rule(y: Array, x: Array, world: World, op: str, algorithm: Algori
 
     def pull(dy: Array) -> Array:
         ties = _compute_allreduce(wins.astype(np.float32), world, "sum", algorithm)
-        winners = (ties + (ties == 0)).astype(dy.dtype)  # nobody equals a NaN
-        return _allreduce(dy, world=world, op="sum", algorithm=algorithm) * wins.astype(dy.dtype) / winners
+        return shared_among(ties, wins, _allreduce(dy, world=world, op="sum", algorithm=algorithm))
 
     return pull
 

@@ -42,7 +42,7 @@ TEXT = """
     np.fmax(t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan)) ||| np.where(t >= t[:1], t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan))
     np.maximum(t, 1.0) ||| np.maximum(t, np.ones_like(t))
     np.maximum(t, 0) + np.maximum(0.0, a) ||| np.relu(t) + np.relu(a)
-    np.hypot(a, c) + np.arctan2(a, p) + np.logaddexp(a, c)
+    np.hypot(a, c) + np.arctan2(a, p) + np.logaddexp(a, c) + np.logaddexp2(c, a)
     np.where(M, a, c) + np.where(a > 0, b, 0.5) + np.where(t, 1, a) ||| np.where(M, a, c) + np.where(a > 0, b, 0.5) + np.where(t != 0, 1, a)
     np.where(a > 0, P, b)
     a[np.where(a > 0)]

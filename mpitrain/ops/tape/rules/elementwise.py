@@ -180,6 +180,38 @@ def _over(a: Array, b: Array) -> Array:
     return where(is_zero, 0, a / where(is_zero, 1, b))
 
 
+def in_float32(x: Any) -> Any:
+    """Return an array of a half type as float32, in which its squares and sums do not overflow; all else as it is."""
+    return astype(x, np.float32) if is_array(x) and is_half(x.dtype) else x
+
+
+def _hypot_pull(own: Array, y: Array) -> Pull:
+    return lambda dy: _over(in_float32(dy) * in_float32(own), in_float32(y))
+
+
+def _arctan2_pull(other: Any, own: Array, sign: int) -> Pull:
+    def pull(dy: Array) -> Array:
+        a, b = in_float32(own), in_float32(other)
+        return _over(in_float32(dy) * (sign * b), a * a + b * b)
+
+    return pull
+
+
+def _logaddexp_pull(own: Array, other: Any) -> Pull:
+    """Return the pull of one of two logarithms. If both are -inf, its gradient is 0, as in `logsumexp`."""
+
+    def pull(dy: Array) -> Array:
+        is_impossible = (plain(own) == -math.inf) & (plain(other) == -math.inf)
+        return where(is_impossible, 0, dy * logistic(where(is_impossible, 0, own) - other))
+
+    return pull
+
+
+def _over_one_plus_square(root: Function) -> Rule:
+    """Return the rule of a function whose derivative is 1 / root(1 + x * x)."""
+    return lambda y, x: lambda dy: multiply(in_float32(dy), 1 / root(1 + square(in_float32(x))))
+
+
 negative: Function = _unary(np.negative, lambda y, x: negative)
 add: Function = _binary(np.add, lambda y, a, b: same, lambda y, a, b: same, keeps=False)
 subtract: Function = _binary(np.subtract, lambda y, a, b: same, lambda y, a, b: negative, keeps=False)
@@ -195,15 +227,9 @@ _maximum: Function = _binary(
 )
 _binary(np.minimum, lambda y, a, b: _share(a, b, np.less), lambda y, a, b: _share(b, a, np.less))
 _binary(np.remainder, passes, lambda y, a, b: lambda dy: -dy * np.floor_divide(plain(a), plain(b)))
-_binary(np.hypot, lambda y, a, b: lambda dy: _over(dy * a, y), lambda y, a, b: lambda dy: _over(dy * b, y))
-_binary(
-    np.arctan2,
-    lambda y, a, b: lambda dy: _over(dy * b, a * a + b * b),
-    lambda y, a, b: lambda dy: _over(-dy * a, a * a + b * b),
-)
-_logaddexp = _binary(
-    np.logaddexp, lambda y, a, b: lambda dy: dy * logistic(a - b), lambda y, a, b: lambda dy: dy * logistic(b - a)
-)
+_binary(np.hypot, lambda y, a, b: _hypot_pull(a, y), lambda y, a, b: _hypot_pull(b, y))
+_binary(np.arctan2, lambda y, a, b: _arctan2_pull(b, a, 1), lambda y, a, b: _arctan2_pull(a, b, -1))
+_logaddexp = _binary(np.logaddexp, lambda y, a, b: _logaddexp_pull(a, b), lambda y, a, b: _logaddexp_pull(b, a))
 
 exp: Function = _unary(np.exp, lambda y, x: bound(multiply, y))
 log: Function = _unary(np.log, lambda y, x: lambda dy: divide(dy, x))
@@ -225,10 +251,10 @@ cos: Function = _unary(np.cos, _times(lambda x: negative(sin(x))))
 _unary(np.tan, _times_of_result(lambda y: 1 + y * y))
 _unary(np.arcsin, _times(lambda x: 1 / np.sqrt(1 - x * x)))
 _unary(np.arccos, _times(lambda x: -1 / np.sqrt(1 - x * x)))
-_unary(np.arctan, _times(lambda x: 1 / (1 + x * x)))
+_unary(np.arctan, _over_one_plus_square(same))
 _unary(np.sinh, _times(np.cosh))
 _unary(np.cosh, _times(np.sinh))
-_unary(np.arcsinh, _times(lambda x: 1 / np.sqrt(x * x + 1)))
+_unary(np.arcsinh, _over_one_plus_square(np.sqrt))
 _unary(np.arccosh, _times(lambda x: 1 / (np.sqrt(x - 1) * np.sqrt(x + 1))))
 _unary(np.arctanh, _times(lambda x: 1 / (1 - x * x)))
 _unary(np.deg2rad, _times(lambda x: math.pi / 180))
@@ -346,6 +372,13 @@ def logaddexp(a: Any, b: Any) -> Array:
         if type(other) in (int, float) and other == 0 and x.dtype == np.float32:
             return _softplus(x)
     return _logaddexp(a, b)
+
+
+@implements(np.logaddexp2)
+def _logaddexp2(a: Any, b: Any) -> Array:
+    a, b = prepared((a, b))
+    y = _logaddexp(in_float32(a) * math.log(2), in_float32(b) * math.log(2)) / math.log(2)
+    return _narrowed(y, [x for x in (a, b) if is_array(x)])
 
 
 @implements(np.maximum)

@@ -12,7 +12,7 @@ from mpitrain.ops.cast import is_half, widened
 from mpitrain.ops.rows import compiled_sum
 from mpitrain.ops.tape.primitive import Function, bound, implements, primitive
 from mpitrain.ops.tape.refusals import no_rule
-from mpitrain.ops.tape.rules.elementwise import astype, divide, multiply, square, subtract, where
+from mpitrain.ops.tape.rules.elementwise import astype, divide, in_float32, multiply, square, subtract, where
 from mpitrain.ops.tape.rules.indexing import along
 from mpitrain.ops.tape.rules.shapes import (
     as_operand,
@@ -25,7 +25,7 @@ from mpitrain.ops.tape.rules.shapes import (
     reshape,
 )
 from mpitrain.ops.tape.tape import Pull
-from mpitrain.ops.tape.traced import Traced, call_function, computed_plainly, is_inexact, plain, recorded
+from mpitrain.ops.tape.traced import Operand, Traced, call_function, computed_plainly, is_inexact, plain, recorded
 
 Axes = tuple[int, ...]
 _ONE_OR_ALL = (int, type(None))
@@ -75,6 +75,11 @@ def sum_to(x: Array, shape: tuple[int, ...]) -> Array:
 
 def _typed(a: Any, dtype: Any) -> Array:
     return a if dtype is None else astype(a, dtype, copy=False)
+
+
+def _rounded(y: Array, like: Any) -> Array:
+    """Return a result that was computed from `in_float32(like)` in the half type of `like`, if that has one."""
+    return astype(y, like.dtype) if is_half(like.dtype) and y.dtype == np.float32 else y
 
 
 @implements(np.sum, (np.add, "reduce"))
@@ -129,7 +134,10 @@ def _average(a: Any, axis: Any = None, weights: Any = None, *, keepdims: bool = 
             raise ValueError(f"np.average: weights of shape {weights.shape} do not fit {a.shape} with axis={axis}")
         weights = reshape(np.transpose(weights, np.argsort(axes).tolist()), kept_shape(a.shape, _others(a, axes)))
         weights = broadcast_to(weights, a.shape)
-    return divide(sum_(multiply(a, weights), axis, keepdims=keepdims), sum_(weights, axis, keepdims=keepdims))
+    terms = multiply(in_float32(a), wide := in_float32(weights))
+    y = divide(sum_(terms, axis, keepdims=keepdims), sum_(wide, axis, keepdims=keepdims))
+    traced = [x for x in (a, weights) if isinstance(x, Operand) and is_inexact(x.dtype)]
+    return _rounded(y, traced[0]) if len({x.dtype for x in traced}) == 1 else y
 
 
 def _others(a: Any, axes: Axes) -> Axes:
@@ -143,7 +151,8 @@ def _nansum(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
 
 @implements(np.nanmean)
 def _nanmean(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
-    return divide(_nansum(a, axis, keepdims=keepdims), sum_(~np.isnan(a), axis, keepdims=keepdims))
+    count = sum_(~np.isnan(a), axis, keepdims=keepdims)
+    return _rounded(divide(_nansum(in_float32(a), axis, keepdims=keepdims), count), a)
 
 
 @implements(np.trapezoid)
@@ -152,7 +161,8 @@ def _trapezoid(y: Any, x: Any = None, dx: Any = 1.0, axis: int = -1) -> Array:
     if x is not None:
         x = as_operand(x)
         dx = np.diff(moveaxis(x, axis, -1) if x.ndim > 1 else x)
-    return sum_(multiply(y[..., 1:] + y[..., :-1], dx), -1) / 2
+    wide = in_float32(y)
+    return _rounded(sum_(multiply(wide[..., 1:] + wide[..., :-1], dx), -1) / 2, y)
 
 
 def _squares(x: Array) -> Array:
@@ -171,29 +181,29 @@ _root = primitive(np.sqrt, (_root_rule,))
 @implements(np.var)
 def _var(a: Any, axis: Any = None, dtype: Any = None, *, ddof: int = 0, keepdims: bool = False) -> Array:
     a, axes = _typed(a, dtype), axes_of(a, axis)
-    if is_half(a.dtype):  # the squares would overflow
-        return astype(_var(a, axis, np.float32, ddof=ddof, keepdims=keepdims), a.dtype)
+    wide = in_float32(a)
     count = max(0, math.prod(a.shape[at] for at in axes) - ddof)
-    return _sum(_squares(subtract(a, mean(a, axes, keepdims=True))), axes=axes, keepdims=keepdims, count=count)
+    squares = _squares(subtract(wide, mean(wide, axes, keepdims=True)))
+    return _rounded(_sum(squares, axes=axes, keepdims=keepdims, count=count), a)
 
 
 @implements(np.std)
 def _std(a: Any, axis: Any = None, dtype: Any = None, *, ddof: int = 0, keepdims: bool = False) -> Array:
-    if is_half((a := _typed(a, dtype)).dtype):
-        return astype(_std(a, axis, np.float32, ddof=ddof, keepdims=keepdims), a.dtype)
-    return _root(_var(a, axis, ddof=ddof, keepdims=keepdims))
+    a = _typed(a, dtype)
+    return _rounded(_root(_var(in_float32(a), axis, ddof=ddof, keepdims=keepdims)), a)
+
+
+def shared_among(ties: Array, is_extreme: Array, dy: Array) -> Array:
+    """Return an even share of `dy` for each extreme, and 0 for other elements. `ties` counts the extremes."""
+    wide = in_float32(dy)  # float16 cannot count them
+    return where(is_extreme, _rounded(wide / np.maximum(ties, 1).astype(wide.dtype), dy), 0)
 
 
 def _extreme_rule(y: Array, x: Array, function: str, axes: Axes, keepdims: bool) -> Pull:
     """Return a pull that shares the gradient evenly among equal extremes."""
     shape = kept_shape(x.shape, axes)
     is_extreme = plain(x) == plain(y).reshape(shape)
-
-    def pull(dy: Array) -> Array:
-        ties = np.maximum(is_extreme.sum(axis=axes, keepdims=True), 1).astype(dy.dtype)
-        return where(is_extreme, reshape(dy, shape) / ties, 0)
-
-    return pull
+    return lambda dy: shared_among(is_extreme.sum(axis=axes, keepdims=True), is_extreme, reshape(dy, shape))
 
 
 _extreme = primitive(
@@ -223,10 +233,10 @@ def _prod(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False
     a, axes = _typed(a, dtype), axes_of(a, axis)
     if not is_inexact(a.dtype) or not all(a.shape[at] for at in axes):
         return computed_plainly(np.prod, (a, axes), {"keepdims": keepdims})
-    factors = _in_front(a, axes)
+    factors = in_float32(_in_front(a, axes))
     while (half := len(factors) // 2) > 0:
         factors = concatenate([factors[:half] * factors[half : 2 * half], factors[2 * half :]])
-    y = np.copy(factors[0])
+    y = _rounded(np.copy(factors[0]), a)
     return reshape(y, kept_shape(a.shape, axes)) if keepdims else y
 
 
@@ -234,7 +244,7 @@ def _prod(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False
 def _median(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
     axes = axes_of(a, axis)
     ordered = np.sort(_in_front(a, axes), 0)
-    middle = (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
+    middle = _rounded((in_float32(ordered[(len(ordered) - 1) // 2]) + in_float32(ordered[len(ordered) // 2])) / 2, a)
     y = where(np.isnan(ordered[-1]), math.nan, middle)
     return reshape(y, kept_shape(a.shape, axes)) if keepdims else y
 
@@ -258,12 +268,13 @@ def _running_sum(a: Any, axis: int | None = None, dtype: Any = None) -> Array:
 @implements(np.cumprod, (np.multiply, "accumulate"))
 def _running_product(a: Any, axis: int | None = None, dtype: Any = None) -> Array:
     """Double the reach of each element in turn (Hillis and Steele 1986), which needs no division."""
-    y = np.copy(_typed(ravel(a) if axis is None else a, dtype))
+    a = _typed(ravel(a) if axis is None else a, dtype)
+    y = np.copy(in_float32(a))
     axis, reach = normalize_axis_index(axis or 0, y.ndim), 1
     while reach < y.shape[axis]:
         later = y[along(axis, slice(reach, None))] * y[along(axis, slice(-reach))]
         y, reach = concatenate([y[along(axis, slice(reach))], later], axis), 2 * reach
-    return y
+    return _rounded(y, a)
 
 
 @implements(np.trace)
@@ -277,9 +288,7 @@ def _norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> 
     x = x if is_inexact(x.dtype) else astype(x, np.float64)
     axes = tuple(range(x.ndim)) if axis is None else normalize_axis_tuple(axis, x.ndim)
     if ord is None or (ord, len(axes)) in ((2, 1), ("fro", 2)):
-        wide = astype(x, np.float32) if x.itemsize == 2 else x  # the squares would overflow
-        y = _root(sum_(_squares(wide), axes, keepdims=keepdims))
-        return y if wide is x else astype(y, x.dtype)
+        return _rounded(_root(sum_(_squares(in_float32(x)), axes, keepdims=keepdims)), x)
     if len(axes) == 2 and ord in (1, -1, math.inf, -math.inf):
         summed = axes[0] if abs(ord) == 1 else axes[1]
         return (_max if ord > 0 else _min)(sum_(abs(x), summed, keepdims=True), axes, keepdims=keepdims)
@@ -289,8 +298,10 @@ def _norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> 
         return (_max if ord > 0 else _min)(abs(x), axes, keepdims=keepdims)
     if ord == 0:
         return astype(sum_(x != 0, axes, keepdims=keepdims), x.real.dtype)
-    total = sum_(abs(x) if ord == 1 else _power_of_size(abs(x), ord), axes, keepdims=keepdims)
-    return total if ord == 1 else _power_of_size(total, 1 / ord)
+    if ord == 1:
+        return sum_(abs(x), axes, keepdims=keepdims)
+    total = sum_(_power_of_size(abs(in_float32(x)), ord), axes, keepdims=keepdims)
+    return _rounded(_power_of_size(total, 1 / ord), x)
 
 
 def _power_of_size(size: Array, exponent: float) -> Array:

@@ -10,7 +10,7 @@ from mpitrain.ops.cast import is_half, widened
 from mpitrain.ops.tape import functions
 from mpitrain.ops.tape.primitive import Function, primitive
 from mpitrain.ops.tape.rules import reductions
-from mpitrain.ops.tape.rules.elementwise import astype, where
+from mpitrain.ops.tape.rules.elementwise import astype
 from mpitrain.ops.tape.rules.reductions import Axes, axes_of, kept_shape
 from mpitrain.ops.tape.rules.shapes import reshape
 from mpitrain.ops.tape.tape import Pull
@@ -75,7 +75,7 @@ def _extreme_rule(y: Array, x: Array, op: str, axes: Axes, **options: Any) -> Pu
 
     def pull(dy: Array) -> Array:
         ties = _compute_allreduce(is_extreme.sum(axis=axes, keepdims=True), op="sum", **options)
-        return where(is_extreme, _allreduce(dy, op="sum", **options) / np.maximum(ties, 1).astype(dy.dtype), 0)
+        return reductions.shared_among(ties, is_extreme, _allreduce(dy, op="sum", **options))
 
     return pull
 
