@@ -22,12 +22,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
+from operator import index
 from typing import Any, NamedTuple, TypeVar
 
 __all__ = [
     "INPUT", "LEFT", "OUTPUT", "RIGHT", "SCRATCH", "Chunks", "Combine", "Copy", "Move", "Reduce", "Send", "Side",
     "Space", "Step",
 ]  # fmt: skip
+
+
+def as_int(number: Any) -> Any:
+    """Return an integer of any type, such as NumPy's, as Python's; anything else as it is."""
+    try:
+        return number if isinstance(number, int) else index(number)
+    except TypeError:
+        return number
 
 
 class Space(Enum):
@@ -39,12 +48,12 @@ class Space(Enum):
 
     __hash__ = object.__hash__  # that of Enum is written in Python, and chunks are keys wherever programs are followed
 
-    def __getitem__(self, index: int | slice) -> "Chunks":
-        if isinstance(index, int):
-            return Chunks(self, index, index + 1)
-        if index.start is None or index.stop is None or index.step is not None or index.start >= index.stop:
-            raise ValueError(f"chunks of {self.value}: expected [first:stop] with first < stop, found {index}")
-        return Chunks(self, index.start, index.stop)
+    def __getitem__(self, at: int | slice) -> "Chunks":
+        if not isinstance(at, slice):
+            return Chunks(self, index(at), index(at) + 1)
+        if at.start is None or at.stop is None or at.step is not None or at.start >= at.stop:
+            raise ValueError(f"chunks of {self.value}: expected [first:stop] with first < stop, found {at}")
+        return Chunks(self, as_int(at.start), as_int(at.stop))
 
 
 INPUT, OUTPUT, SCRATCH = Space
@@ -89,10 +98,11 @@ def _chunks(chunks: ChunksLike | list[Any]) -> Chunks | tuple[Chunks, ...]:
 
 def _range(chunks: ChunksLike) -> Chunks:
     if isinstance(chunks, Chunks):
-        return chunks
-    if isinstance(chunks, int):
-        return _output_chunk(chunks)
+        space, start, stop = chunks
+        return chunks if type(start) is type(stop) is int else Chunks(space, as_int(start), as_int(stop))
     if not isinstance(chunks, range):
+        if isinstance(number := as_int(chunks), int):
+            return _output_chunk(number)
         raise ValueError(
             f"chunks of one message: expected a whole number (divide by //), a range, or INPUT, OUTPUT, "
             f"SCRATCH[...], found {chunks!r}"
@@ -143,7 +153,7 @@ class Send(_Send):
     joined = False
 
     def __new__(cls, peer: int, chunks: ChunksLike | list[Any], weight: float | Fraction | None = None) -> "Send":
-        return tuple.__new__(cls, (peer, _chunks(chunks), _exact(weight)))
+        return tuple.__new__(cls, (as_int(peer), _chunks(chunks), _exact(weight)))
 
 
 class _Copy(NamedTuple):
@@ -163,7 +173,7 @@ class Copy(_Copy):
     joined = False
 
     def __new__(cls, peer: int, chunks: ChunksLike | list[Any]) -> "Copy":
-        return tuple.__new__(cls, (peer, _chunks(chunks)))
+        return tuple.__new__(cls, (as_int(peer), _chunks(chunks)))
 
 
 class _Reduce(NamedTuple):
@@ -191,7 +201,7 @@ class Reduce(_Reduce):
     ) -> "Reduce":
         if not isinstance(side, Side):
             raise ValueError(f"Reduce({peer}, ..., {side}): expected LEFT or RIGHT; for a weight write weight={side}")
-        return tuple.__new__(cls, (peer, _chunks(chunks), side, _exact(weight)))
+        return tuple.__new__(cls, (as_int(peer), _chunks(chunks), side, _exact(weight)))
 
 
 class _Joined(tuple[Any, ...]):

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import as_array
+from mpitrain.base.scalars import native
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.cache import Outcome
 from mpitrain.engines.chunks import cuts_of, even_lengths
@@ -60,7 +61,7 @@ def outcome_of(
     source, target = (known.index(buffers[name]) if name in buffers else -1 for name in ("buffer", "received"))
     collective, gets_nothing = operation.collective, operation.root != world.rank
     if collective == "reduce_scatter":
-        cuts = cuts_of(given["counts"] or even_lengths(operation.count, world.size))
+        cuts = cuts_of(native(given["counts"]) or even_lengths(operation.count, world.size))
         return Outcome(source, source, source, part=slice(*cuts[world.rank : world.rank + 2]))
     if KINDS[collective].in_place:
         return Outcome(source, source, -1 if collective == "reduce" and gets_nothing else source)
@@ -68,7 +69,7 @@ def outcome_of(
         return Outcome(source)
     if target >= 0:
         return Outcome(source, target, target)
-    count = operation.count if given["received_counts"] is None else sum(given["received_counts"])
+    count = operation.count if given["received_counts"] is None else sum(native(given["received_counts"]))
     return Outcome(source, 1, 1, partial(np.empty, count, arrays[source].dtype))
 
 

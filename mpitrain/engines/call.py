@@ -36,6 +36,7 @@ class Call:
         received: Array | None = None,
         received_counts: Counts = None,
     ):
+        counts, received_counts = (None if one is None else [*map(index, one)] for one in (counts, received_counts))
         self.collective, self.rank, self.size, self.given_counts = collective, rank, size, counts
         self.root = root = index(root)
         if collective not in KINDS:

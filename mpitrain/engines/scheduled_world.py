@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
+from operator import index
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpitrain.base.scalars import native
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
 from mpitrain.collectives.catalogue import catalogued, find
 from mpitrain.collectives.load import how
@@ -98,12 +100,12 @@ class ScheduledWorld(World):
             raise ScheduleError(
                 f"explain {collective!r}, {nbytes} bytes: expected one of {', '.join(KINDS)}, 0 or more"
             )
-        return self._choose(collective, nbytes, once=once)
+        return self._choose(collective, native(nbytes), once=once)
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Aligned to 64 bytes, a cache line."""
         self._check_open()
-        kind = np.dtype(dtype)
+        count, kind = index(count), np.dtype(dtype)
         room = np.empty(count * kind.itemsize + 64, np.uint8)
         start = -room.ctypes.data % 64
         return room[start : start + count * kind.itemsize].view(kind)
@@ -219,13 +221,14 @@ class ScheduledWorld(World):
         if color is not None and color < 0:
             raise ValueError(f"split: color {color}: expected 0 or more, or None to take no part")
 
-    def _check_peer(self, call: str, peer: int | None, tag: int | None = None) -> None:
-        """`ValueError` unless it is a rank of this world, or any (None), with such a tag, and the world is open."""
+    def _check_peer(self, call: str, peer: int | None, tag: int | None = None) -> tuple[Any, Any]:
+        """Return peer and tag as Python's integers, or None for any. `ValueError` for wrong ones, or if closed."""
         self._check_open()
         if peer is not None and not 0 <= peer < self.size:
             raise ValueError(f"{call}: rank {peer}: expected a rank below {self.size}")
         if tag is not None and tag < 0:
             raise ValueError(f"{call}: tag {tag}: expected 0 or more")
+        return peer if peer is None else index(peer), tag if tag is None else index(tag)
 
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> EnginePlan:
         """Return the plan of an algorithm of ours, whose messages Python posts."""
@@ -329,5 +332,5 @@ def _called(call: Call, operation: Operation, started: bool) -> Signature:
     if call.own_counts:
         called = replace(called, arguments={k: v for k, v in called.arguments.items() if k != "count"})
     elif call.given_counts is not None and call.exchanged is None:
-        called = replace(called, arguments={**called.arguments, "counts": str([*map(int, call.given_counts)])})
+        called = replace(called, arguments={**called.arguments, "counts": str(call.given_counts)})
     return replace(called, exchanged=call.exchanged, rank=call.rank)

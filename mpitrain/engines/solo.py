@@ -55,7 +55,7 @@ class LocalWindow(Window):
         self.local = np.empty(0, self.local.dtype)
 
     def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
-        check_access(1, self.local, peer, offset, array)
+        offset = check_access(1, self.local, peer, offset, array)
         return self.local[offset : offset + array.size]
 
 
@@ -119,7 +119,7 @@ class SoloWorld(ScheduledWorld):
         self._check_open()
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        self._check_peer("send", peer, tag)
+        peer, tag = self._check_peer("send", peer, tag)
         data = flat("send", buffer, written=False).view("u1").copy()
         sent = Envelope(0, tag, data.size)
         taker = next((work for work in self._awaited if work.fits(sent)), None)
@@ -131,7 +131,7 @@ class SoloWorld(ScheduledWorld):
         return Sent()
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
-        self._check_peer("recv", peer, tag)
+        peer, tag = self._check_peer("recv", peer, tag)
         work = Taken(buffer, tag)
         place = next((place for place, (sent, _) in enumerate(self._sent) if work.fits(sent)), None)
         if place is None:
@@ -141,7 +141,7 @@ class SoloWorld(ScheduledWorld):
         return work
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
-        self._check_peer("probe", peer, tag)
+        peer, tag = self._check_peer("probe", peer, tag)
         return next((sent for sent, _ in self._sent if tag in (None, sent.tag)), None)
 
     def window(self, count: int, dtype: Any = "float32") -> Window:

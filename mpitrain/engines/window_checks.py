@@ -1,5 +1,6 @@
 """What all worlds' windows check: that an access lies within the target's memory, and fits its type."""
 
+from operator import index
 from typing import Any
 
 import numpy as np
@@ -7,9 +8,9 @@ import numpy as np
 from mpitrain.engines.reductions import MPI_OPS, MPI_TYPES, OPS, Op, as_op
 
 
-def check_access(size: int, local: np.ndarray, peer: int, offset: int, array: np.ndarray) -> None:
-    """`ValueError` unless `array` fits at `offset` into memory such as `local`, of one of `size` ranks."""
-    count, dtype = local.size, local.dtype
+def check_access(size: int, local: np.ndarray, peer: int, offset: int, array: np.ndarray) -> int:
+    """Return `offset` as Python's integer. `ValueError` unless `array` fits there, on one of `size` ranks."""
+    count, dtype, offset = local.size, local.dtype, index(offset)
     if not 0 <= peer < size:
         raise ValueError(f"window: rank {peer}: expected a rank below {size}")
     if array.dtype != dtype or not 0 <= offset <= count - array.size:
@@ -17,6 +18,7 @@ def check_access(size: int, local: np.ndarray, peer: int, offset: int, array: np
             f"window: {array.size} x {array.dtype} at {offset} of rank {peer}: expected {dtype} within its {count} "
             f"elements"
         )
+    return offset
 
 
 def operation(op: Any, dtype: np.dtype) -> Op:

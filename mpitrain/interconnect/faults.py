@@ -5,12 +5,14 @@ from dataclasses import dataclass
 from random import Random
 from typing import Literal
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.interconnect.topology import Link, Number
 
 ANY = "any"
 """In the place of a rank: the seed picks one."""
 
 
+@native_arguments
 @dataclass(frozen=True)
 class Straggler:
     """A rule that makes some virtual ranks compute slower. There are three kinds:
@@ -42,6 +44,7 @@ class Straggler:
             raise ValueError("straggler of bursts: expected every and lasting, seconds above 0")
 
 
+@native_arguments
 @dataclass(frozen=True)
 class Fault:
     """A failure of a virtual rank or of a link, at a given time. There are four kinds:

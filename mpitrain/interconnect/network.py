@@ -12,9 +12,11 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from math import prod
+from operator import index
 from random import Random
 from typing import Any, Literal
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.interconnect.faults import Fault, Straggler
 from mpitrain.interconnect.graph import Cable, Graph, changed, listed_graph, path_of
 from mpitrain.interconnect.topology import (
@@ -39,6 +41,7 @@ MOST_RANKS = 1 << 18
 """Of a torus or a dragonfly, whose links are all listed when a fault names one."""
 
 
+@native_arguments
 @dataclass(frozen=True)
 class Network:
     """A model of the machines and links between ranks, for prices and for virtual ranks.
@@ -83,6 +86,7 @@ class Network:
                 raise ValueError(f"speed {value}: expected more than 0")
 
     @classmethod
+    @native_arguments
     def flat(cls, alpha: Number, beta: Number, gamma: Number, **others: Any) -> "Network":
         """Return an interconnect in which every pair of ranks has the same connection.
 
@@ -95,6 +99,7 @@ class Network:
         return cls(Flat(_wire(alpha, beta)), gamma, **others)
 
     @classmethod
+    @native_arguments
     def nodes(
         cls,
         ranks_per_node: int,
@@ -131,6 +136,7 @@ class Network:
         return cls(topology, gamma, **others)
 
     @classmethod
+    @native_arguments
     def torus(
         cls,
         shape: tuple[int, ...],
@@ -158,6 +164,7 @@ class Network:
         return cls(changed(Torus(tuple(shape), wire, hop), links, wire), gamma, **others)
 
     @classmethod
+    @native_arguments
     def fat_tree(
         cls,
         radix: tuple[int, ...],
@@ -187,6 +194,7 @@ class Network:
         return cls(FatTree(tuple(radix), over, _wire(alpha, beta), hop), gamma, **others)
 
     @classmethod
+    @native_arguments
     def dragonfly(
         cls,
         shape: tuple[int, ...],
@@ -217,6 +225,7 @@ class Network:
         return cls(changed(topology, links, wire), gamma, **others)
 
     @classmethod
+    @native_arguments
     def graph(
         cls,
         ranks: int,
@@ -261,12 +270,13 @@ class Network:
 
     def route(self, source: int, target: int) -> Route:
         """Return the `Route` of a message from rank `source` to rank `target`."""
-        return self.topology.route(source, target)
+        return self.topology.route(index(source), index(target))
 
     def path(self, source: int, target: int) -> tuple[Link, ...]:
         """Return the names of all links from rank `source` to rank `target`, also of those that are not shared."""
-        return path_of(self.topology, source, target)
+        return path_of(self.topology, index(source), index(target))
 
+    @native_arguments
     def edges(self, ranks: int) -> list[Edge]:
         """Return each direction of each link, for a job of `ranks` ranks. Ranks beyond those only pass messages on."""
         return list(self.topology.edges(ranks))
@@ -277,11 +287,13 @@ class Network:
         Messages follow each other at a port. The second is None if the message arrives over a shared link of a rank
         that has a port for each link: the sharing of that link is then all that holds it up.
         """
+        source, target = index(source), index(target)
         if self.ports == "one":
             return source, target
         first, last = self.topology.ends(source, target)
         return first, last if is_own(last) else None
 
+    @native_arguments
     def sides(self, ranks: int) -> tuple[int, ...]:
         """Return the shape of the torus that a job of `ranks` ranks fills; () if it fills none."""
         topology = self.topology.base if isinstance(self.topology, Graph) else self.topology
@@ -293,8 +305,9 @@ class Network:
 
     def node(self, rank: int) -> int:
         """Return the number of the node that `rank` is on, from 0."""
-        return self.topology.node(rank)
+        return self.topology.node(index(rank))
 
+    @native_arguments
     def check_ranks(self, ranks: int) -> None:
         """Check that the interconnect suits a number of ranks.
 
@@ -323,6 +336,7 @@ class Network:
         for fault in self.faults:
             fault.settled(Random(0), ranks)
 
+    @native_arguments
     def node_sizes(self, ranks: int) -> tuple[int, ...]:
         """Return the number of ranks on each node, for a job of `ranks` ranks."""
         return tuple(len(list(node)) for _, node in groupby(map(self.node, range(ranks))))

@@ -15,6 +15,7 @@ from typing import Any
 
 import mpi4py
 
+from mpitrain.base.scalars import native
 from mpitrain.engines import init
 from mpitrain.engines.virtual.fabric import Message
 from mpitrain.engines.virtual.job import Job
@@ -66,6 +67,7 @@ def run(
     short ones; by default none are. `label`: each printed line begins with its rank. `timed`: computing takes the time
     that it really takes, else none.
     """
+    ranks, seed, eager = native((ranks, seed, eager))
     names = module()
     lasting = names.COMM_WORLD.handle, names.COMM_SELF.handle
     jobs: list[Job] = []

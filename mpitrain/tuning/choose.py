@@ -5,6 +5,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.base.messages.sizes import KIB, format_size
+from mpitrain.base.scalars import native_arguments
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning.candidates import Allowed, Choice, told
@@ -35,6 +36,7 @@ class Tuning(NamedTuple):
     node_sizes: tuple[int, ...] | None = (1,)  # ranks of each node; None if they do not follow each other
 
 
+@native_arguments
 def choose(
     collective: str,
     nbytes: int,

@@ -94,11 +94,20 @@ def case(collective, data, rank, root, equal_blocks=False, op="sum"):
     }[collective]()
 
 
+def with_numpy_integers(arguments, seed):
+    """Return the root and the counts as Python's integers, as NumPy's or in an array: the seed decides."""
+    way = seed % 4
+    kind = (int, np.int64, np.uint64, np.int32)[way]
+    several = (lambda counts: [*map(kind, counts)]) if way < 3 else (lambda counts: np.array(counts, kind))
+    return {name: several(value) if isinstance(value, list) else kind(value) for name, value in arguments.items()}
+
+
 def check_calls(world, collective, algorithm, count, place=np.copy):
     """Against NumPy, by a call, a started call, and a plan that runs twice. `place` copies arrays to where they lie."""
     root = world.size - 1
     equal_blocks = algorithm in CATALOGUE.get(collective, {}) and CATALOGUE[collective][algorithm].equal_blocks
     given, room, arguments, wanted = case(collective, contributions(world.size, count), world.rank, root, equal_blocks)
+    arguments = with_numpy_integers(arguments, count + world.rank)
     sent = None if given is None else place(given)
     buffer = None if given is None else place(given)
     arguments |= {"algorithm": algorithm} | ({} if room is None else {"received": place(np.full(room, -7.0))})
@@ -127,13 +136,14 @@ def check_counts(world, algorithm, place=np.asarray):
     blocks = [(3 * rank) % 4 for rank in range(world.size)]
     starts = np.cumsum([0, *blocks])
     mine = slice(starts[world.rank], starts[world.rank + 1])
+    counts = with_numpy_integers({"counts": blocks}, world.rank + 3)["counts"]
     buffer = np.full(sum(blocks), -1.0)
     buffer[mine] = world.rank
     if algorithm == "auto" or algorithm == LIBRARY or algorithm in CATALOGUE["allgather"]:
-        got = world.allgather(place(buffer), blocks, algorithm=algorithm)
+        got = world.allgather(place(buffer), counts, algorithm=algorithm)
         assert_same(to_host(got), np.repeat(np.arange(world.size), blocks))
     if algorithm == "auto" or algorithm == LIBRARY or algorithm in CATALOGUE["reduce_scatter"]:
         buffer = np.arange(sum(blocks)) + 100.0 * world.rank
-        got = world.reduce_scatter(place(buffer), counts=blocks, algorithm=algorithm)
+        got = world.reduce_scatter(place(buffer), counts=counts, algorithm=algorithm)
         total = np.arange(sum(blocks)) * world.size + 100.0 * sum(range(world.size))
         assert_same(to_host(got), total[mine])

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from fractions import Fraction
 from typing import NamedTuple
 
+from mpitrain.base.scalars import native_arguments
 from mpitrain.interconnect import Network
 from mpitrain.interconnect.topology import Flat, NetworkCut, Torus
 
@@ -77,6 +78,7 @@ class Bound(NamedTuple):
     summed: float
     together: str
 
+    @native_arguments
     def at(self, nbytes: int) -> float:
         """Return the bound in seconds, for data of `nbytes` bytes."""
         return max(self.messages, (self.sent + self.summed) * nbytes)
@@ -103,6 +105,7 @@ INWARDS = ("gather", "reduce")
 """The collectives in which no rank's data have to reach all others."""
 
 
+@native_arguments
 def bound(collective: str, ranks: int, network: Network, root: int = 0) -> Bound | None:
     """Compute a lower bound on the time of a collective, from the degree, the diameter and the cuts of an interconnect.
 

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 from mpitrain.analysis.price.estimate import Begun, Estimate, estimate_between
 from mpitrain.analysis.price.message_times import Lines, Straight
 from mpitrain.analysis.price.walk import Sample
+from mpitrain.base.scalars import native_arguments
 from mpitrain.collectives.algorithm import SEGMENTS, Algorithm, segments_of
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.schedule import Schedule
@@ -75,6 +76,7 @@ def _lines(lines: Lines) -> Iterator[tuple[int, Straight]]:
         yield -(-crossing.numerator // crossing.denominator), after
 
 
+@native_arguments
 def curve(name: str, algorithm: Algorithm, ranks: int, network: Network, nodes: int | tuple[int, ...] = ()) -> Curve:
     """Price an algorithm at all sizes of the data, and return its `Curve`.
 
@@ -131,6 +133,7 @@ def _asking_from(schedule: Schedule, network: Network) -> list[int]:
     return sorted({network.eager * schedule.chunks // chunks + 1 for chunks in lengths})
 
 
+@native_arguments
 def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
     """Return the `Curve` of each algorithm of the catalogue that applies, with parameters fitted to the interconnect.
 
@@ -146,6 +149,7 @@ def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
     return found
 
 
+@native_arguments
 def nodes_of(network: Network, ranks: int) -> int | tuple[int, ...]:
     """Return the parameter `ranks_per_node` that fits an interconnect; () if every rank is a node of its own.
 

@@ -25,6 +25,7 @@ from mpitrain.analysis.price.rounds import TooManyLinks, bounded, find_rounds, i
 from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.price.walk import Sample, Walked, alone, program_cost, walk, works_of
 from mpitrain.base.process.garbage_collection import collector_paused
+from mpitrain.base.scalars import native_arguments
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.interconnect import Network, Number, read
 from mpitrain.interconnect.topology import FatTree, Flat, Nodes, Wire
@@ -229,6 +230,7 @@ def _flat(sample: Sample, costs: Costs, limits: Limits, begun: Begun) -> tuple[E
     return highest((*lower, *begins)), upper, "bounds"
 
 
+@native_arguments
 def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -> Number:
     """Return the seconds until the last rank has finished a schedule.
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.scalars import native
 from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
 from mpitrain.engines.communicator.dispatch import Dispatch
@@ -148,7 +149,7 @@ class Communicator(MPI.Intracomm):
             raise MPI.Exception(MPI.ERR_COMM)
         if collective is None:
             return "\n".join(self.calls.choices.told())
-        return self.calls.choices.explained(collective, nbytes)
+        return self.calls.choices.explained(collective, native(nbytes))
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Return an array on which large calls in place are fastest: on one node, in memory that all ranks share.

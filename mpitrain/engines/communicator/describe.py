@@ -87,7 +87,7 @@ def barrier(place: Member) -> Description:
 
 
 def bcast(place: Member, buf: Any, root: int = 0) -> Description:
-    check_root(place, root)
+    root = checked_root(place, root)
     written = place.rank != root
     region = simple(buf, written).region()
 
@@ -98,16 +98,18 @@ def bcast(place: Member, buf: Any, root: int = 0) -> Description:
     return Description("bcast", region.nbytes, bind, root, library=_both(region), regions=(region, region))
 
 
-def check_root(place: Member, root: int) -> None:
+def checked_root(place: Member, root: int) -> int:
+    """Return the root as Python's integer; an error of MPI's if there is no such rank."""
     if not 0 <= index(root) < place.size:
         raise MPI.Exception(MPI.ERR_ROOT)
+    return index(root)
 
 
 # `unequal`: blocks may differ in length, as in MPI's v-forms.
 
 
 def gather(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal: bool = False) -> Description:
-    check_root(place, root)
+    root = checked_root(place, root)
     whole = _blocks(recvbuf, True, place, unequal) if place.rank == root else None
     own = None if whole is not None and in_place(sendbuf) else simple(sendbuf, False).region()
     mine = _own_bytes(own, whole, place)
@@ -132,7 +134,7 @@ def gather(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal:
 
 
 def scatter(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal: bool = False) -> Description:
-    check_root(place, root)
+    root = checked_root(place, root)
     whole = _blocks(sendbuf, False, place, unequal) if place.rank == root else None
     own = None if whole is not None and in_place(recvbuf) else simple(recvbuf, True).region()
     mine = _own_bytes(own, whole, place)
@@ -238,7 +240,7 @@ def _both(*regions: Region | None) -> bool:
 
 
 def reduce(place: Member, sendbuf: Any, recvbuf: Any, op: MPI.Op = MPI.SUM, root: int = 0) -> Description:
-    check_root(place, root)
+    root = checked_root(place, root)
     if place.rank == root:
         return on_all("reduce", place, sendbuf, recvbuf, op, root=root)
     given = simple(sendbuf, False)

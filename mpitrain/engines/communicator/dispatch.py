@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from mpitrain.base.scalars import native
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
@@ -97,7 +98,7 @@ class Dispatch(Calls):
     def announce(self, name: str, root: Any = None, op: Any = None) -> None:
         """Compare the name, root and operation of a call of the library. On one node this waits for no other rank."""
         if self.world.check is not None and not self._revoked:
-            root = root if root is None or type(root) is int else str(root)
+            root = native(root) if root is None or isinstance(root, int | np.integer) else str(root)
             self.call(ANNOUNCE, name, root, None if op is None else name_of(op))
 
     def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:

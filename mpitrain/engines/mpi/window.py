@@ -89,17 +89,18 @@ class MPIWindow(Window):
         return self._reached[peer]
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
-        array = self._checked("put", data, peer, offset, written=False)
+        array, offset = self._checked("put", data, peer, offset, written=False)
         self._pending.add(peer)
         self._win.Put(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
-        array = self._checked("get", buffer, peer, offset)
+        array, offset = self._checked("get", buffer, peer, offset)
         self._pending.add(peer)
         self._win.Get(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
-        array, how = self._checked("accumulate", data, peer, offset, written=False), operation(op, self._dtype)
+        array, offset = self._checked("accumulate", data, peer, offset, written=False)
+        how = operation(op, self._dtype)
         kind, each = MPI._typedict[array.dtype.char], messages.MOST_BYTES // array.itemsize
         if self._is_ucx:
             self.flush()
@@ -118,7 +119,7 @@ class MPIWindow(Window):
         check_number(self._dtype, number)
         before, added = self._numbers
         added[0] = number
-        check_access(self._comm.size, self.local, peer, offset, added)
+        offset = check_access(self._comm.size, self.local, peer, offset, added)
         if self._is_ucx:  # Fetch_and_op would reach the fence with its addition still pending
             self.flush()
             self._win.Get_accumulate(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
@@ -147,7 +148,6 @@ class MPIWindow(Window):
             self._win.Unlock_all()
             self._win.Free()
 
-    def _checked(self, call: str, buffer: Array, peer: int, offset: int, written: bool = True) -> np.ndarray:
+    def _checked(self, call: str, buffer: Array, peer: int, offset: int, written: bool = True) -> tuple[Any, int]:
         array = flat(call, buffer, written)
-        check_access(self._comm.size, self.local, peer, offset, array)
-        return array
+        return array, check_access(self._comm.size, self.local, peer, offset, array)

@@ -7,6 +7,7 @@ from collections.abc import Hashable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from operator import index
 from typing import Any, NoReturn
 from weakref import WeakMethod
 
@@ -137,7 +138,7 @@ class MPIWorld(ScheduledWorld):
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Aligned to 64 bytes, a cache line; on one node, in memory that all ranks share."""
-        return super().empty(count, dtype) if self.shared is None else arena.empty(count, dtype)
+        return super().empty(count, dtype) if self.shared is None else arena.empty(index(count), dtype)
 
     def reach(self, buffer: Array) -> list[Array]:
         self._check_open()
@@ -167,12 +168,12 @@ class MPIWorld(ScheduledWorld):
         self.progress.tally.collectives += 1
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        self._check_peer("send", peer, tag)
+        peer, tag = self._check_peer("send", peer, tag)
         array = flat("send", buffer, written=False).view("u1")
         return start_send(self.messenger, self._talk, array, Message("send", peer, tag, array.size), peer == self.rank)
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0, *, agreed: bool = False) -> Work:
-        self._check_peer("recv", peer, tag)
+        peer, tag = self._check_peer("recv", peer, tag)
         array = flat("recv", buffer).view("u1")
         return start_receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size), agreed)
 
@@ -180,14 +181,14 @@ class MPIWorld(ScheduledWorld):
         return self.start_recv(buffer, peer, tag, agreed=agreed)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
-        self._check_peer("probe", peer, tag)
+        peer, tag = self._check_peer("probe", peer, tag)
         WORKS.poll()
         status = MPI.Status()
         return envelope(status) if self._talk.Iprobe(*wildcards(peer, tag), status) else None
 
     def window(self, count: int, dtype: Any = "float32") -> Window:
         with self._telling("window"):
-            kind = np.dtype(dtype)
+            count, kind = index(count), np.dtype(dtype)
         self._agree("window", count=count, dtype=kind.name)
         with WORKS.blocked():
             return MPIWindow(self._talk, count, kind, one_node=self.node_size == self.size)

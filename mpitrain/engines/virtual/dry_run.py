@@ -5,6 +5,7 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 from mpitrain.analysis.price.walk import program_cost
+from mpitrain.base.scalars import native_arguments
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.virtual.deadlock import check_all_ended
@@ -24,6 +25,7 @@ class Blank(NamedTuple):
         return self
 
 
+@native_arguments
 def simulate(schedule: Schedule, nbytes: Number, network: Network | str = "flat", seed: int = 0) -> Number:
     """Return the seconds that virtual ranks take for a schedule, without moving any data.
 

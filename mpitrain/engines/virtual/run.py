@@ -13,6 +13,7 @@ from typing import Any
 
 from greenlet import GreenletExit
 
+from mpitrain.base.scalars import native
 from mpitrain.engines.virtual.deadlock import check_all_ended
 from mpitrain.engines.virtual.job import Job
 from mpitrain.engines.virtual.kernel import RankCrashed
@@ -83,6 +84,7 @@ def run(
         Deadlock: no rank can go on. The text says what every rank waits for, and where.
         ValueError: the interconnect is too small for the ranks.
     """
+    ranks, seed = native((ranks, seed))
     if ranks < 1:
         raise ValueError(f"{ranks} ranks: expected 1 or more")
     if not isinstance(network, Network):

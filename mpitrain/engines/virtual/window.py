@@ -103,5 +103,5 @@ class VirtualWindow(Window):
         return (self._name, self._messenger.rank.number, next(self._number))
 
     def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
-        check_access(len(self._messenger.members), self.local, peer, offset, array)
+        offset = check_access(len(self._messenger.members), self.local, peer, offset, array)
         return self._memories[self._name, self._messenger.members[peer]][offset : offset + array.size]

@@ -69,21 +69,18 @@ class VirtualWorld(ScheduledWorld):
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         array = flat("send", buffer, written=False).view("u1")
-        request = self._job.fabric.send(
-            self._rank.number, self._member("send", peer, tag), Own(self._context, tag), array
-        )
+        request = self._job.fabric.send(self._rank.number, *self._address("send", peer, tag), array)
         return VirtualMessageWork(self.messenger, request, None)
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
-        array, source = flat("recv", buffer).view("u1"), None if peer is None else self._member("recv", peer, tag)
-        request = self._job.fabric.recv(self._rank.number, source, Own(self._context, tag), array)
+        array = flat("recv", buffer).view("u1")
+        request = self._job.fabric.recv(self._rank.number, *self._address("recv", peer, tag), array)
         return VirtualMessageWork(self.messenger, request, buffer)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
-        self._check_open()
+        address = self._address("probe", peer, tag)
         self._rank.works.poll()
-        source = None if peer is None else self._member("probe", peer, tag)
-        found = self._job.fabric.probe(self._rank.number, source, Own(self._context, tag))
+        found = self._job.fabric.probe(self._rank.number, *address)
         if found is not None:
             return self.messenger.envelope(found)
         self._rank.works.polled()
@@ -198,10 +195,10 @@ class VirtualWorld(ScheduledWorld):
             f"the MPI library cannot run {call.collective} in a virtual world: choose another algorithm"
         )
 
-    def _member(self, call: str, peer: int, tag: int | None = None) -> int:
-        """Its number in the whole job."""
-        self._check_peer(call, peer, tag)
-        return self._members[peer]
+    def _address(self, call: str, peer: int | None, tag: int | None) -> tuple[Any, Own]:
+        """Return a peer's number in the whole job, or None for any, and the context of messages with this tag."""
+        peer, tag = self._check_peer(call, peer, tag)
+        return None if peer is None else self._members[peer], Own(self._context, tag)
 
     def _record(self, event: Event) -> None:
         operation = event.operation

@@ -1,6 +1,7 @@
 """Groups: ranks of the job, in an order."""
 
 from collections.abc import Iterable, Sequence
+from operator import index
 from typing import Any
 
 from mpitrain.engines.mpi.start import MPI
@@ -106,4 +107,4 @@ def _place(rank: Any, ranks: Sequence[int]) -> int:
 
 def _spread(ranges: Sequence[tuple[int, int, int]]) -> list[int]:
     """Of (first, last, stride) each."""
-    return [rank for first, last, stride in ranges for rank in range(first, last + (1 if stride > 0 else -1), stride)]
+    return [rank for first, last, by in ranges for rank in range(first, index(last) + (1 if by > 0 else -1), by)]

@@ -158,7 +158,7 @@ def loaded(data: np.ndarray) -> Any:
 def as_object(place: Place, buf: Any, post: Post, room: float = math.inf) -> Pending:
     """With mpi4py a `buf`, or its length, is all the room that a pickled object has."""
     if buf is not None:
-        room = buf if isinstance(buf, int) else memoryview(buf).nbytes
+        room = int(buf) if isinstance(buf, int | np.integer) else memoryview(buf).nbytes
     request = post(None)
 
     def load() -> Any:

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.scalars import native
 from mpitrain.engines.communicator.calls import Calls
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Fabric, Own
@@ -56,7 +57,7 @@ class Place:
         return self.members[int(rank)]
 
     def context(self, tag: int | None) -> Own:
-        return Own(self.messenger.world, tag)
+        return Own(self.messenger.world, native(tag))
 
     def world_of_collective(self) -> Any:
         """For the contexts of messages between ranks that all make the same call."""

@@ -1,5 +1,6 @@
 """Communicators with a shape, and the collectives among neighbours."""
 
+import operator
 from collections.abc import Callable, Sequence
 from math import prod
 from typing import Any, NamedTuple
@@ -16,6 +17,11 @@ from mpitrain.programs.mpi.place import Place, place_of, reported
 from mpitrain.programs.mpi.requests import Pending
 
 
+def integers(given: Any) -> list[int]:
+    """Return one integer, or several, as a list of Python's."""
+    return [*map(operator.index, given if np.ndim(given) else [given])]
+
+
 class Grid(NamedTuple):
     """Of so many ranks in each dimension, the last one counting fastest; round where it is periodic."""
 
@@ -24,8 +30,8 @@ class Grid(NamedTuple):
 
     @classmethod
     def of(cls, dims: Any, periods: Any) -> "Grid":
-        sizes = (dims,) if isinstance(dims, int) else tuple(dims)
-        if periods is None or isinstance(periods, (bool, int)):
+        sizes = tuple(integers(dims))
+        if not np.ndim(periods):
             periods = [periods] * len(sizes)
         if len(periods) != len(sizes):
             raise ValueError(f"expecting {len(sizes)} items, got {len(periods)}")
@@ -68,7 +74,7 @@ class Graph(NamedTuple):
     @classmethod
     def of(cls, index: Sequence[int], edges: Sequence[int]) -> "Graph":
         """Indices may begin with a 0, as elsewhere."""
-        indices, ends = list(index), list(edges)
+        indices, ends = integers(index), integers(edges)
         return cls(indices[1:] if indices[0] == 0 and indices[-1] == len(ends) else indices, ends)
 
     @property
@@ -93,12 +99,12 @@ class Neighbours(NamedTuple):
 
     @classmethod
     def of(cls, sources: Sequence[int] | None, destinations: Sequence[int] | None, *weights: Any) -> "Neighbours":
-        coming, going = ([] if side is None else list(side) for side in (sources, destinations))
+        coming, going = ([] if side is None else integers(side) for side in (sources, destinations))
         if any(weight is MPI.WEIGHTS_EMPTY and side for weight, side in zip(weights, (coming, going), strict=True)):
             raise ValueError("empty weights but nonzero degree")
         if None in weights or any(weight is MPI.UNWEIGHTED for weight in weights):
             return cls(coming, going, None)
-        of_sources, of_destinations = ([] if weight is MPI.WEIGHTS_EMPTY else list(weight) for weight in weights)
+        of_sources, of_destinations = ([] if weight is MPI.WEIGHTS_EMPTY else integers(weight) for weight in weights)
         return cls(coming, going, (of_sources, of_destinations))
 
     @classmethod
@@ -119,7 +125,9 @@ def edges_of(
     """(source, destination, weight) each; each source has as many destinations as its degree says."""
     starts = np.repeat(np.asarray(sources, int), np.asarray(degrees, int)).tolist()
     weighted = isinstance(weights, (Sequence, np.ndarray))
-    return list(zip(starts, destinations, weights if weighted else [None] * len(starts), strict=True))
+    return list(
+        zip(starts, integers(destinations), integers(weights) if weighted else [None] * len(starts), strict=True)
+    )
 
 
 # Collectives among neighbours. `given` and `taken` give the blocks for so many of them.
@@ -233,7 +241,7 @@ class Cartcomm(Topocomm, MPI.Cartcomm):
         return grid.coordinates(rank)
 
     def Get_cart_rank(self, coords: Sequence[int]) -> int:
-        found = self._grid()[1].rank([coords] if isinstance(coords, int) else coords)
+        found = self._grid()[1].rank(integers(coords))
         if found is None:
             raise MPI.Exception(MPI.ERR_ARG)
         return found
@@ -241,6 +249,7 @@ class Cartcomm(Topocomm, MPI.Cartcomm):
     def Shift(self, direction: int, disp: int) -> tuple[int, int]:
         """From whom data come, and to whom they go, when they are shifted so far."""
         place, grid = self._grid()
+        direction, disp = integers((direction, disp))
         if not 0 <= direction < len(grid.dims):
             raise MPI.Exception(MPI.ERR_ARG)
         return grid.shifted(place.rank, direction, -disp), grid.shifted(place.rank, direction, disp)
@@ -248,7 +257,7 @@ class Cartcomm(Topocomm, MPI.Cartcomm):
     def Sub(self, remain_dims: Sequence[bool]) -> MPI.Comm:
         """The grids of fewer dimensions that are left when the others stand still."""
         place, grid = self._grid()
-        remain = [remain_dims] * len(grid.dims) if isinstance(remain_dims, (bool, int)) else list(remain_dims)
+        remain = list(remain_dims) if np.ndim(remain_dims) else [remain_dims] * len(grid.dims)
         fixed = [number for number, stays in enumerate(remain) if not stays]
         own = grid.coordinates(place.rank)
         color = Grid(tuple(grid.dims[number] for number in fixed), (False,) * len(fixed)).rank([own[n] for n in fixed])

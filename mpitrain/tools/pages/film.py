@@ -37,6 +37,7 @@ from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import Waiting, replay, rounds_so_far
 from mpitrain.analysis.values import Contribution, Memory, Payload, Sum, Value, domain_of
 from mpitrain.base.messages.rank_names import numbered
+from mpitrain.base.scalars import native_arguments
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, lines
@@ -374,6 +375,7 @@ def _action(timed: Timed, parts: int) -> tuple[str, int, int, str]:
 # In a notebook.
 
 
+@native_arguments
 def play(
     *algorithms: Algorithm | str,
     ranks: int = 8,
