@@ -321,13 +321,14 @@ def test_small_writes_add_up_in_half_precision(tmp_path, way, how):
                 weight *= 0.999
 
         if how == "callback":
-            fit(trainer, tmp_path, callbacks=[type("Shrink", (Callback,), {"after_step": shrink})()], progress="none")
+            callbacks = [type("Shrink", (Callback,), {"after_step": shrink})()]
+            fit(trainer, tmp_path, callbacks=callbacks, progress="none", eval_every=10, save_every=10)
         while trainer.done < 20:
             trainer.step()
             shrink()
         np.testing.assert_allclose(dict(trainer.weights())["up.weight"], before * 0.999**20, rtol=2e-4)
 
-    virtual.run(program, ranks)
+    virtual.run(program, ranks, network="cluster")
 
 
 @pytest.mark.parametrize("shard", ["none", pytest.param("optimiser", marks=pytest.mark.thorough)])
@@ -359,7 +360,7 @@ def test_one_rank_of_a_node_may_make_a_small_write_into_shared_weights():
             trainer.step()
         np.testing.assert_allclose(dict(trainer.weights())["up.weight"], before * 0.999**10, rtol=2e-4)
 
-    virtual.run(program, 3)
+    virtual.run(program, 3, network="cluster")
 
 
 @pytest.mark.parametrize("change", ["write", "load"])
