@@ -4,10 +4,11 @@ import inspect
 import json
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import partial
+from types import CodeType
 from typing import Any
 
 import numpy as np
@@ -63,7 +64,7 @@ class Hooks:
             )
         self.by_name = _by_name(callbacks)
         for callback in callbacks:
-            _check_hooks(type(callback))
+            _check_hooks(callback)
 
     def has(self, hook: str) -> bool:
         """Return whether any callback acts at this hook."""
@@ -185,12 +186,16 @@ def _by_name(callbacks: Sequence[Callback]) -> dict[str, Callback]:
     return found
 
 
-def _check_hooks(kind: type) -> None:
+def _check_hooks(callback: Callback) -> None:
     """Raise `UsageError` for a method that is named like a hook, is none, and is used by no other method."""
-    members = [pair for base in kind.__mro__ if not is_ours(base) for pair in vars(base).items()]
-    functions = [(name, inspect.unwrap(getattr(one, "fget", getattr(one, "__func__", one)))) for name, one in members]
-    used = {name: names_in(one.__code__) - {name} for name, one in functions if inspect.isfunction(one)}
-    for name in (name for name in used if name not in HOOKS and inspect.isroutine(getattr(kind, name))):
+    kind, used = type(callback), defaultdict[str, set[str]](set)
+    for holder in (callback, *(base for base in kind.__mro__ if not is_ours(base))):
+        for name, member in vars(holder).items():
+            function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+            if callable(function):
+                code = getattr(inspect.unwrap(function), "__code__", None)
+                used[name] |= names_in(code) - {name} if isinstance(code, CodeType) else set()
+    for name in (name for name in used if name not in HOOKS and not isinstance(getattr(kind, name, 0), property)):
         near = get_close_matches(name, HOOKS, 1, cutoff=0.85) if not name.startswith("_") else []
         if (near or re.match("on_|after_|before_", name)) and not any(name in names for names in used.values()):
             raise UsageError(
