@@ -24,16 +24,16 @@ class IdleParameters:
         names: All trainable parameters of the model.
         spans: The range of the values that each parameter on this rank has, in ascending order.
         segments: The optimisers of the values.
-        is_exact: Whether `now` holds for all ranks whose gradients the update gets.
+        is_noisy: Whether a compression may give a gradient to a parameter that no rank has ever used.
 
     Attributes:
         now: The names of those that are idle in this step. The trainer sets it.
         counts: A row for each name with the steps in which it was idle; the last row has all steps.
     """
 
-    def __init__(self, names: Sequence[str], spans: Mapping[str, slice], segments: Sequence[Segment], is_exact: bool):
+    def __init__(self, names: Sequence[str], spans: Mapping[str, slice], segments: Sequence[Segment], is_noisy: bool):
         self._rows = {name: row for row, name in enumerate(names)}
-        self._spans, self._segments, self._is_exact = spans, segments, is_exact
+        self._spans, self._segments, self._is_noisy = spans, segments, is_noisy
         self.now: Sequence[str] = ()
         self.counts = np.zeros((len(names) + 1, 1), np.int64)  # with two axes, so that it is never taken for a vector
 
@@ -62,7 +62,7 @@ class IdleParameters:
 
     def _is_idle(self, name: str, gradients: Array) -> bool:
         """Return whether to skip an unused parameter: a strategy may bring it a gradient of another step or rank."""
-        was_never_used = self._is_exact and self.counts[self._rows[name]] == self.counts[-1]
+        was_never_used = self._is_noisy and self.counts[self._rows[name]] == self.counts[-1]
         return bool(was_never_used or not gradients[self._spans.get(name, slice(0))].any())
 
     def _tell(self, optimiser: Any, whole: slice, idle: list[slice]) -> None:

@@ -189,10 +189,10 @@ class Update:
             options |= self._matrices(self._hidden(weights), start)
         return options
 
-    def watch_idle(self, names: Sequence[str], is_exact: bool) -> IdleParameters:
+    def watch_idle(self, names: Sequence[str], is_noisy: bool) -> IdleParameters:
         """Let steps skip the parameters that the result is told of. The arguments are those of `IdleParameters`."""
         spans = {slot.name: self._own(slot.span) for slot in self._partition.layout.slots}
-        self.idle = IdleParameters(names, spans, self._parts, is_exact)
+        self.idle = IdleParameters(names, spans, self._parts, is_noisy)
         return self.idle
 
     def _whole(self, slots: Sequence[Slot], own: Array, number: int) -> Array:

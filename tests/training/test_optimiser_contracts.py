@@ -251,13 +251,15 @@ def test_a_setting_that_no_step_changes_stays_the_programs(tmp_path):
     [
         (itertools.count(1), lambda kept, _: next(kept) and kept),
         ((number for number in itertools.count(1)), lambda kept, _: next(kept) and kept),
-        (None, lambda kept, _: kept or Schedule()),
+        (None, lambda kept, _: kept or optim.SGD(np.zeros(2))),
     ],
-    ids=["iterator", "generator", "late_object"],
+    ids=["iterator", "generator", "late_optimiser"],
 )
 def test_state_that_no_checkpoint_can_hold_is_refused_in_the_first_step(start, change):
     with pytest.raises(UsageError, match=r"^Keeping: self\._kept changes, and no checkpoint can hold it: expected"):
         trainer_of(SoloWorld(), partial(Keeping, start=start, change=change)).step()
+    scratch = type("Scratch", (Keeping,), {"not_stored": ("_kept",)})
+    trainer_of(SoloWorld(), partial(scratch, start=start, change=change)).step()
 
 
 def test_an_array_of_a_shard_resumes_only_on_such_shards(tmp_path):

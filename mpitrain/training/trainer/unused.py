@@ -21,7 +21,7 @@ class UnusedParameters:
         self._names = [name for name in passes.partition.whole.parameters if name not in frozen]
         self._ranks = passes.mesh[INSIDE] if strategy.of_own_samples and not strategy.alike else passes.world
         self._allreduce = passes.clock.timed(self._ranks.allreduce)
-        self._idle = strategy.update.watch_idle(self._names, is_exact=strategy.alike)
+        self._idle = strategy.update.watch_idle(self._names, is_noisy=strategy.alike and strategy.feedback is not None)
         self._users = defaultdict[str, set[str]](set)  # for each parameter, its names in the layers of this rank
         owners = owners_of(model)
         for _, layer in descendants(replica.model):
