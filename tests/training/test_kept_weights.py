@@ -147,6 +147,19 @@ def test_to_load_the_evaluated_weights_on_one_rank_changes_no_bit(options):
     assert_same(*(virtual.run(partial(program, loads=loads), 2).results[0] for loads in (True, False)))
 
 
+@pytest.mark.parametrize(
+    ("layer", "arrays", "name"),
+    [("middle", "values", "weight"), ("up", "values", "weight"), ("norm", "running", "mean")],
+)
+def test_a_loop_undoes_a_write_by_loading_the_weights_that_it_has_taken(layer, arrays, name):
+    trainer = stepped(trainer_of(SoloWorld(), build(), freeze="up", average=0.5), 1)
+    kept = dict(trainer.weights())
+    getattr(trainer.model.layers[layer], arrays)[name][...] = 0
+    nn.load_weights(trainer.model, kept)
+    assert_same(dict(trainer.weights()), kept)
+
+
+@pytest.mark.thorough
 def test_a_callback_rolls_a_run_back_to_weights_that_it_has_taken(tmp_path):
     class Rollback(Callback):
         def after_step(self, run, step):

@@ -112,7 +112,7 @@ class WriteWatch:
     def hold(self, model: Layer, schema: Schema, buffers_differ: bool) -> None:
         """Note with the layers of the whole `model` where their weights are, and what data these are trained on."""
         replica, owners = self._replica, owners_of(model)
-        self._model, self._held = model, (schema, buffers_differ)
+        self._model, self._schema, self._buffers_differ = model, schema, buffers_differ
         self._types = self._frozen.types
         self.masters.take_frozen(self._frozen)
         replica.resume()
@@ -166,7 +166,7 @@ class WriteWatch:
         if not self.is_open:
             self.is_open = True
             if self._types is not self._frozen.types:  # a stored run has brought others
-                self.hold(self._model, *self._held)
+                self.hold(self._model, self._schema, self._buffers_differ)
             self._replica.show()
         if (self._sees_writes or self._frozen.types) and (meets or self._before is None):
             self.masters.refresh()
@@ -298,9 +298,10 @@ class WriteWatch:
             self._given, self._given_at = set(), None
 
     def _state(self) -> int:
-        """Return a checksum of the trainable weights, which changes on all ranks that shard them if it does on one."""
-        strategy = self._strategy
-        return checksum([strategy.values if strategy.part and is_array(strategy.values) else strategy.masters])
+        """Return a checksum of the parameters, which changes on all ranks that shard them if it does on one."""
+        strategy, frozen = self._strategy, self._frozen
+        own = strategy.values if strategy.part and is_array(strategy.values) else strategy.masters
+        return checksum([own, *(() if frozen.is_constant else (piece.array for _, piece in frozen.pieces()))])
 
     def _adopt_loaded(self, of_trainers: bool) -> None:
         """Go on from the weights to which the program has bound layers; also from those `of_trainers`."""
@@ -311,12 +312,15 @@ class WriteWatch:
         given = {(name, checksum_of(array)) for name, array in weights.items()}
         self._forget_given()
         if given <= self._given:
+            if not self._buffers_differ:  # else the mean that was given would replace each rank's own
+                self._store_buffers(weights)
             return
         if not self._keeps_writes:
             raise UsageError(LOST)
         is_loaded, before = any(share_of(one) is None for one in rebound), self._state()
-        _check_same_data(notes_on(rebound[0]).schema, self._held[0], with_classes=is_loaded)
+        _check_same_data(notes_on(rebound[0]).schema, self._schema, with_classes=is_loaded)
         self._store(weights, is_loaded)
+        self._store_buffers(weights)
         copy_marks(self._model, self._replica.model)
         self._given, self._given_at = given, self._state()
         if before != self._given_at or self._meets or not is_array(self._strategy.values):  # or it cannot tell
@@ -342,11 +346,14 @@ class WriteWatch:
             self.masters.store(slot.name, xp.asarray(np.array(slot.cut.of(whole) if slot.cut else whole, order="C")))
             for follower in (one for one in followers if slot.name in one):
                 follower[slot.name].array[...] = self.masters.pieces[slot.name].array
-        for name, buffer in layout.named_buffers(replica.buffers).items():
-            if name in weights:
-                buffer[...] = xp.asarray(np.asarray(weights[name], buffer.dtype))
         if not is_array(strategy.values):
             strategy.publish()  # it only drops what it has gathered
+
+    def _store_buffers(self, weights: Mapping[str, Array]) -> None:
+        replica = self._replica
+        for name, buffer in replica.layout.named_buffers(replica.buffers).items():
+            if name in weights:
+                buffer[...] = replica.device.xp.asarray(np.asarray(weights[name], buffer.dtype))
 
     # Between the ranks
 
