@@ -44,7 +44,7 @@ class Conditions(NamedTuple):
             none.
         recomputed: The blocks that keep only their inputs, and run again in the backward.
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
-        missed: For the path of each module, the trainable parameters that none of its backwards has reached so far.
+        missed: For the path of each module, the trainable parameters that no backward of the step has reached.
         warns: Whether this rank gives the warnings that all ranks would give.
         is_reproducible: Whether random numbers that may depend on the ranks are refused.
         lend: Takes the name and the array of a parameter that the root's code reads, and does as `LentWeights.lend`.
