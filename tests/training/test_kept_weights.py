@@ -219,6 +219,33 @@ def test_a_trained_body_keeps_its_weights_under_a_new_head(way):
     virtual.run(program, ranks)
 
 
+class Centring(nn.Layer):
+    def __init__(self):
+        self.mean = np.zeros(4, np.float32)
+
+    def forward(self, x, call):
+        if call.training:
+            self.mean = (self.mean + x.mean(axis=0)) / 2
+        return (x if call.training else x - self.mean), None
+
+    def backward_input(self, context, dy):
+        return dy
+
+
+@pytest.mark.thorough(except_for=["data=3"])
+@pytest.mark.parametrize("mesh", ["data=3", "pipeline=3", "data=2,pipeline=3"])
+def test_what_a_custom_layer_keeps_reaches_the_next_trainer(mesh):
+    def program(world):
+        def trained():
+            model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), Centring(), nn.Linear(4, 2))
+            return stepped(trainer_of(world, model, mesh=mesh))
+
+        found = trainer_of(world, trained().model).predict(POINTS)
+        np.testing.assert_allclose(found, trained().predict(POINTS), atol=1e-6)
+
+    virtual.run(program, 6 if "," in mesh else 3)
+
+
 def test_given_weights_and_a_stored_run_win_and_reinitialise_draws_anew(tmp_path):
     drawn, model = dict(trainer_of(SoloWorld(), build()).weights()), build()
     fit(stored := trainer_of(SoloWorld(), build(), epochs=1), tmp_path, progress="none")

@@ -205,7 +205,8 @@ class BaseTrainer(FixedArguments, ABC):
         )
         vars(self).pop("description", None)
         for one in learners:
-            one.writes.hold(one.model, schema_of_data(schema_in(one.samples), one.form), one.statistics_differ)
+            schema = schema_of_data(schema_in(one.samples), one.form)
+            one.writes.hold(one.model, schema, one.statistics_differ, one.attributes)
             held = [*(layer for _, layer in descendants(one.model)), getattr(one, "learner", one)]
             HOLDERS.update({id(thing): self for thing in held})
 
@@ -243,6 +244,8 @@ class BaseTrainer(FixedArguments, ABC):
         if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
             compare_rates(self)
         if self._is_left_to_program:
+            if self.mesh.sides["pipeline"] > 1:  # the stages compute with copies of the layers
+                self._main.attributes._show()
             self._watch_writes()
 
     @property

@@ -34,7 +34,7 @@ from mpitrain.nn.modules.module import Module
 from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
 from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
 from mpitrain.nn.modules.recording import in_a_loss
-from mpitrain.nn.notes import NO_NOTES, annotate, is_built_in, notes_on, rebind
+from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import announce_mask, packed, skippable
 from mpitrain.nn.padding import check_targets
 from mpitrain.nn.positions import Positions, spans
@@ -293,16 +293,12 @@ class Replica:
         self._containers = [one for one in self._containers if one[2]]
         self.remember()
 
-    def remember(self) -> None:
-        """Take what the layers are bound to now for this replica's arrays."""
+    def remember(self, holders: Iterable[Layer] = ()) -> None:
+        """Take what the layers are bound to now for this replica's arrays. `rebound` looks at these `holders`."""
         self._bindings = [LayerBinding.of(layer) for layer in self._layers]
         self._learning = [bound for bound in self._bindings if bound.gradients]
         shown = {id(layer): values for layer, values in self.shown}
-        self._holders = [
-            (bound.layer, bound.values, shown.get(id(bound.layer), bound.values))
-            for bound in self._bindings
-            if getattr(bound.values, "notes", NO_NOTES).share is not None
-        ]
+        self._holders = [(layer, layer.values, shown.get(id(layer), layer.values)) for layer in holders]
 
     def computes_with(self, layer: Layer) -> bool:
         """Return whether a layer of the whole network is itself in this rank's partition."""

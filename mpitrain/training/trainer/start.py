@@ -47,12 +47,14 @@ class Share(NamedTuple):
         is_divided: Whether other ranks have other pieces.
         dtype: The type to which the layer's `values` are rounded; None if they cannot be read.
         buffers_differ: Whether each rank keeps running statistics of its own.
+        attributes: If it is a custom layer that computes on this rank, the digests of its attributes at the start.
     """
 
     pieces: Mapping[str, Piece]
     is_divided: bool = False
     dtype: Any = None
     buffers_differ: bool = False
+    attributes: Mapping[str, str] | None = None
 
 
 def share_of(layer: Layer) -> Share | None:

@@ -40,6 +40,7 @@ from mpitrain.training.trainer.learner import Learner
 from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.passes import wait_for_passes
 from mpitrain.training.trainer.start import Start
+from mpitrain.training.trainer.trained_attributes import join_attributes
 from mpitrain.training.trainer.write_watch import adopt_values
 from mpitrain.world import World
 
@@ -118,6 +119,7 @@ class StepLearner(BoundLearner):
         self._last_loss = math.nan
         self.learner, self._known_rate = learner, learner.lr
         own = learner.optimisation
+        join_attributes(world, self.network)
         try:  # on the network itself, so that errors have the names that the program knows
             start = start_of(world, self.network, initial, learner.reinitialise, samples, matches=False)
             frozen = frozen_parameters(self.network, _below("", own.freeze)) if self.learns else ()

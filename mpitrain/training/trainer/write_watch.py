@@ -23,7 +23,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Guarded, Layer
 from mpitrain.nn.marks import copy_marks
-from mpitrain.nn.notes import Converting, annotate, notes_on
+from mpitrain.nn.notes import Converting, annotate, is_built_in, notes_on
 from mpitrain.ops.cast import cast, converted
 from mpitrain.ops.changes import checksum, take_changes
 from mpitrain.ops.tape.traced import is_array
@@ -32,6 +32,7 @@ from mpitrain.parallel.pieces import Piece, pieces
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.training.trainer.assembly import drifting_algorithm
+from mpitrain.training.trainer.attributes import LayerAttributes
 from mpitrain.training.trainer.masters import CONSTANT, LentValues, Loan, Masters
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.start import Share, checksum_of, own_buffers, own_parameters, share_of, weights_of
@@ -109,20 +110,29 @@ class WriteWatch:
 
     # What the layers show
 
-    def hold(self, model: Layer, schema: Schema, buffers_differ: bool) -> None:
+    def hold(self, model: Layer, schema: Schema, buffers_differ: bool, attributes: LayerAttributes) -> None:
         """Note with the layers of the whole `model` where their weights are, and what data these are trained on."""
-        replica, owners = self._replica, owners_of(model)
-        self._model, self._schema, self._buffers_differ = model, schema, buffers_differ
+        self._model, self._schema = model, schema
+        self._buffers_differ, self._attributes = buffers_differ, attributes
+        self._annotate()
+
+    def _annotate(self) -> None:
+        model, replica, owners = self._model, self._replica, owners_of(self._model)
+        watches, holders = self._attributes.working(), list[Layer]()
         self._types = self._frozen.types
         self.masters.take_frozen(self._frozen)
         replica.resume()
         replica.shown, self._plain, self._lent = [], [], []
         for path, layer in descendants(model):
             paths = {name: owners.get(joined(path, name), joined(path, name)) for name in own_parameters(layer)}
+            starts = {name: one.values for name, one in watches[path].first.items()} if path in watches else None
             if not (paths or own_buffers(layer)):
+                if not is_built_in(layer):
+                    annotate(layer, share=Share({}, attributes=starts))
                 continue
-            share = self._share_of(path, layer, paths)._replace(buffers_differ=buffers_differ)
-            annotate(layer, schema=schema, share=share, is_replica=not self._strategy.alike)
+            share = self._share_of(path, layer, paths)._replace(buffers_differ=self._buffers_differ, attributes=starts)
+            annotate(layer, schema=self._schema, share=share, is_replica=not self._strategy.alike)
+            holders.append(layer)
             values, notes = layer.values, notes_on(layer)
             if self.lends and paths and not isinstance(values, Guarded):
                 self._lent.append(lent := LentValues(paths, self.masters.lend, notes))
@@ -130,7 +140,7 @@ class WriteWatch:
                 replica.shown.append((layer, Converting(lent, wide, notes) if notes.frozen else lent))
             elif isinstance(values, dict):
                 self._plain.append((values, dict(values)))
-        replica.remember()
+        replica.remember(holders)
         if self.is_open:
             replica.show()
 
@@ -166,7 +176,7 @@ class WriteWatch:
         if not self.is_open:
             self.is_open = True
             if self._types is not self._frozen.types:  # a stored run has brought others
-                self.hold(self._model, self._schema, self._buffers_differ)
+                self._annotate()
             self._replica.show()
         if (self._sees_writes or self._frozen.types) and (meets or self._before is None):
             self.masters.refresh()
