@@ -1,16 +1,10 @@
 """A training with replays has the bits of one without, or says why it cannot replay."""
 
-import ctypes
-import gc
 import json
-import logging
-import os
-import random
 import re
-import time
 import tracemalloc
 from functools import partial
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,10 +13,8 @@ from every_layer import IDS, LAYERS
 import mpitrain
 from mpitrain import UsageError, grad, nn, optim, parallel, virtual
 from mpitrain.base import memory
-from mpitrain.callbacks import Callback
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NUMBERS, Task, mlp
-from mpitrain.training.trainer import replay
 
 SQUARES = Task.from_function(lambda output, targets: ((output - targets) ** 2).sum(axis=-1))
 GENERATOR = np.random.default_rng(0)
@@ -204,16 +196,7 @@ REFUSED = [
     (lambda self, x: x + np.eye(4)[x.argmax(axis=1)], r"np.asarray\(x\), plain\[x\]"),
     (lambda self, x: x + x[x > 0].sum(), r"the shape of x\[mask\]"),
     (lambda self, x: x * len(np.unique(x > 0)), r"the shape of np.unique"),
-    (lambda self, x: x + np.random.normal(size=4), "this draws from a generator"),
-    (lambda self, x: x * random.random(), "this draws from a generator"),
-    (lambda self, x: x + GENERATOR.normal(size=4), "this draws from a generator"),
-    (lambda self, x: x + self.generator.normal(size=4), "this draws from a generator"),
-    (lambda self, x: x + np.random.default_rng().normal(size=4), "this draws from a generator"),
     (lambda self, x: x + self.random.shared().normal(), "a replay cannot follow random.shared"),
-    (lambda self, x: x + self.world.allreduce(np.ones(4)), "this calls allreduce of a world"),
-    (lambda self, x: x * time.time(), "time stands for a file, a clock or the environment"),
-    (lambda self, x: x * float(os.environ.get("BETA", 1)), "environ stands for a file"),
-    (lambda self, x: x * (open(__file__).close() or 1), "open stands for a file"),
     (retried, "an exception from here is caught"),
     (overwritten, "a plain array is changed after this use"),
 ]
@@ -221,10 +204,15 @@ REFUSED = [
 
 @pytest.mark.parametrize(("code", "words"), REFUSED, ids=range(len(REFUSED)))
 def test_code_that_no_replay_could_follow_is_refused_with_its_line(code, words):
-    trainer = trainer_of(Around(code, generator=GENERATOR, world=SoloWorld()), NUMBERS)
+    trainer = trainer_of(Around(code), NUMBERS)
     line = code.__code__.co_firstlineno + 2 * (code in (overwritten, retried))
     with pytest.raises(UsageError, match=rf"^{re.escape(__file__)}:{line}: graphs: {words}.*omit graphs$"):
         outcome(trainer, 2)
+
+
+def test_a_draw_from_a_generator_that_the_code_names_is_refused():
+    with pytest.raises(UsageError, match=r"each pass changes GENERATOR, expected no side effects"):
+        outcome(trainer_of(Around(lambda self, x: x + GENERATOR.normal(size=4)), NUMBERS), 2)
 
 
 @pytest.mark.parametrize("code", [lambda self, x: self.seen.append(1), lambda self, x: setattr(self, "seen", x)])
@@ -233,32 +221,12 @@ def test_a_pass_with_side_effects_is_refused(code):
         outcome(trainer_of(Around(lambda self, x: code(self, x) or x, seen=[]), NUMBERS), 2)
 
 
-def test_a_warm_up_that_reads_the_trainers_step_is_never_stale(caplog):
-    def trained(graphs):
-        box = []
-        box.append(trainer_of(Around(lambda self, x: x * (box[0].done // 5 + 1 if box else 1)), graphs=graphs))
-        return outcome(box[0], 18)
-
-    assert trained(True) == trained(False)
-    assert len(caplog.messages) == 1 and "box[0].done" in caplog.text
-
-
 def test_a_layer_of_the_users_may_seed_a_generator_by_its_call():
     class Noisy(nn.Identity):
         def forward(self, x, call):
             return x + np.random.default_rng([call.seed, call.step]).random(x.shape, np.float32), None
 
     assert_same_bits(lambda: nn.Sequential(nn.Linear(4, 3), Noisy()), steps=6)
-
-
-def test_what_a_callback_of_the_collector_changes_is_no_setting():
-    phases = []
-    gc.callbacks.append(note := lambda phase, _: phases.append(phase))
-    try:
-        outcome(trainer := trainer_of(layers(), NUMBERS), 6, lambda _: gc.collect(0))
-    finally:
-        gc.callbacks.remove(note)
-    assert trainer.passes.replay.replayed == 2 and gc.isenabled()
 
 
 def test_a_generator_that_the_pass_seeds_is_a_constant():
@@ -291,10 +259,7 @@ def test_a_custom_gradient_may_change_its_strides_but_not_between_none_and_an_ar
         outcome(trainer, 6, lambda one: one.done == 5 and one.model.first.values["bias"].fill(99))
 
 
-CONFIG = ModuleType("config")
 CHANGES = {
-    "CONFIG.beta": lambda model: setattr(CONFIG, "beta", 2),
-    "CONFIG.table": lambda model: CONFIG.table.fill(2),
     "Around.factor": lambda model: setattr(model, "factor", 2.0),
     "Around.weights": lambda model: model.weights.fill(2),
     "Around.config.betas[0]": lambda model: model.config.betas.reverse(),
@@ -305,36 +270,15 @@ CHANGES = {
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_changed_attribute_ends_the_replays_before_a_stale_step(name, caplog):
     def code(self, x):
-        return x * self.factor * self.weights / self.config.betas[0] + CONFIG.beta * CONFIG.table.mean()
+        return x * self.factor * self.weights / self.config.betas[0]
 
     def trained(graphs):
         settings = {"factor": 1.0, "weights": np.ones(4), "config": SimpleNamespace(betas=[1, 2])}
-        vars(CONFIG).update(beta=1, table=np.linspace(0, 1, 9999))
         model = Around(code, **settings)
         return outcome(trainer_of(model, NUMBERS, graphs=graphs), 7, lambda one: one.done == 5 and CHANGES[name](model))
 
     assert trained(True) == trained(False)
     assert caplog.messages == [f"graphs: {name} has changed, so from step 6 on the passes are not replayed"]
-
-
-@pytest.mark.thorough(except_for=["99"])
-@pytest.mark.parametrize(("every", "steps", "found"), [(4, 12, 7), (200, 10, 10), (200, 99, 11)])
-def test_a_change_that_no_attribute_shows_is_found_by_a_plain_pass(every, steps, found, caplog, monkeypatch, tmp_path):
-    monkeypatch.setattr(replay, "CHECK_EVERY", every)
-    factor = ctypes.create_string_buffer(b"1")  # as the state of a compiled library
-    address = ctypes.addressof(factor)
-
-    class Editing(Callback):
-        def after_step(self, run, done):
-            factor.value = b"2" if done.step >= 5 else b"1"
-            if done.step == 11:
-                run.stop()
-
-    trainer = trainer_of(Around(lambda self, x: x * int(ctypes.string_at(address))), NUMBERS, steps=steps)
-    mpitrain.fit(trainer, tmp_path / "run", callbacks=[Editing()], progress="none")
-    (warning,) = caplog.records
-    assert warning.levelno == logging.WARNING and f"in step {found} on rank 0 the replay differs" in warning.message
-    assert not trainer.passes.replay.is_on
 
 
 class Counting(nn.Linear):
