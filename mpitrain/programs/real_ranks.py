@@ -183,9 +183,9 @@ def stand_in(algorithms: Algorithms) -> None:
     copyreg.pickle(MPI.Intracomm, _reduce_intracomm)
     for ours in (Request, File):
         copyreg.pickle(ours.__base__, partial(_reduce_by, ours))
-    settings = Settings(Watched, algorithms_of(algorithms), "auto", MPI.COMM_WORLD.Get_group())
+    settings = Settings(algorithms_of(algorithms), "auto", Watched, MPI.COMM_WORLD.Get_group())
     alone = Watched(MPI.COMM_SELF)
-    alone.settings = settings  # it needs no engine itself, but a `Merge` may join it to other ranks
+    alone._settings = settings  # it needs no engine itself, but a `Merge` may join it to other ranks
     vars(MPI).update(COMM_WORLD=settings.adopt(MPI.COMM_WORLD), COMM_SELF=alone, File=File, Request=Request)
     start = Start()
     for name in ("Init", "Init_thread", "Is_initialized", "Finalize"):

@@ -117,10 +117,10 @@ def test_errors_are_those_of_mpi(comm, mpi):
 
 
 def test_all_that_come_of_it_are_of_its_kind(comm, mpi):
-    settings = comm.settings
+    settings = comm._settings
     for made in (comm.Dup(), comm.Clone(), comm.Split(comm.rank % 2, -comm.rank), comm.Create(comm.Get_group())):
         assert type(made) is mpitrain.Communicator
-        assert made.settings == settings
+        assert made._settings == settings
         total = np.array([made.rank])
         made.Allreduce(mpi.IN_PLACE, total)
         assert total[0] == sum(range(made.size))
@@ -150,7 +150,7 @@ def test_an_algorithm_never_gives_way_to_another(mpi):
 def test_explains_what_it_runs(comm):
     lines = comm.explain().splitlines()
     assert [line.split()[0] for line in lines if line[0] != " "] == list(OURS)
-    if comm.settings[0]:
+    if comm._settings[0]:
         assert lines[0].startswith(
             f"allreduce       any size: {comm.calls.world.engine} recursive_doubling: requested; "
         )

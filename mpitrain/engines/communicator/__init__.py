@@ -56,9 +56,9 @@ class Settings(NamedTuple):
     are known to run mpitrain.
     """
 
-    kind: type["Communicator"]
     algorithms: dict[str, AlgorithmLike]
     engine: str
+    kind: type["Communicator"]
     origin: MPI.Group
 
     def adopt(self, comm: MPI.Comm) -> Any:
@@ -77,7 +77,7 @@ class Settings(NamedTuple):
         foreign.free()
         if all_known:
             comm = Intercommunicator(comm)
-            comm.settings = self
+            comm._settings = self
         return comm
 
 
@@ -103,7 +103,7 @@ class Communicator(MPI.Intracomm):
 
     calls: Dispatch | None = None
     notes: Notes | None = None  # for the records of what the MPI library does
-    settings: Settings | None = None
+    _settings: Settings | None = None
 
     def __new__(
         cls, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"
@@ -119,12 +119,12 @@ class Communicator(MPI.Intracomm):
         if engine not in ("auto", "mpi", "shared"):
             raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
         origin = self.Get_group() if self else MPI.GROUP_EMPTY
-        self._begin(Settings(_without_topology(type(self)), algorithms_of(algorithm), engine, origin))
+        self._begin(Settings(algorithms_of(algorithm), engine, _without_topology(type(self)), origin))
         if self.calls is not None and self.size == MPI.COMM_WORLD.size and has_plain_hook():
             end_job_on_failure(self.calls.world)
 
     def _begin(self, settings: Settings) -> "Communicator":
-        self.settings, engine = settings, settings.engine
+        self._settings, engine = settings, settings.engine
         if self != MPI.COMM_NULL:
             check_launcher()
             comm = MPI.Intracomm(self)
@@ -250,11 +250,11 @@ def _without_topology(kind: type) -> Any:
 class Intercommunicator(MPI.Intercomm):
     """An intercommunicator between two groups of ours. Its calls are the library's, but `Merge` gives one of ours."""
 
-    settings: Settings | None = None
+    _settings: Settings | None = None
 
     def Idup(self, info: MPI.Info | None = None) -> tuple["Intercommunicator", MPI.Request]:
         made, request = super().Idup(info)
-        made.settings = self.settings
+        made._settings = self._settings
         return made, request
 
     def Idup_with_info(self, info: MPI.Info) -> tuple["Intercommunicator", MPI.Request]:
@@ -267,7 +267,7 @@ def _constructor(library: Method) -> Method:
     @wraps(library)
     def method(self: Any, *args: Any, **named: Any) -> Any:
         made = library(self, *args, **named)
-        return made if self.settings is None else self.settings.adopt(made)
+        return made if self._settings is None else self._settings.adopt(made)
 
     return method
 
