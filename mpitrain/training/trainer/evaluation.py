@@ -206,7 +206,6 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
     trainer.passes.make_room()
     passes = _TrainerInference(trainer)
     member = Member(passes, partial(raw.read, trainer.model, scaling, wide_type(replica.values.dtype)), finish)
-    replica.check_loaded()
     replica.resume()
     found = None
     with (
@@ -298,7 +297,6 @@ def _microbatches(
         call = Call(False, trainer.seed, trainer.done, np.arange(own.start, own.stop), forgetting=True, counts=counts)
         return replica.microbatch(read, call._replace(loads=loads), partial(finish, part), computed, not batches.fixed)
 
-    replica.check_loaded()
     replica.resume()
     # The samples are cut into `shares`. Of each of its `rows`, a rank takes that of its place among the tensor ranks.
     shares, rows, dealing = batches.ranks, [list(batches.group)], batches.dealing
