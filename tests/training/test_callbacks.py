@@ -308,9 +308,9 @@ def test_the_best_result_on_other_data_does_not_count(tmp_path):
     assert summary["best"]["step"] == 24 and "stopped" not in summary and (tmp_path / "best-20.safetensors").exists()
 
 
-def test_a_hook_of_another_framework_is_reported(tmp_path, capsys):
-    fit(trainer(epochs=1), tmp_path, callbacks=[type("Keras", (Callback,), {"on_epoch_end": print})()])
-    assert capsys.readouterr().err.startswith("Keras.on_epoch_end is never called: the hooks are on_start, after_step")
+def test_a_hook_of_another_framework_is_refused(tmp_path):
+    with pytest.raises(UsageError, match="callback Keras: nothing calls on_epoch_end, expected one of the hooks"):
+        fit(trainer(epochs=1), tmp_path, callbacks=[type("Keras", (Callback,), {"on_epoch_end": print})()])
 
 
 def tied_run(folder, steps, patience, ranks=1):
