@@ -161,7 +161,7 @@ class Update:
         name, built_in = type(made).__name__, [one for one in optimisers_in(made) if one._needs.weights]
         for one in built_in:
             serve(one, arguments(one._needs), values, name)
-        if decays == "weights" and not (self._needs.weights or built_in) and getattr(made, "weight_decay", 0):
+        if decays == "weights" and not (self._needs.weights or built_in) and getattr(made, "weight_decay", None):
             raise UsageError(
                 f"decays='weights': {name} does not learn which parameters these are, expected a constructor that "
                 f"takes `weights`; add that, or omit decays",

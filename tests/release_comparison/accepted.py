@@ -79,6 +79,11 @@ ACCEPTED = {
     ),
     ((0, 7, 0), (0, 8, 0)): (
         Accepted(
+            "example-gated_layer.*",
+            "(fresh|stored): exit code before .*",
+            "A break: a custom metric counted as better if it was higher, also an error.",
+        ),
+        Accepted(
             "subclasses-(checking_forward|forward_that_names_its_class|counting_forward)_on_a_pipeline",
             "(fresh|stored): exit code before .*",
             "A break: a pipeline skipped an override that seemed only to watch, also if it changed the gradient.",

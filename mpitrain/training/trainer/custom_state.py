@@ -25,6 +25,8 @@ from mpitrain.training.trainer.bound_learner import BoundLearner
 ATTRIBUTES = "attributes"
 """How all these keys begin."""
 
+UNREADABLE: tuple[type[Exception], ...] = (*FAULTS, KeyError)
+
 
 def _kept_by(learner: BoundLearner) -> list[CustomAttributes]:
     return [one for one in (learner.update.attributes, learner.strategy._between_replicas._attributes) if one]
@@ -86,12 +88,12 @@ def load_custom_state(learner: BoundLearner, saved: SavedState, place: str) -> N
         is_own = own and len(saved.replicas([own])) == replicas.size
         array = saved.find(own, replicas.rank if is_own else 0) if common is None else common
         try:
-            division, changes = (None, {}) if array is None else json.loads(np.asarray(array).tobytes())
+            division, changes = json.loads("[null, {}]" if array is None else np.asarray(array).tobytes())
             for kept in every:
                 kept.restore(changes.get(kept.name, ()), division not in (None, _division(learner)))
         except UsageError:
             raise
-        except (*FAULTS, KeyError) as error:
+        except UNREADABLE as error:
             raise UsageError(f"the saved {ATTRIBUTES} of {every[0].name} cannot be read: {error}") from None
 
     agreed(learner.world, load)
