@@ -213,15 +213,6 @@ class BoundLearner:
         """Return whether the run ends when so many steps are `done`, and the scale of the loss has skipped each."""
         return not self._has_updated and self.update.skipped >= done == self.batches.last
 
-    def without_gradient(self) -> list[str]:
-        """Return the trainable parameters that no backward of any rank has reached. Only modules can have such."""
-        if not self.replica.terms.has_modules:
-            return []
-        names = [name for name in self.partition.whole.parameters if name not in self.frozen]
-        missed = set[str]().union(*self.replica.missed.values())
-        own = np.array([name in self.layout.parameters and name not in missed for name in names], np.int32)
-        return [name for name, reached in zip(names, self.world.allreduce(own, "max"), strict=True) if not reached]
-
     def parameter_blocks(self, own: Array | None = None, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the parameters, `but` for some, from a vector like `masters`: `to_all` ranks, or only to rank 0."""
         strategy = self.strategy
