@@ -82,7 +82,7 @@ def take_marks(model: Layer, weights: Collection[str]) -> None:
     """
     marks = {name for name in weights if is_mark(name)}
     owners = owners_of(model) if marks else {}
-    has_changed = bool(marks) and has_new_rule({type(layer) for _, layer in descendants(model)})
+    has_changed = bool(marks) and has_new_rule(_kinds_in(model))
     for path, layer in _marked_layers(model):
         names = [joined(path, parameter.name) for parameter in layer.parameters()] if marks else []
         stored_as = [owners.get(name, name) for name in names]
@@ -101,6 +101,13 @@ def copy_marks(source: Layer, target: Layer) -> None:
     marks = {path: layer._marks for path, layer in _marked_layers(source)}
     for path, layer in _marked_layers(target):
         _set_marks(layer, marks.get(path, layer._marks))
+    if (whole := getattr(target, "_cut_from", None)) is not None:  # a stage asks the others' layers for their masks
+        copy_marks(source, whole)
+
+
+def _kinds_in(model: Layer) -> set[type]:
+    """Return the classes of a model's layers, but not of those that take in the padding with any weights."""
+    return {type(layer) for _, layer in descendants(model) if not getattr(layer, "_hears_padding", False)}
 
 
 def _is_behind_custom_code(model: Layer, path: str) -> bool:

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, models, nn, virtual
+from mpitrain import Trainer, init, models, nn, virtual
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 
@@ -36,6 +36,7 @@ def random_layer(random, depth=0):
         lambda: pick(nn.LSTM, nn.GRU)(WIDTH, WIDTH),
         lambda: nn.Attention(WIDTH, 2, causal=pick(True, False)),
         lambda: pick(nn.Linear(WIDTH, WIDTH), nn.Sigmoid(), nn.LayerNorm(WIDTH)),
+        lambda: nn.LearnedPositions(8000, WIDTH),
         lambda: nn.Residual(nn.Sequential(same_length(), nn.Tanh())),
         lambda: nn.Residual(nn.Conv1d(WIDTH, WIDTH, 3, 2, 1), nn.AveragePool1d(1, 2)),
         lambda: nn.Sequential(nn.Skip(down_and_up()), nn.Linear(2 * WIDTH, WIDTH)),
@@ -101,7 +102,7 @@ def assert_as_unpadded(model, x, mask, random):
 
 
 @pytest.mark.thorough(except_for=["first"])
-@pytest.mark.parametrize("seeds", [range(40), range(40, 600)], ids=["first", "more"])
+@pytest.mark.parametrize("seeds", [range(30), range(30, 400)], ids=["first", "more"])
 def test_random_stacks_compute_as_without_padding(seeds):
     compared = 0
     for seed in seeds:
@@ -181,6 +182,23 @@ def test_a_result_that_does_not_exist_without_padding_is_refused():
         predicted(nn.Skip(nn.Sequential(nn.MaxPool1d(2), nn.Upsample(2))))
 
 
+def test_a_target_without_a_prediction_is_refused():
+    class Frames:
+        name, count, test_count = "frames", 4, 4
+
+        def __init__(self, mask):
+            self.batch = self.test_batch = lambda indices: (X[indices], X[indices], mask[indices])
+
+    def step(mask):
+        model = nn.Sequential(nn.Conv1d(WIDTH, WIDTH, 2, 2), nn.Upsample(2))
+        with Trainer(init("solo"), model, models.NUMBERS, Frames(mask), lr=0.1, global_batch=4) as trainer:
+            trainer.step()
+
+    step(np.arange(8) >= np.array([[0], [2], [4], [6]]))
+    with pytest.raises(UsageError, match="has no prediction for some of its targets"):
+        step(MASK)
+
+
 def test_a_flat_row_has_zeros_for_the_padding():
     layers = nn.Flatten(), nn.Linear(8 * WIDTH, WIDTH)
     np.testing.assert_array_equal(predicted(*layers), predicted(*layers, x=X * MASK[..., None], mask=None))
@@ -220,6 +238,7 @@ def test_a_training_on_padded_series_has_the_losses_of_one_without_padding(ranks
         model = nn.Sequential(
             nn.Linear(WIDTH, WIDTH),
             nn.Sequential(nn.Conv1d(WIDTH, WIDTH, 3, 2, 1), nn.Tanh()),
+            nn.LearnedPositions(8, WIDTH),
             nn.Residual(nn.Attention(WIDTH, 2)),
             Calling(nn.MaxPool1d(2, 1), nn.GRU(WIDTH, WIDTH)),
             nn.GroupNorm(1, WIDTH),

@@ -334,12 +334,13 @@ def test_tensor_ranks_name_a_module_that_has_nothing_to_share():
 )
 def test_a_layer_whose_input_does_not_fit_the_mask_is_refused(layer):
     model = type("Own", (nn.Module,), {"__call__": lambda self, x: self.inner(x[:, ::2], **self.options)})()
-    model.inner, model.options, x, mask = layer, {}, np.ones((2, 6, 4)), np.ones((2, 6), bool)
+    model.inner, model.options, x, mask = layer, {}, np.ones((2, 6, 4)), np.arange(6) < [[6], [4]]
     nn.init_weights(model)
+    np.testing.assert_array_equal(model.predict(x, mask | True), model.predict(x))
     with pytest.raises(UsageError, match=r"inner \(\w+\) gets an input of shape \(2, 3, 4\), .* mask, \(2, 6\)"):
         model.predict(x, mask)
     model.options = {"mask": mask[:, ::2]}
-    np.testing.assert_allclose(model.predict(x, mask), model.predict(x), atol=1e-6)
+    np.testing.assert_allclose(model.predict(x, mask)[0], model.predict(x)[0], atol=1e-6)
 
 
 # Ranks that call different layers

@@ -69,9 +69,10 @@ def test_a_training_from_its_weights_keeps_the_rules(initial, weights):
     [
         (3, {}),
         (3, {"mesh": "pipeline=3"}),
+        (2, {"mesh": "pipeline=2", "pipeline": "interleaved", "microbatches": 2}),
         (2, {"shard": "parameters", "recompute": True}),
     ],
-    ids=["replicas", "pipeline", "shards"],
+    ids=["replicas", "pipeline", "interleaved", "shards"],
 )
 def test_a_resumed_run_ends_as_it_did_and_its_files_keep_the_rules(ranks, options):
     def program(world):

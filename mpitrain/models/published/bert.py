@@ -49,7 +49,7 @@ def bert_encoder(config: Settings) -> Encoder:
     width, start = encoder.width, encoder.start
     words = table_of_words(config, width, start, 30522, 0)
     embed = WordsAndTypes(words, Embedding(config.size("type_vocab_size", 2), width, start))
-    positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)
+    positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)._counting_padding()
     return _with_stem(encoder, {"embed": embed, "positions": positions})
 
 
@@ -180,7 +180,7 @@ def distilbert_encoder(config: Settings) -> Encoder:
         after_mlp=config.dropout("dropout", 0.1),
     )
     embed = Words(table_of_words(config, width, start, 30522, 0))
-    positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)
+    positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)._counting_padding()
     return _with_stem(encoder, {"embed": embed, "positions": positions})
 
 

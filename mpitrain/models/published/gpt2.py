@@ -40,7 +40,7 @@ def network(config: Settings, head: Head, classes: int) -> Sequential:
     return Sequential(
         {"head.weight": "embed.weight"} if config.flag("tie_word_embeddings", True) else None,
         embed=Embedding(vocabulary, width, start),
-        positions=LearnedPositions(config.size("n_positions", 1024), width, start),
+        positions=LearnedPositions(config.size("n_positions", 1024), width, start)._counting_padding(),
         **dropout(config.dropout("embd_pdrop", 0.1)),
         **{f"block{number}": block() for number in range(layers)},
         norm=LayerNorm(width, eps),

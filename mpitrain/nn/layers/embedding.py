@@ -1,14 +1,16 @@
 """A vector for each of a number of things: bytes, words, people, films."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Self
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.marks import Marked
 from mpitrain.nn.notes import as_stored, notes_on
+from mpitrain.nn.padding import checked_mask, has_holes, known_on_host
 from mpitrain.nn.positions import spans
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import converted
@@ -18,10 +20,10 @@ from mpitrain.ops.tape.rules.indexing import getitem
 # Learned positions: each place of a sequence has a vector of its own, which is added to what stands there.
 
 
-class LearnedPositions(Layer):
+class LearnedPositions(Marked):
     """Learned position embeddings: add row t of `weight` (longest, width) to position t of each sequence.
 
-    Input and result are (batch, length, width). For the backward it keeps no array. Rotary positions are an
+    Input and result are (batch, length, width). Padding before a real position is not counted. Rotary positions are an
     option of `Attention`.
 
     Args:
@@ -34,6 +36,11 @@ class LearnedPositions(Layer):
         self.longest, self.width = longest, width
         self.initialise = normal(0.02) if initialise is None else initialise
 
+    def _counting_padding(self) -> Self:
+        """Number all positions from now on, real or not, as transformers does for pretrained models. Return itself."""
+        self._hears_padding = True
+        return self
+
     def parameters(self) -> tuple[Parameter, ...]:
         return (Parameter("weight", (self.longest, self.width), self.initialise),)
 
@@ -43,6 +50,8 @@ class LearnedPositions(Layer):
         length = pieces[0].stop if call.positions is None else call.positions.length
         if length > self.longest:
             raise ValueError(f"a sequence of {length}: expected at most {self.longest}, the number of positions")
+        if (numbers := self._numbers(x, call)) is not None:
+            return x + gather(self.values["weight"], numbers), numbers
         y, rows = empty(x.shape, x.dtype, namespace(x)), [self.values["weight"][one.start : one.stop] for one in pieces]
         table = rows[0] if len(rows) == 1 else namespace(x).concatenate(rows)
         # The table is the bias of a sequence seen as one row.
@@ -50,11 +59,25 @@ class LearnedPositions(Layer):
         bias_activation(x.reshape(row), table.reshape(row[1]), "identity", out=y.reshape(row))
         return y, pieces
 
+    def _numbers(self, x: Array, call: Call) -> Array | None:
+        """Return the number of each position among the real ones; None if no padding is known to stand before any."""
+        if call.mask is None or call.cache is not None or not self._needs_mask:
+            return None
+        mask = call.mask if call.positions is not None else checked_mask(self, x, call.mask)
+        if mask is None or ((known := known_on_host(mask)) is not None and not has_holes(known)):
+            return None
+        xp = namespace(x)
+        numbers = xp.maximum(xp.cumsum(xp.asarray(mask), axis=1) - 1, 0)
+        return numbers if call.positions is None else call.positions.take(numbers)
+
     def backward_input(self, context: Any, dy: Array) -> Array:
         return dy
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
         gradient, adds, done = self.gradients["weight"], self.adds("weight", accumulate), 0
+        if not isinstance(context, list | tuple):
+            scatter_add(gradient, context, dy, adds)
+            return
         for piece, span in spans(context):
             rows = namespace(dy).ascontiguousarray(dy[:, span]).reshape(len(dy), len(piece) * self.width)
             take_row_sum(gradient[piece.start : piece.stop].reshape(-1), rows, adds)
@@ -75,6 +98,8 @@ class LearnedPositions(Layer):
 
     def _define(self, x: Any, scope: Scope) -> Any:
         is_whole = scope.call.positions is None and scope.call.cache is None and x.shape[1] <= self.longest
+        if is_whole and (numbers := self._numbers(x, scope.call)) is not None:
+            return x + self.values["weight"][numbers]
         return x + self.values["weight"][: x.shape[1]] if is_whole else None
 
 

@@ -27,6 +27,7 @@ from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, Transfer, take_product, take_row_sum
 from mpitrain.nn.layers.activation import ACTIVATIONS, gated
 from mpitrain.nn.notes import as_stored, notes_on
+from mpitrain.nn.padding import checked_mask
 from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import gather, scatter_add
@@ -172,6 +173,8 @@ class MixtureOfExperts(Layer):
             raise ValueError(f"expected an input (batch, length, {self.width}), found {x.shape}")
         rows = as_rows(x)
         logits = matmul(rows, self.values["router.weight"], _like(rows, self.experts))
+        if call.mask is not None and call.positions is None:
+            call = call._replace(mask=checked_mask(self, x, call.mask))
         routing = self._route(to_host(logits).astype(wide_type(x.dtype)), x.shape[:2], call)
         loads = np.bincount(routing.chosen.ravel()[routing.order], minlength=self.experts)
         if call.loads is not None:

@@ -53,6 +53,8 @@ class AxisWindow(NamedTuple):
     def mask_after(self, real: np.ndarray) -> np.ndarray:
         """Return the mask of the result. Padding stays on its side; if the length changes, gaps are closed."""
         length, counts = int(self.result_length(real.shape[1])), self.result_length(real.sum(axis=1))
+        if real.all():  # it need not fit the input, and stays without padding
+            return np.ones((len(real), max(length, 1)), bool)
         starts = real.argmax(axis=1)
         scaled = starts * self.stride if self.is_transposed else starts // self.stride
         starts = np.where(real[:, -1] & (starts > 0), length - counts, np.minimum(scaled, length - counts))

@@ -96,9 +96,9 @@ def mask_for(layer: Layer, x: Any, masks: Masks) -> Array | None:
     readers = [one for _, one in descendants(layer) if getattr(one, "_needs_mask", False)]
     if x.shape[:2] != masks.shape and all(declaration_of(one).role == "flatten" for one in readers):
         return None
-    is_causal = all(declaration_of(one).operator in ("LSTM", "GRU") and not one.last for one in readers)  # type: ignore[attr-defined]
+    is_causal = all(map(_is_causal, readers))
     if is_causal and note.keeps_end and not has_holes(on_host(masks.mask)):
-        return None  # padding at the end has no effect on the states before it
+        return None  # padding at the end has no effect on the positions before it
     if x.shape[:2] != masks.shape:
         raise refusal(
             f"{named(layer)} gets an input of shape {x.shape}, expected the positions of the padding mask, "
@@ -110,6 +110,12 @@ def mask_for(layer: Layer, x: Any, masks: Masks) -> Array | None:
         f"mask=self.mask if the positions are those of the batch, with mask=None if self.mask is None else "
         f"self.mask[:, ::-1] if they are reversed, or with another mask of that input"
     )
+
+
+def _is_causal(layer: Any) -> bool:
+    """Return whether a layer is a recurrent one that returns all states, or adds learned positions."""
+    declared = declaration_of(layer)
+    return (declared.operator in ("LSTM", "GRU") and not layer.last) or declared.counts_positions
 
 
 def _has_trained_reversed(layer: Layer, note: Note, masks: Masks) -> bool:

@@ -15,6 +15,7 @@ from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.embedding import LearnedPositions
 from mpitrain.nn.layers.lora import shared_adapters
 from mpitrain.nn.layers.recurrent import Recurrent
 from mpitrain.nn.marks import ALL_COUNT_PADDING, COUNTS_PADDING, MARK, UNKNOWN_RULE, has_new_rule, is_mark
@@ -66,6 +67,8 @@ def _may_have_changed(learner: Mapping[str, Any], are_states_marked: bool) -> bo
     if any(kind is None and not is_container for kind, is_container in layers):
         return True  # it may derive from any of ours
     kinds = {kind or object for kind, _ in layers}
+    if any(getattr(kind, "_is_of_published_family", False) for kind in kinds):
+        kinds.discard(LearnedPositions)  # those of a pretrained model still count the padding
     return has_new_rule({kind for kind in kinds if not (are_states_marked and issubclass(kind, Recurrent))})
 
 
