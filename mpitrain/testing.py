@@ -71,7 +71,9 @@ def assert_equals_serial(
         def program(world: World) -> Any:
             ranks = Mesh(world, **sides)
             own = deepcopy(model, {id(World): ranks[OWN_SAMPLES]})
-            return use(Trainer(world, own, task, samples, optimiser, mesh=ranks, **given))
+            trainer = Trainer(world, own, task, samples, optimiser, mesh=ranks, **given)
+            trainer.passes.probe.cancel()  # the comparison says where samples are coupled
+            return use(trainer)
 
         return list(virtual.run(program, math.prod(sides.values())).results)
 

@@ -86,6 +86,10 @@ class CouplingProbe:
         """Whether the present step has a trial, for which its passes must be plain."""
         return self._steps in self._due
 
+    def cancel(self) -> None:
+        """Make no trial, for a test that finds where the results of two meshes differ."""
+        self._due = ()
+
     def try_model(self, batches: Batches, call: Call) -> None:
         """Raise `UsageError` if the model couples samples, or its loss on graphs. Call it before a step. Collective."""
         replica = self._replica

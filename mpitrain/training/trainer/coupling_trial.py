@@ -5,11 +5,13 @@
     twins    a a a a   b b b b   c c c c   d d d d    the same shapes as the whole, so the same rounding and draws
 
 Code is not judged if it cannot repeat its results, or if these depend on the samples of other ranks: it communicates.
+Code that holds an iterator is not even run, since nobody could put that back.
 """
 
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from io import IOBase
 from typing import Any
 
 import numpy as np
@@ -78,6 +80,8 @@ class CouplingTrial:
         """Return whether the results for `count` samples depend on how they are cut into equal `parts`. Collective."""
         rows, tolerance = np.arange(count - count % parts), self._tolerance
         cuts = np.split(rows, parts)
+        if self._anywhere(any(isinstance(x, Iterator) and not isinstance(x, IOBase) for x in self._state.objects)):
+            return False
 
         def run(chosen: np.ndarray, numbers: np.ndarray = rows, shift: int = 0) -> Results:
             self._put_back()
