@@ -89,7 +89,7 @@ def sometimes_penalised(self, x):
 
 
 def attributes():
-    return {"mean": np.zeros(8, np.float32), "generator": np.random.default_rng(1), "calls": itertools.count()}
+    return {"mean": np.zeros(8, np.float32), "generator": np.random.default_rng(1)}
 
 
 COUPLED = {
@@ -110,7 +110,6 @@ HEALTHY = {
     "global noise": lambda self, x: x + np.random.normal(size=x.shape).astype(np.float32),
     "a generator": lambda self, x: x + self.generator.random(x.shape, np.float32),
     "unseeded noise": lambda self, x: x + np.random.default_rng().random(x.shape, np.float32) * self.training,
-    "noise by a count": lambda self, x: x + np.random.default_rng(next(self.calls)).random(x.shape, np.float32),
     "a running mean": running,
     "an earlier mean": partial(running, lag=True),
     "a term of some samples": sometimes_penalised,
@@ -215,6 +214,17 @@ def test_a_layer_that_sums_by_its_call_is_not_refused():
     assert are_trained(trained(2, lambda world: nn.Sequential(nn.Linear(4, 2), Summing())))
 
 
+def test_dropout_on_rows_of_unknown_samples_is_refused_only_in_a_reproducible_run():
+    def build(world):
+        return Between(lambda self, x: self.drop(x.T).T, drop=nn.Dropout(0.5))
+
+    options = {"reproducible": True, "reproducible_parts": 2}
+    assert are_refused(trained(2, build, **options), "cannot tell the sample of each row")
+    with pytest.warns(UserWarning, match="cannot tell the sample of each row"):
+        assert are_trained(trained(2, build))
+    assert are_trained(trained(2, lambda _: Between(lambda self, x: self.drop(x), drop=nn.Dropout(0.5)), **options))
+
+
 CALLS = 0
 
 
@@ -240,6 +250,15 @@ def test_a_trial_leaves_no_trace(monkeypatch):
     tried = outcome()
     monkeypatch.setattr(coupling_probes, "DUE", (-1,))
     assert tried == outcome()
+
+
+def test_a_loss_that_counts_by_an_iterator_is_called_once_for_each_microbatch():
+    def loss(output, targets, scale):
+        next(calls)
+        return nn.Scored(float((output**2).sum()), 0.0, 2 * scale * output)
+
+    calls = itertools.count()
+    assert are_trained(trained(1, lambda world: nn.Linear(4, 2), Task(loss), microbatches=2)) and next(calls) == 2
 
 
 def spread(output, targets, scale):

@@ -213,6 +213,10 @@ def test_other_rows_get_a_warning_from_dropout_and_no_random_numbers():
     samples = from_dataset(items_of("graphs"), items_of("graphs"))
     with pytest.warns(UserWarning, match="cannot tell the graph of each row"):
         Trainer(SoloWorld(), Doubling("graphs", 0.5), NUMBERS, samples, lr=0.1, global_batch=7).step()
+    with pytest.raises(UsageError, match=r"cannot tell the graph of each row.*; or omit reproducible"):
+        Trainer(
+            SoloWorld(), Doubling("graphs", 0.5), NUMBERS, samples, lr=0.1, global_batch=7, reproducible=True
+        ).step()
     with pytest.raises(UsageError, match="expected a row for each node, each edge or each graph"):
         Trainer(SoloWorld(), Doubling("graphs"), NUMBERS, samples, lr=0.1, global_batch=7)
 
@@ -225,6 +229,9 @@ def test_a_draw_that_the_trial_has_not_seen_warns_where_its_rows_are_in_doubt():
     samples = from_dataset(items_of("graphs"), items_of("graphs"))
     with pytest.warns(UserWarning, match="cannot tell whether these rows are nodes, edges or graphs"):
         Trainer(SoloWorld(), Late("graphs", 0.5), NUMBERS, samples, lr=0.1, global_batch=7).step()
+    options = {"lr": 0.1, "global_batch": 7, "reproducible": True, "reproducible_parts": 1}
+    with pytest.raises(UsageError, match=r"cannot tell whether these rows are nodes.*; or omit reproducible"):
+        Trainer(SoloWorld(), Late("graphs", 0.5), NUMBERS, samples, **options).step()
 
 
 @thorough(except_for=["both"])
