@@ -60,8 +60,11 @@ def _bounds_of(spec: Any) -> Bounds | None:
     return found
 
 
-def _within(spec: Any, bounds: Bounds | None, is_sent: bool = False) -> Any:
+def _within(spec: Any, is_sent: bool = False) -> Any:
     """Return a specification of the same memory, which no message overruns. `is_sent`: its data are sent, too."""
+    if type(spec) is np.ndarray and (known := _KNOWN.get((spec.dtype, spec.nbytes))) and known.nbytes:
+        return [spec, 1, known.datatype]  # the most usual case, without further calls
+    bounds = _bounds_of(spec)
     if bounds is None:
         return spec
     if bounds.nbytes:
@@ -75,7 +78,7 @@ def receiving(name: str) -> Method:
 
     @wraps(library)
     def method(self: MPI.Intracomm, buf: Any, *args: Any, **named: Any) -> Any:
-        return library(self, _within(buf, _bounds_of(buf), is_sent), *args, **named)
+        return library(self, _within(buf, is_sent), *args, **named)
 
     return method
 
@@ -88,9 +91,9 @@ def exchanging(name: str) -> Method:
     def method(
         self: MPI.Intracomm, sendbuf: Any, dest: int, sendtag: int = 0, recvbuf: Any = None, *args: Any, **named: Any
     ) -> Any:
-        if dest == self.rank:
-            sendbuf = _within(sendbuf, _bounds_of(sendbuf), is_sent=True)
-        return library(self, sendbuf, dest, sendtag, _within(recvbuf, _bounds_of(recvbuf)), *args, **named)
+        if dest == self.Get_rank():
+            sendbuf = _within(sendbuf, is_sent=True)
+        return library(self, sendbuf, dest, sendtag, _within(recvbuf), *args, **named)
 
     return method
 
@@ -99,13 +102,13 @@ def exchanging(name: str) -> Method:
 def receive(
     self: MPI.Intracomm, buf: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: Any = None
 ) -> None:
-    bounds = _bounds_of(buf)
+    bounds = None if type(buf) is np.ndarray and buf.nbytes <= SHORT else _bounds_of(buf)
     if bounds is None or bounds.nbytes <= SHORT:
-        return MPI.Intracomm.Recv(self, _within(buf, bounds), source, tag, status)
+        return MPI.Intracomm.Recv(self, _within(buf), source, tag, status)
     status = MPI.Status() if status is None else status
     message = MPI.Intracomm.Mprobe(self, source, tag, status)
     fits = status.Get_elements(MPI.BYTE) <= bounds.nbytes
-    return message.Recv(buf if fits else _within(buf, bounds), status)
+    return message.Recv(buf if fits else _within(buf), status)
 
 
 RECEIVES = {
