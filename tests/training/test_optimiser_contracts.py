@@ -107,7 +107,7 @@ def forgetful(base):
     return Subclass, lambda values: base(values, weight_decay=0.5), Wrapper
 
 
-@pytest.mark.thorough(except_for=["AdamW", "LAMB"])
+@pytest.mark.thorough(except_for=["LAMB"])
 @pytest.mark.parametrize("name", ["SGD", "Adam", "AdamW", "Lion", "Adagrad", "LAMB", "LARS", "Muon"])
 def test_a_built_in_optimiser_gets_the_arguments_that_the_program_does_not_pass_on(name):
     base, options = getattr(optim, name), {"decays": "weights", "shard": "optimiser", "steps": 3}
@@ -197,7 +197,7 @@ class Hoarding(optim.Optimiser):
         self.values -= lr * factor * self._factor * (self.velocity + self._past[0] + self.lazy["sum"] + self.second)
 
 
-@pytest.mark.thorough(except_for=["plain", "shards"])
+@pytest.mark.thorough(except_for=["plain"])
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -296,7 +296,7 @@ class WarmingUp(DataParallel):
         return super().step(lr * self.taken / 6)
 
 
-@pytest.mark.thorough(except_for=["None"])
+@pytest.mark.thorough(except_for=["Elastic-None"])
 @pytest.mark.parametrize("mesh", [None, "data=2,shard=2", "data=2,pipeline=2"])
 @pytest.mark.parametrize("strategy", [Elastic, WarmingUp])
 def test_a_strategy_resumes_with_the_state_that_it_has_not_declared(tmp_path, capsys, strategy, mesh):
