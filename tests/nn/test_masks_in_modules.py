@@ -76,6 +76,7 @@ KNOWN = {
     "a function": lambda self, x: self.last(np.tanh(x) * 2 @ np.ones((3, 3))),
     "a function, then a reversal": lambda self, x: self.chain(np.tanh(x)[:, ::-1])[:, ::-1],
     "an index": lambda self, x: self.last(x[:, np.arange(x.shape[1])[::-1]]),
+    "the end of all states": lambda self, x: self.gru(x[:, np.arange(x.shape[1])[::-1]])[:, -1] + self.lstm(x)[:, -1],
     "attention": lambda self, x: self.attending(x[:, ::-1])[:, ::-1],
     "both directions": lambda self, x: self.mean(np.concatenate([self.gru(x), self.lstm(x[:, ::-1])[:, ::-1]], -1)),
     "a stride": lambda self, x: self.mean(self.gru(self.halve(x))),

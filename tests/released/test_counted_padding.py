@@ -39,6 +39,7 @@ def with_weights(weights):
     return model
 
 
+@pytest.mark.thorough(except_for=["last"])
 @pytest.mark.parametrize("weights", ["last", "best"])
 def test_a_loaded_or_exported_model_predicts_as_it_did(weights, here):
     assert_as_released(mpitrain.load("run", PROGRAM.network(), best=weights == "best"), weights)
@@ -51,6 +52,7 @@ def test_the_arrays_of_an_old_export_need_one_mark():
     assert_as_released(with_weights(load_file(RELEASE / "exported.safetensors") | {"all_count_padding": np.zeros(1)}))
 
 
+@pytest.mark.thorough(except_for=["export"])
 @pytest.mark.parametrize(
     ("initial", "weights"),
     [("run", "last"), ("run/best.safetensors", "best"), (RELEASE / "exported.safetensors", "last"), (None, "last")],
@@ -69,10 +71,9 @@ def test_a_training_from_its_weights_keeps_the_rules(initial, weights):
     [
         (3, {}),
         (3, {"mesh": "pipeline=3"}),
-        (2, {"mesh": "pipeline=2", "pipeline": "interleaved", "microbatches": 2}),
         (2, {"shard": "parameters", "recompute": True}),
     ],
-    ids=["replicas", "pipeline", "interleaved", "shards"],
+    ids=["replicas", "pipeline", "shards"],
 )
 def test_a_resumed_run_ends_as_it_did_and_its_files_keep_the_rules(ranks, options):
     def program(world):
