@@ -243,7 +243,7 @@ def with_learners(world, n, steps):
     return StepTrainer(world, learners, step, features(n), evaluate=lambda batch: {"loss": n(0.5)}, **options)
 
 
-@pytest.mark.thorough(except_for=["with_keywords", "with_own_classes"])
+@pytest.mark.thorough(except_for=["with_keywords"])
 @pytest.mark.parametrize(
     "make",
     [

@@ -72,7 +72,7 @@ def _describe_layer(layer: Layer) -> Component:
     if isinstance(layer, BatchNorm) and layer._began_local:  # the next resume knows such a run by this gap, too
         settings.pop("local", None)
     if not layer.children():
-        shapes = {one.name: native(one.shape) for one in (*layer.parameters(), *layer.buffers())}
+        shapes = {one.name: one.shape for one in native((*layer.parameters(), *layer.buffers()))}
         return Component(type(layer).__name__, settings, shapes)
     ties = tuple(f"{user} is {owner}" for user, owner in getattr(layer, "ties", {}).items())
     return Component(type(layer).__name__, settings | {"layers": tuple(layer.children()), "ties": ties})
