@@ -38,6 +38,7 @@ MISSING: Any = object()
 PLAIN = (type(None), bool, int, float, str)
 HALVES = ("float16", "bfloat16")
 CONTAINERS = (dict, list, deque, set, frozenset, tuple)
+FACTORIES: dict[str, Any] = {"int": int, "float": float, "list": list, "dict": dict, "set": set}
 
 AS_TEXT: dict[type, tuple[Any, Any]] = {
     complex: (repr, complex),
@@ -80,7 +81,7 @@ class Encoded(NamedTuple):
 
     def digest(self) -> Digest:
         """Return the hashes by which to know the value again."""
-        checksums = [zlib.crc32(np.ascontiguousarray(one).reshape(-1).view(np.uint8)) for one in self.arrays.values()]
+        checksums = [zlib.crc32(np.ascontiguousarray(one).data) for one in self.arrays.values()]
         return Digest(digest_of([self.outline(), checksums]), digest_of(self.generators))
 
 
@@ -181,7 +182,7 @@ class Encoder:
         return Encoded(tree, self._arrays, self._generators)
 
     def _tree(self, name: str, value: Any) -> Any:
-        kind = type(value)
+        kind: Any = type(value)
         if kind in PLAIN:
             return value
         if kind is Traced:
@@ -235,7 +236,7 @@ class Encoder:
         while name in self._arrays:
             name += "'"
         is_number = array.dtype.kind in "biufc" or array.dtype.name in HALVES
-        tree = {"kind": "array", "name": name, "shape": list(array.shape)}
+        tree: dict[str, Any] = {"kind": "array", "name": name, "shape": list(array.shape)}
         tree["dtype"] = array.dtype.name if is_number else array.dtype.str
         if array.dtype.name in HALVES:
             array = array.astype(np.float32)
@@ -376,8 +377,7 @@ class Decoder:
         if isinstance(found, deque):
             deque.__init__(found, maxlen=tree["longest"])
         if isinstance(found, defaultdict):
-            known = {one.__name__: one for one in (int, float, *CONTAINERS)}
-            found.default_factory = known.get(tree["default"]) if own is MISSING else own.default_factory
+            found.default_factory = FACTORIES.get(tree["default"]) if own is MISSING else own.default_factory
             return found if found.default_factory is not None else MISSING
         return found
 

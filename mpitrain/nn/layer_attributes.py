@@ -127,11 +127,16 @@ def take_attributes(model: Layer, weights: Mapping[str, Any], drawn: Collection[
     for path, layer in list(holders.items()) if drawn else ():
         if layer.parameters() and all(joined(path, one.name) in drawn for one in layer.parameters()):
             del holders[path]
-    give_attributes(holders, weights, np, False, {})
+    give_attributes(holders, weights, np, False, {}, keeps_shapes=bool(drawn))
 
 
 def give_attributes(
-    holders: Mapping[str, Layer], weights: Mapping[str, Any], xp: Any, own: bool, copies: Mapping[str, Any]
+    holders: Mapping[str, Layer],
+    weights: Mapping[str, Any],
+    xp: Any,
+    own: bool,
+    copies: Mapping[str, Any],
+    keeps_shapes: bool = False,
 ) -> None:
     """Do the work of `take_attributes` for some `holders` by path.
 
@@ -139,6 +144,7 @@ def give_attributes(
         xp: The module of the device to which arrays go that were on one.
         own: Whether each rank will get the values that it had of its own.
         copies: By path, the attributes of the layers that compute in the place of the holders.
+        keeps_shapes: Whether an array of another shape stays even if it is no constant, as for a new head.
     """
     for path, name, (value, is_constant, own_values), _ in _stored_in(weights):
         if (layer := holders.get(path)) is None or name in omitted_names(layer) or name.startswith("__"):
@@ -152,7 +158,10 @@ def give_attributes(
             continue
         space, package = copies.get(path, vars(layer)), package_of(type(layer))
         present = space.get(name, MISSING)
-        if is_constant and (given := Encoder(package).encode(name, present)).has_arrays:
+        given = Encoder(package).encode(name, present)
+        if isinstance(present, Layer) or (keeps_shapes and given.has_arrays and _shapes(given) != _shapes(value)):
+            continue
+        if is_constant and given.has_arrays:
             if not _needs_stored_arrays(given, value):
                 continue
             value = given._replace(arrays=value.arrays, generators={})  # the rest of it is the program's to say
@@ -163,11 +172,14 @@ def give_attributes(
             note_changing(layer, () if is_constant else [name])
 
 
+def _shapes(value: Encoded) -> dict[str, tuple[int, ...]]:
+    return {name: np.shape(array) for name, array in value.arrays.items()}
+
+
 def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
     """Return whether a constant has other numbers than the stored one, in the same shapes.
 
     With other shapes the model was built for other inputs, such as a longer sequence, and keeps its own.
     """
-    shapes = [{name: np.shape(array) for name, array in one.arrays.items()} for one in (given, stored)]
     pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
-    return shapes[0] == shapes[1] and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
+    return _shapes(given) == _shapes(stored) and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)

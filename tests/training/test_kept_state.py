@@ -225,6 +225,21 @@ def test_a_constant_of_another_shape_or_one_that_is_not_stored_stays_the_models_
     assert "table" not in dict(trainer_of(SoloWorld(), other).weights())
 
 
+def test_a_new_head_keeps_the_state_that_has_its_shape():
+    def counted(outputs):
+        model = Centred()
+        model.gain, model.head, model.counts = nn.Weight(np.ones(1)), nn.Linear(3, outputs), np.zeros(outputs)
+        return model
+
+    trainer = trainer_of(SoloWorld(), trained := counted(2))
+    trainer.step()
+    trained.counts += 1
+    samples = Features("one", None, POINTS[9:], POINTS[9:, :1], POINTS[:9], POINTS[:9, :1])
+    Trainer(SoloWorld(), model := counted(1), NUMBERS, samples, initial=dict(trainer.weights()), reinitialise="head")
+    assert model.counts.tolist() == [0]
+    np.testing.assert_array_equal(np.array(model.mean), np.array(trained.mean))
+
+
 def test_weights_without_attributes_still_load():
     weights = dict(trainer_of(SoloWorld(), Centred()).weights())
     nn.load_weights(model := Centred(), {name: weights[name] for name in ("head.weight", "head.bias")})

@@ -118,9 +118,9 @@ class CarriedState:
     def _skip_batches(self) -> bool:
         """Let a stream that begins anew skip the batches of the steps that are done. Return whether it has."""
         saved, trainer = self._saved, self._trainer
-        if self._stream is None or not 0 < trainer.done < trainer.batches.last:
+        if self._stream is None or FIRST_BATCH not in saved.entries or trainer.done >= trainer.batches.last:
             return False
-        first = Decoder().restored(saved.entries[FIRST_BATCH]) if FIRST_BATCH in saved.entries else None
+        first = Decoder().restored(saved.entries[FIRST_BATCH])
         own = {key: one for key, one in saved.entries.items() if key.startswith(("stream", "generators"))}
         lacks_state = not saved.is_same_mesh and any(key in saved.differing for key in own)
         has_generators = any(one.generators for one in own.values())  # whose new seeds make new batches

@@ -107,7 +107,7 @@ class StreamState:
         self._is_same_mesh = True
         batches.reading = self._checked_read
 
-    def resume(self, step: int, first: int | None, is_same_mesh: bool, lacks_state: bool) -> bool:
+    def resume(self, step: int, first: int, is_same_mesh: bool, lacks_state: bool) -> bool:
         """Skip the batches before a `step`, if the stream is known to begin anew. Return whether it has.
 
         `first` is the stored checksum. The stream `lacks_state` if the checkpoint has none that fits these ranks.
@@ -140,7 +140,7 @@ class StreamState:
         self._is_checked = True
         if not step:
             self.first = _checksum(batch)
-        elif self._is_first(batch):
+        elif self.first is not None and self._is_first(batch):
             checksum, batch = _checksum(batch), read(step)
             if self._on_any(_checksum(batch) != checksum):  # else the step alone decides it
                 for earlier in range(2, step + 1):
