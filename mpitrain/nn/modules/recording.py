@@ -118,7 +118,7 @@ class Recording:
             arrays, recording.rows, recording.graph_rows = (
                 arrays_of(x),
                 len(x),
-                GraphRows(x, call, conditions.row_kinds),
+                GraphRows(x, call, conditions.row_kinds, conditions.is_reproducible),
             )
         elif call.training and call.samples is not None and recording.rows > 1:
             recording.orders = RowOrders(recording.rows)
