@@ -11,7 +11,11 @@ from mpitrain import Learner, StepTrainer, Trainer, UsageError, nn, virtual
 from mpitrain.base.array import to_host
 from mpitrain.data import Features, from_dataset
 from mpitrain.device import find
+from mpitrain.interconnect import read
 from mpitrain.models import CLASSES, NUMBERS, wav
+from mpitrain.parallel.planning.job import Arrangement, Job
+from mpitrain.parallel.planning.machine import Machine
+from mpitrain.parallel.planning.search import Planner
 from mpitrain.training.store.checkpoint import seal
 
 RANDOM = np.random.default_rng(0)
@@ -120,6 +124,17 @@ def test_a_module_that_skips_the_layer_on_some_ranks_is_refused_with_a_remedy():
     with pytest.raises(UsageError, match=r"the ranks call different layers: .* at norm.* with local=True"):
         trained(8, partial(Sometimes, skips=True))
     assert np.isfinite(trained(8, partial(Sometimes, skips=True, local=True))).all()
+
+
+def test_the_planner_counts_the_sums_where_they_are_sent():
+    def sent(local, **traits):
+        job = Job(chain(partial(nn.BatchNorm, local=local)), X[:1], 20, np.dtype(np.float32), **traits)
+        planner = Planner(job, Machine(read("flat")))
+        return planner.forecast(Arrangement.of("--mesh data=2 --microbatches 1")).timing.sent
+
+    assert sent(False) - sent(True) == 2 * 2 * 6 * 8  # two passes, with two sums of float64 for each channel
+    for traits in ({"one_model": False}, {"parts": 2}):
+        assert sent(False, **traits) == sent(True, **traits)
 
 
 def as_of_an_earlier_release(folder):
