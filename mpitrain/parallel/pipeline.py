@@ -147,6 +147,7 @@ class PipelineSplit:
                 held[name] = TiedParameters(used)
         parts[-1] = held | parts[-1]
         whole = Sequential(ties, **held, **own)
+        whole._cut_from = self.model
         chains = [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
         for chain, names in zip(chains, self.names[number :: self.stages], strict=True):
             chain._stand_in(self.model, names)
