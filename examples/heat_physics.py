@@ -46,12 +46,11 @@ def train(name, next_points, optimiser, **options):
     error = np.linalg.norm(model.predict(np.stack([t, x], axis=1)) - exact) / np.linalg.norm(exact)
     if world.rank == 0:
         print(f"relative error against the closed form, after {name}: {error:.3%}")
-    return dict(trainer.weights())
 
 
 model, task = Heat(), Task.from_function(lambda u, targets: 0 * u)
 t, x = (axis.ravel() for axis in np.mgrid[0:1:51j, 0:1:51j])
 exact = np.exp(-(np.pi**2) * t / 10) * np.sin(np.pi * x)
 with mpitrain.init() as world:
-    rough = train("adam", lambda step: points(step, 120), "adamw", lr=0.02, schedule="linear", epochs=2)
-    train("lbfgs", lambda step: points(0, 400), "lbfgs", lr=1, initial=rough)  # the same points in each step
+    train("adam", lambda step: points(step, 120), "adamw", lr=0.02, schedule="linear", epochs=2)
+    train("lbfgs", lambda step: points(0, 400), "lbfgs", lr=1)  # it goes on, with the same points in each step

@@ -98,10 +98,12 @@ def test_tied_parameters(freeze, mesh, shard):
 
 def test_a_second_trainer_may_freeze_other_layers_of_the_same_network():
     model = network()
-    first, second, alone = trainer(model, freeze="a"), trainer(model), trainer(freeze="a")
+    first, second = trainer(model, freeze="a"), trainer(model)
     for _ in range(2):
         second.step()
-        assert first.step().loss == alone.step().loss
+        moved = dict(second.weights())["a.weight"]
+        first.step()
+        np.testing.assert_array_equal(dict(first.weights())["a.weight"], moved)
     assert np.abs(second.gradients()["a.weight"]).max() > 0
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import pickle
+from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
 from itertools import cycle
@@ -108,7 +109,7 @@ def test_a_second_trainer_starts_with_the_numbers_of_the_first(way, end):
     virtual.run(program, ranks, network="cluster")
 
 
-@pytest.mark.thorough(except_for=["bf16", "tensor"])
+@pytest.mark.thorough(except_for=["tensor"])
 @pytest.mark.parametrize("way", WAYS)
 def test_weights_that_are_loaded_are_trained_on_as_by_a_new_trainer(way):
     ranks, options = WAYS[way]
@@ -173,6 +174,7 @@ def test_a_callback_rolls_a_run_back_to_weights_that_it_has_taken(tmp_path):
     np.testing.assert_array_equal(back, plain)
 
 
+@pytest.mark.thorough
 def test_the_weights_of_a_run_on_other_data_are_not_loaded_into_a_training(tmp_path):
     fit(trainer_of(SoloWorld(), build(), epochs=1), tmp_path, progress="none")
     same = trainer_of(SoloWorld(), build(), lr=0)
@@ -246,6 +248,7 @@ def test_what_a_custom_layer_keeps_reaches_the_next_trainer(mesh):
     virtual.run(program, 6 if "," in mesh else 3)
 
 
+@pytest.mark.thorough
 def test_given_weights_and_a_stored_run_win_and_reinitialise_draws_anew(tmp_path):
     drawn, model = dict(trainer_of(SoloWorld(), build()).weights()), build()
     fit(stored := trainer_of(SoloWorld(), build(), epochs=1), tmp_path, progress="none")
@@ -482,6 +485,19 @@ def test_a_program_may_keep_its_own_attributes_on_layers():
     assert (layer.trainable, module.head.label) == (False, "last")
 
 
+@pytest.mark.parametrize("copies", [False, True])
+def test_a_loss_may_write_only_into_a_copy_of_a_frozen_weight(copies):
+    model = Net()
+
+    def loss(outputs, targets):
+        bias = model.head.values["bias"].copy() if copies else model.head.values["bias"]
+        bias += 1
+        return ((outputs + bias - targets) ** 2).sum(axis=1)
+
+    with nullcontext() if copies else pytest.raises(UsageError, match=r"a write into head.bias in a module or a loss"):
+        Trainer(SoloWorld(), model, Task.from_function(loss), SAMPLES, lr=0.1, global_batch=24, freeze="head").step()
+
+
 class Silenced(nn.Linear):
     def __call__(self, x):
         return 0 * super().__call__(x)
@@ -508,7 +524,7 @@ def test_a_module_and_a_step_use_the_call_of_a_subclass():
     assert step_trainer_of(SoloWorld(), Silenced(4, 2)).step().loss == 0
 
 
-@pytest.mark.parametrize("stop_at", [None, 2])
+@pytest.mark.parametrize("stop_at", [pytest.param(None, marks=pytest.mark.thorough), 2])
 @pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.thorough)])
 def test_a_run_that_has_skipped_every_step_does_not_end_well(tmp_path, ranks, stop_at):
     task = Task.from_function(lambda outputs, targets: 1e3 * (outputs**2).sum(axis=1))

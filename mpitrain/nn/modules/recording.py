@@ -289,7 +289,7 @@ class Recording:
             self._publish = due if publish is None else due | {publish}
             return lent
         found = self._traced_parameter(given, name)
-        if self.outline is not None and self.call.training:
+        if self.learning or (self.outline is not None and self.call.training):
             self.watched(found, given, name)
         return found
 
@@ -414,6 +414,7 @@ def in_a_loss(learning: Collection[int]) -> Iterator[None]:
     token = RECORDING.set(recording)
     try:
         yield
+        recording._report_writes()
     finally:
         RECORDING.reset(token)
 

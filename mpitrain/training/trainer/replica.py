@@ -351,9 +351,6 @@ class Replica:
         """Whether any layer has been bound to other weights since `resume`."""
         return bool(self.rebound())
 
-    def check_loaded(self) -> None:
-        """Do nothing."""
-
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
         if self._learning and self._learning[0].layer.gradients is not self._learning[0].gradients:
