@@ -67,8 +67,8 @@ class Encoded(NamedTuple):
 
     @property
     def has_arrays(self) -> bool:
-        """Whether the value is or holds an array, not just a number of Python."""
-        return bool(self.arrays) and self.tree.get("as") != "number"
+        """Whether the value is or holds an array, not just numbers of Python or integers of NumPy, such as sizes."""
+        return bool(self.arrays) and _holds_array(self.tree)
 
     @property
     def is_foreign(self) -> bool:
@@ -83,6 +83,15 @@ class Encoded(NamedTuple):
         """Return the hashes by which to know the value again."""
         checksums = [zlib.crc32(np.ascontiguousarray(one).data) for one in self.arrays.values()]
         return Digest(digest_of([self.outline(), checksums]), digest_of(self.generators))
+
+
+def _holds_array(tree: Any) -> bool:
+    """Return whether a tree, or a part of it, is an array or a float of NumPy."""
+    if isinstance(tree, dict) and tree.get("kind") == "array":
+        is_whole = tree.get("as") == "scalar" and np.dtype(tree["dtype"]).kind in "iub"
+        return not (is_whole or tree.get("as") == "number")
+    parts = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list | tuple) else ()
+    return any(map(_holds_array, parts))
 
 
 def _without_places(tree: Any) -> Any:
