@@ -393,7 +393,8 @@ class Decoder:
 
 def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
     """Yield all subclasses of a class, the newest first."""
-    for one in reversed(type.__subclasses__(kind)):
+    subclasses: list[type] = type.__subclasses__(kind)
+    for one in reversed(subclasses):
         if id(one) not in seen:
             seen.add(id(one))
             yield one

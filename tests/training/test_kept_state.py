@@ -235,7 +235,8 @@ def test_a_new_head_keeps_the_state_that_has_its_shape():
     trainer.step()
     trained.counts += 1
     samples = Features("one", None, POINTS[9:], POINTS[9:, :1], POINTS[:9], POINTS[:9, :1])
-    Trainer(SoloWorld(), model := counted(1), NUMBERS, samples, initial=dict(trainer.weights()), reinitialise="head")
+    weights = dict(trainer.weights())
+    Trainer(SoloWorld(), model := counted(1), NUMBERS, samples, lr=0.1, initial=weights, reinitialise="head")
     assert model.counts.tolist() == [0]
     np.testing.assert_array_equal(np.array(model.mean), np.array(trained.mean))
 
