@@ -15,6 +15,7 @@ from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.notes import is_built_in
+from mpitrain.ops.tape.primitive import copied
 from mpitrain.ops.tape.traced import mapped, plain
 
 WILD = 256.0
@@ -82,7 +83,10 @@ def checked_mask(layer: Layer, x: Array, mask: Array | None) -> Array | None:
 
 def filled(x: Array, mask: Array, fill: float = 0.0) -> Array:
     """Return a copy of `x` that has the number `fill` in its padding."""
-    xp = namespace(x)
+    if (xp := namespace(x)) is np:  # several times as fast as np.where
+        y = copied(x)
+        y[np.logical_not(mask).reshape(x.shape[:2])] = fill
+        return y
     return xp.where(xp.asarray(mask).reshape(*x.shape[:2], *(1,) * (x.ndim - 2)), x, x.dtype.type(fill))
 
 

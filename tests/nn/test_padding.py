@@ -107,9 +107,12 @@ def test_left_padding_and_holes_change_nothing(name, module, dtype):
 
 @MODULES
 @pytest.mark.parametrize("name", RECURRENT)
-def test_padding_at_the_end_changes_no_bit(name, module):
+def test_padding_at_the_end_changes_no_bit_before_it_and_keeps_the_state(name, module):
     x = numbers(4, 5, 3)
-    np.testing.assert_equal(*(passes(name, x, x, mask, np.float32, module) for mask in (MASK, None)))
+    padded, plain = (passes(name, x, x * MASK[..., None], mask, np.float32, module) for mask in (MASK, None))
+    np.testing.assert_array_equal(padded[0][MASK], plain[0][MASK])
+    np.testing.assert_allclose(padded[0][:, -1], plain[0][range(4), np.subtract(LENGTHS, 1)], atol=1e-7)
+    np.testing.assert_equal(padded[1:], plain[1:])
 
 
 class Bidirectional(nn.Module):

@@ -121,6 +121,7 @@ class Traced(Operand):
 
     __slots__ = ("__weakref__", "note", "origin", "place", "tape", "value", "views")
 
+    ndim: int
     note: Any  # of its padding mask, in a module's code; see moves.py. Unset or None if it has none
     origin: tuple[Any, Any]  # of `x[index]`: a weak reference to x, and the index
     views: list[Any]  # weak references to all traced arrays that share their memory; unset if there are no others

@@ -74,7 +74,8 @@ def _may_have_changed(learner: Mapping[str, Any], are_states_marked: bool) -> bo
 
 def _classes_from(base: type) -> Iterator[type]:
     yield base
-    for kind in base.__subclasses__():
+    derived: list[type] = base.__subclasses__()
+    for kind in derived:
         yield from _classes_from(kind)
 
 
