@@ -87,3 +87,23 @@ def test_a_class_that_does_not_fit_the_vocabulary_is_not_exported(here, tmp_path
     vocabulary = json.loads(Path("tiny/tokenizer.json").read_text())["model"]["vocab"]
     found = transformers.AutoTokenizer.from_pretrained("mine")("the tea was good", add_special_tokens=False)
     assert found.input_ids == [vocabulary[word] for word in ("the", "tea", "was", "good")]
+
+
+def test_the_extractor_has_the_length_to_which_a_model_without_a_mask_was_padded(here, tmp_path):
+    write_data(tmp_path)
+    folder = write_model(tmp_path / "tiny", "wav2vec2")
+    (folder / "preprocessor_config.json").write_text('{"sampling_rate": 8000, "return_attention_mask": false}')
+    assert here("--model", "tiny", "--data", "sounds", "--steps", 1, "--folder", "run")[0] == 0
+    assert "max_length=extractor.max_length" in here("checkpoint", "export", "run", "-o", "mine")[2]
+    length = load("sounds", preprocessing=pretrained(folder).preprocessing).shape[0]
+    assert transformers.AutoFeatureExtractor.from_pretrained("mine").max_length == length
+
+
+def test_a_run_generates_once_a_refused_setting_is_removed(here, tmp_path):
+    write_data(tmp_path)
+    (write_model(tmp_path / "tiny", "llama") / "generation_config.json").write_text('{"num_beams": 4}')
+    assert here("--model", "tiny", "--data", "letters.txt", "--steps", 1, "--folder", "run")[0] == 0
+    code, _, error = here("generate", "run", "--tokens", 2)
+    assert code == 2 and "run/pretrained/generation_config.json: num_beams 4 is not supported" in error
+    Path("run/pretrained/generation_config.json").write_text("{}")
+    assert here("generate", "run", "--tokens", 2)[0] == 0
