@@ -128,7 +128,8 @@ def test_a_module_that_skips_the_layer_on_some_ranks_is_refused_with_a_remedy():
 
 def test_the_planner_counts_the_sums_where_they_are_sent():
     def sent(local, **traits):
-        job = Job(chain(partial(nn.BatchNorm, local=local)), X[:1], 20, np.dtype(np.float32), **traits)
+        model = chain(partial(nn.BatchNorm, local=local))
+        job = Job(network=model, inputs=X[:1], global_batch=20, dtype=X.dtype, **traits)
         planner = Planner(job, Machine(read("flat")))
         return planner.forecast(Arrangement.of("--mesh data=2 --microbatches 1")).timing.sent
 
