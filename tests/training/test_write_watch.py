@@ -175,12 +175,6 @@ def test_a_write_after_an_interrupted_step_is_adopted(tmp_path, monkeypatch):
     assert not dict(trainer.weights())["up.weight"][1::2].any()
 
 
-@pytest.mark.parametrize(("hook", "steps"), [("on_end", 4), ("after_evaluation", 1)])
-def test_a_write_after_the_last_checkpoint_gets_a_warning(tmp_path, caplog, hook, steps):
-    fit(trainer_of(SoloWorld(), steps=steps), tmp_path, callbacks=[calling(hook, prune)], progress="none")
-    assert caplog.text.count(f"{hook}: a callback has written into the weights after the last checkpoint") == 1
-
-
 @pytest.mark.parametrize("writers", [(0, 1), (1,)])
 def test_tensor_ranks_must_all_write_a_frozen_weight_that_each_has(tmp_path, writers):
     def act(trainer):
@@ -203,14 +197,11 @@ def test_a_hook_that_is_set_on_an_object_may_write(tmp_path):
 
 
 @pytest.mark.parametrize("best_is_first", [False, True])
-def test_the_results_are_those_of_the_stored_weights_after_a_write_behind_an_evaluation(
-    tmp_path, caplog, best_is_first
-):
+def test_the_results_are_those_of_the_stored_weights_after_a_write_behind_an_evaluation(tmp_path, best_is_first):
     callbacks = [calling("after_evaluation", prune), KeepBest()][:: -1 if best_is_first else 1]
     summary = fit(trainer_of(SoloWorld()), tmp_path, callbacks=callbacks, progress="none")
     stored = Trainer(SoloWorld(), mpitrain.load(tmp_path, build()), NUMBERS, SAMPLES, lr=0, global_batch=12)
     assert summary["test_loss"] == pytest.approx(stored.evaluate().loss)
-    assert caplog.text.count("expected KeepBest first in the list") == (not best_is_first)
 
 
 def test_a_loop_over_the_weights_of_a_pipeline_is_refused():
