@@ -78,7 +78,8 @@ class Snapshot(Encoder):
                 self.texts[name] = json.dumps([tree, {key: _packed(one) for key, one in arrays.items()}, generators])
 
     def _tree(self, name: str, value: Any) -> Any:
-        named: dict[str, Any] = {"class": type(value).__qualname__, "module": type(value).__module__}
+        tree: Any
+        named = {"class": type(value).__qualname__, "module": type(value).__module__}
         is_whole = is_array(value) and not isinstance(value, np.generic) and not value.dtype.hasobject
         if is_whole and any(_overlap(value, other) for other in self._declared):
             tree = named | {"kind": "foreign", "checksum": None}

@@ -43,7 +43,7 @@ class IdleParameters:
             self.now = [name for name in self.now if self._is_idle(name, gradients)]
             self.counts[[self._rows[name] for name in self.now]] += 1
         self.counts[-1, 0] += 1
-        return np.count_nonzero(self.counts) > 1
+        return int(np.count_nonzero(self.counts)) > 1
 
     @contextmanager
     def skipped(self, copy: Array | None) -> Iterator[None]:
@@ -87,7 +87,7 @@ def _vectors_of(optimiser: Any, count: int) -> list[tuple[dict[str, Any], str]]:
         return []
     holders = [vars(one) for one in (optimiser, *optimisers_in(optimiser))]
     holders += [holder["own"] for holder in holders if "own" in holder]
-    found = {}
+    found: dict[int, tuple[dict[str, Any], str]] = {}
     for holder in holders:
         for name, array in holder.items():
             if is_array(array) and array.shape[-1:] == (count,) and getattr(array.flags, "writeable", True):
