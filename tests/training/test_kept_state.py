@@ -235,8 +235,8 @@ def test_a_new_head_keeps_the_state_that_has_its_shape():
     trainer.step()
     trained.counts += 1
     samples = Features("one", None, POINTS[9:], POINTS[9:, :1], POINTS[:9], POINTS[:9, :1])
-    weights = dict(trainer.weights())
-    Trainer(SoloWorld(), model := counted(1), NUMBERS, samples, lr=0.1, initial=weights, reinitialise="head")
+    options = {"lr": 0.1, "global_batch": 8, "initial": dict(trainer.weights()), "reinitialise": "head"}
+    Trainer(SoloWorld(), model := counted(1), NUMBERS, samples, **options)
     assert model.counts.tolist() == [0]
     np.testing.assert_array_equal(np.array(model.mean), np.array(trained.mean))
 
@@ -257,6 +257,8 @@ class Talker(nn.Module):
     def __call__(self, x):
         if self.training:
             self.own = self.own + 1
+            self.plan = getattr(self, "plan", np.array([self.world.rank]))
+        assert getattr(self, "plan", self.home) == self.home
         return self.head(x) + 0 * self.own
 
 

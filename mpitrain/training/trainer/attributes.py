@@ -3,7 +3,8 @@
 Each rank trains with its own. As with buffers, an evaluation and the stored weights have what is *common* to the ranks:
 the mean of arrays of floats, and the first rank's of anything else. A checkpoint also has each rank's own.
 
-In a model that communicates, an attribute that differs from the start does so by design, and has no common value.
+In a model that communicates, an attribute may differ by design, and then has no common value: one that differs from the
+start, or one that stays as the first step has left it, such as the indices of a halo.
 """
 
 import json
@@ -48,6 +49,21 @@ class Swap(NamedTuple):
     length: int | None  # of the common value, if that is a list that grows
 
 
+class Row(NamedTuple):
+    """What the ranks compare of an attribute: hashes of its `outline`, of its `values`, and of those at `first`."""
+
+    outline: str
+    values: str
+    first: str
+    has_arrays: bool
+    is_settled: bool
+
+    def flags(self, other: "Row") -> list[bool]:
+        """Return which of the three hashes differ from an `other` rank's, whether it has changed, and still does."""
+        differences = [own != theirs for own, theirs in zip(self[:3], other[:3], strict=True)]
+        return [*differences, self.values != self.first, not self.is_settled]
+
+
 class LayerAttributes:
     """Watches the custom layers of a `model` from now on. Attributes are known by keys such as `block/mean`."""
 
@@ -64,6 +80,8 @@ class LayerAttributes:
         self.has_layers = bool(self._layers)
         self._swaps: list[Swap] = []
         self._has_stepped = False
+        self._steps = 0  # in this process
+        self._settled: dict[str, str] | None = None  # the digests after the first of them, if the model communicates
 
     def bind(self, mesh: Mesh, partition: ModelPartition, xp: ModuleType) -> None:
         """Take note of the ranks, of this rank's part of the model, and of the module of its device."""
@@ -96,6 +114,9 @@ class LayerAttributes:
             self._has_stepped = True
             for watch in self.working().values():
                 watch.forget_traced()
+        self._steps += 1
+        if self._steps == 2 and self._communicates:
+            self._settled = {key: one.digest().values for key, one in self._now().items()}
 
     def follow(self, leader: "LayerAttributes", decay: float) -> None:
         """Move towards the arrays that the training of a `leader` changes, as buffers do."""
@@ -121,19 +142,22 @@ class LayerAttributes:
             path, _, name = key.rpartition("/")
             watch, digest = self._watches[path], one.digest().values
             first = "" if name in watch.known_to_change or name not in watch.first else watch.first[name].values
-            rows[key] = [one.outline(), digest, first, one.has_arrays]
-        flags = {key: [False, False, False, row[1] != row[2]] for key, row in rows.items()}
+            is_settled = self._communicates and (self._settled is None or self._settled.get(key) == digest)
+            rows[key] = Row(
+                one.outline(), digest, first, one.has_arrays, is_settled and name not in watch.known_to_change
+            )
+        flags = {key: row.flags(row) for key, row in rows.items()}
         if peers.size > 1 and differs(peers, int(digest_of(rows), 16)):
             rows, flags = _compared(peers, rows)
         stored, differing, averaged = {}, [], []
-        for key, (other_shape, other_values, other_start, has_changed) in flags.items():
+        for key, (other_shape, other_values, other_start, has_changed, moves) in flags.items():
             if other_start and other_values and (self._communicates or not has_changed):
-                if has_changed and rows[key][3]:
+                if has_changed and rows[key].has_arrays:
                     stored[key] = Stored(Encoded(None, {}, {}), is_constant=False, own_values=True)
             elif other_values:
-                differing.append(key)
-                averaged += [] if other_shape else [key]
-            elif has_changed or rows[key][3]:
+                differing += [key] if moves else []
+                averaged += [key] if moves and not other_shape else []
+            elif has_changed or rows[key].has_arrays:
                 stored[key] = Stored(now[key]._replace(generators={}), is_constant=not has_changed)
         if differing:
             first_values, _ = entries_of(peers, {key: now[key] for key in differing if key in now})
@@ -201,13 +225,13 @@ class LayerAttributes:
     @contextmanager
     def put_back(self) -> Iterator[None]:
         """Undo at the end all that a block does to the attributes, as a trial must."""
-        kept = list(self._swaps), self._has_stepped
+        kept = list(self._swaps), self._has_stepped, self._steps, self._settled
         state = ProgramState(self._model, *self.workers().values(), with_generators=self.has_layers)
         try:
             yield
         finally:
             state.put_back()
-            self._swaps, self._has_stepped = kept
+            self._swaps, self._has_stepped, self._steps, self._settled = kept
 
     def _show(self) -> None:
         """Give the model's own layers what has changed in the copies that compute for them."""
@@ -300,15 +324,12 @@ def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
     return target._replace(arrays={**target.arrays, **means})
 
 
-def _compared(peers: World, rows: Mapping[str, list[Any]]) -> tuple[dict[str, list[Any]], dict[str, list[bool]]]:
-    """Return the first rank's `rows`. For each also whether the ranks differ in its digests, and whether any has
-    changed the attribute. Collective."""
-    first = json.loads(text_of(peers, json.dumps(rows)))
-    flags = np.zeros((len(first), 4), np.int32)
-    for at, (key, theirs) in enumerate(first.items()):
-        own = rows.get(key, [None, None, theirs[2]])
-        flags[at] = own[0] != theirs[0], own[1] != theirs[1], own[2] != theirs[2], own[1] != own[2]
-    return first, dict(zip(first, peers.allreduce(flags, "max").tolist() if first else (), strict=True))
+def _compared(peers: World, rows: Mapping[str, Row]) -> tuple[dict[str, Row], dict[str, list[bool]]]:
+    """Return the first rank's `rows`, and for each the flags that any rank has. Collective."""
+    first = {key: Row(*row) for key, row in json.loads(text_of(peers, json.dumps(rows))).items()}
+    own = [rows.get(key, row._replace(outline="", values="")).flags(row) for key, row in first.items()]
+    flags = peers.allreduce(np.array(own, np.int32), "max").tolist() if first else []
+    return first, dict(zip(first, flags, strict=True))
 
 
 def _average(peers: World, first: list[Any], own: list[Any]) -> None:
