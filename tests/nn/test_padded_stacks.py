@@ -4,6 +4,9 @@ import numpy as np
 import pytest
 
 from mpitrain import Trainer, init, models, nn, virtual
+from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 
@@ -204,6 +207,9 @@ def test_a_flat_row_has_zeros_for_the_padding():
     np.testing.assert_array_equal(predicted(*layers), predicted(*layers, x=X * MASK[..., None], mask=None))
 
 
+ANYWHERE = np.array([np.arange(15) < 10, np.arange(15) >= 5, np.arange(15) % 3 > 0, abs(np.arange(15) - 7.5) < 5])
+
+
 class Series:
     name, count, test_count = "series", 4, 4
 
@@ -247,7 +253,19 @@ def test_a_training_on_padded_series_has_the_losses_of_one_without_padding(ranks
         with Trainer(world, model, models.NUMBERS, samples, lr=0.05, global_batch=4, epochs=3, **options) as trainer:
             return [trainer.step().loss for _ in range(3)] + [trainer.evaluate().loss]
 
-    mask = np.array([np.arange(15) < 10, np.arange(15) >= 5, np.arange(15) % 3 > 0, abs(np.arange(15) - 7.5) < 5])
-    found = virtual.run(lambda world: train(world, Series(mask), **options), ranks).results[0]
+    found = virtual.run(lambda world: train(world, Series(ANYWHERE), **options), ranks).results[0]
     expected = virtual.run(lambda world: train(world, Series()), 1).results[0]
     np.testing.assert_allclose(found, expected, rtol=0.05 if "precision" in options else 1e-4)
+
+
+@pytest.mark.kernels
+@pytest.mark.parametrize("make", [lambda: nn.Conv1d(WIDTH, WIDTH, 3, 2, 1), lambda: nn.LearnedPositions(15, WIDTH)])
+def test_a_device_with_graphs_has_the_losses_of_the_host_without_padding(make):
+    def train(world, samples, **options):
+        model = nn.Sequential(nn.Linear(WIDTH, WIDTH), make(), nn.GRU(WIDTH, WIDTH), nn.GlobalAveragePool())
+        with Trainer(world, model, models.NUMBERS, samples, lr=0.05, global_batch=2, epochs=4, **options) as trainer:
+            return [trainer.step().loss for _ in range(8)]
+
+    with reach_devices(SoloWorld(), device := find("emulated")) as world:
+        found = train(world, Series(ANYWHERE), device=device, graphs=True)
+    np.testing.assert_allclose(found, train(SoloWorld(), Series()), rtol=1e-4)
