@@ -132,6 +132,7 @@ CUTS = [
 ]
 
 
+@pytest.mark.thorough(except_for=["a mean", "the size", "a term", "beside noise"])
 @pytest.mark.parametrize("name", COUPLED)
 def test_a_module_that_couples_samples_is_refused_on_all_ranks_and_trains_on_one(name):
     def build(world):
@@ -145,7 +146,7 @@ def test_random_numbers_and_running_means_are_no_coupling(name):
     assert are_trained(trained(2, lambda world: Between(HEALTHY[name], **attributes())))
 
 
-@pytest.mark.thorough(except_for=["8-options1"])
+@pytest.mark.thorough(except_for=["1-options3"])
 @pytest.mark.parametrize(("ranks", "options"), CUTS)
 def test_any_cut_of_the_batch_counts(ranks, options):
     def healthy(world):
@@ -319,6 +320,7 @@ def learnt(ranks, loss, *arguments, global_batch=8):
     return virtual.run(program, ranks).results
 
 
+@pytest.mark.thorough(except_for=["2"])
 @pytest.mark.parametrize("ranks", [2, 8])
 def test_a_loss_of_a_step_trainer_must_take_each_sample_alone_or_gather_them(ranks):
     def coupled(world, net, batch, x):

@@ -1,7 +1,7 @@
 """No recorded pass keeps an old value unnoticed: on a CPU or as a CUDA graph, the result is right, or the run ends."""
 
 import itertools
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from types import ModuleType
 
 import numpy as np
@@ -121,6 +121,16 @@ def test_what_differs_in_every_pass_is_never_replayed():
         return weights_after(6, model, graphs=graphs)
 
     assert weights(True) == weights(False)
+
+
+@pytest.mark.parametrize("calls", [False, True])
+def test_a_pass_may_hold_a_world_but_not_call_it(calls):
+    def program(world):
+        model = Scaled(lambda _: world.allreduce(np.ones(2, np.float32)) if calls else world.size)
+        with pytest.raises(UsageError, match="expected no exchange in a pass") if calls else nullcontext():
+            weights_after(4, model, world=world)
+
+    virtual.run(program, 2)
 
 
 class Reading(nn.Layer):

@@ -232,6 +232,7 @@ class LessonProbe:
         leaves, nested = flattened((arguments, call.mask))
         if _says_local(loss, *layers) or not (places := self._places_of_rows(arguments, call)):
             return ""
+        assert call.samples is not None
         pieces, most = Pieces(), min(PROBED_SAMPLES, max(MODEL_SAMPLES, samples // self._world.size))
         pieces.keep(self._world.rank, [plain(leaves[at]) for at in places], Batch(None, call.samples), most)
         if (whole := _first_samples(pieces, self._world, most)) is None:

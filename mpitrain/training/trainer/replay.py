@@ -37,6 +37,7 @@ from mpitrain.parallel.pipeline import LossSums, Microbatch
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.replica import Replica
+from mpitrain.world import World
 
 KEPT = 8
 """Records at most. Usual are those of the first and of later microbatches, in an epoch's last step and in others."""
@@ -275,10 +276,13 @@ class Replay:
         capture, settings = Capture(), Settings(roots_of(self._replica))
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
+        calls = _calls_of_worlds(settings)
         with self._reports.held() as reports, capture.opened():
             self._run_pass(x, targets, call)
         if capture.fault:
             self.refuse(f"{capture.fault}: expected the same operations in every pass, such as np.where for a choice")
+        elif calls != _calls_of_worlds(settings):
+            self.refuse("graphs: the model or the loss calls a world, expected no exchange in a pass")
         elif changed := settings.changed():
             self.refuse(f"graphs: each pass changes {changed}, expected no side effects: replays and checks alter them")
         else:
@@ -379,6 +383,12 @@ def passes_undone(replica: Replica, gradients: Array) -> Iterator[None]:
             yield
     finally:
         gradients[...], replica.buffers[...], replica.terms.summands = saved
+
+
+def _calls_of_worlds(settings: Settings) -> list[tuple[int, int]]:
+    """Return how many collectives and messages each world has begun that the code with these settings can reach."""
+    progresses = (getattr(one, "progress", None) for one in settings.reached.values() if isinstance(one, World))
+    return [(one.tally.collectives, one.tally.begun) for one in progresses if one is not None]
 
 
 def _is_writeable(array: np.ndarray) -> bool:
