@@ -461,7 +461,9 @@ def test_a_layer_that_is_replaced_in_a_list_or_a_dict_ends_the_next_step(kind):
         (nn.Linear(2, 2), "bias", np.ones(2), r'values\["bias"\]'),
         (nn.Linear(2, 2), "bias", nn.Weight(np.ones(2)), r'values\["bias"\]'),
         (nn.LayerNorm(2), "gain", np.ones(2), r'values\["gain"\]'),
-        (nn.BatchNorm(2), "running_mean", np.ones(2), "`running`"),
+        (nn.BatchNorm(2), "running_mean", np.ones(2), r'running\["mean"\]'),
+        (nn.BatchNorm(2), "running_var", np.ones(2), "running"),
+        (nn.LayerNorm(2), "weight", np.ones(2), r'values\["gain"\]'),
         (Net().gain, "data", np.ones(2), r'values\[""\]'),
         (build(), "head", nn.Linear(8, 3), r'layers\["head"\]'),
         (build(), "last", nn.Linear(2, 3), "build a new Sequential"),
@@ -481,7 +483,7 @@ def test_a_program_may_keep_its_own_attributes_on_layers():
 
     layer, module = Own(), Net()
     layer.trainable, layer.mask, module.table = False, np.ones(2), np.ones(2)
-    module.head.label, module.head.requires_grad = "last", True
+    module.head.label, module.head.mask, module.head.requires_grad = "last", np.ones(2), True
     assert (layer.trainable, module.head.label) == (False, "last")
 
 

@@ -21,12 +21,20 @@ CLOSE_IT = "a trainer is under way with it; call trainer.close() first, and then
 class Holder(Protocol):
     """A trainer, which has read its model and its learners once."""
 
+    resources: Any
+
     @property
     def _is_under_way(self) -> bool: ...
 
 
 HOLDERS: WeakValueDictionary[int, Holder] = WeakValueDictionary()
 """The latest trainer of each layer and learner, by the id of that object."""
+
+
+def is_held(thing: object) -> bool:
+    """Return whether a layer or a learner belongs to a trainer that is open."""
+    holder = HOLDERS.get(id(thing))
+    return holder is not None and not holder.resources.closed
 
 
 def is_in_training(thing: object) -> bool:

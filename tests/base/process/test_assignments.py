@@ -200,10 +200,10 @@ def test_the_stages_of_a_pipeline_follow_a_layer_with_weights():
 def test_a_layer_that_ranks_have_divided_says_so():
     def program(world):
         model = nn.Sequential(up=nn.Linear(4, 4), down=nn.Linear(4, 4))
-        Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6, mesh="tensor=2").close()
+        trainer = Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6, mesh="tensor=2")
         with pytest.raises(UsageError, match="has no effect: the ranks of a mesh have divided this layer"):
             model.layers["up"].activation = "tanh"
-        Trainer(world, model, models.NUMBERS, SAMPLES, lr=0, global_batch=6)
+        trainer.close()
         model.layers["up"].activation = "relu"
 
     virtual.run(program, 2)
