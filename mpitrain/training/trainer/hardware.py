@@ -186,6 +186,10 @@ class Comparisons:
         Also return False if the program is at fault: three or more ranks have no majority; or ranks of the majority
         cannot repeat their results; or neither of two can.
         """
+        with self.trainer._main.attributes.put_back():  # only at the end: a repeat must draw other numbers
+            return self._vote_on_cores()
+
+    def _vote_on_cores(self) -> tuple[Dissent | None, bool]:
         world, hashes = self.trainer.world, self._compute()
         if (found := self._vote(("data",), hashes)) is None:
             return None, True
@@ -230,13 +234,7 @@ class Comparisons:
         parts, buffers = stage.parts, replica.buffers.copy()
         gradients = strategy.summed().copy() if self.keeps_gradients else None
         replica.resume()
-        attributes = trainer._main.attributes
-        with (
-            attributes.put_back(),
-            attributes.in_common(),
-            nullcontext() if strategy.alike else strategy.consensus(),
-            Products(trainer.precision),
-        ):
+        with nullcontext() if strategy.alike else strategy.consensus(), Products(trainer.precision):
             trainer.mesh["data"].bcast(replica.buffers)
             stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
             make = partial(self._microbatch, partial(note, stage.last + 1, False), partial(note, end, False))
