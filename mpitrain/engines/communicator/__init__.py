@@ -61,7 +61,7 @@ class Settings(NamedTuple):
     kind: type["Communicator"]
     origin: MPI.Group
 
-    def adopt(self, comm: MPI.Comm) -> Any:
+    def adopt(self, comm: Any) -> Any:
         """Return a communicator that the library has just made as one of ours. Collective.
 
         It stays as it is if it is null, or reaches ranks that may not run mpitrain.
@@ -113,7 +113,8 @@ class Communicator(MPI.Intracomm):
             return of_virtual_ranks(algorithms_of(algorithm))
         topology = next((ours for theirs, ours in TOPOLOGIES.items() if isinstance(comm, theirs)), None)
         is_complete = topology is None or issubclass(cls, Topology)
-        return MPI.Intracomm.__new__(cls if is_complete else _with_topology(cls, topology), comm)
+        kind = cls if is_complete else _with_topology(cls, topology)  # type: ignore[arg-type]
+        return MPI.Intracomm.__new__(kind, comm)
 
     def __init__(self, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"):
         if engine not in ("auto", "mpi", "shared"):

@@ -194,7 +194,7 @@ class MessageWork(Work):
 def start_send(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, message: Message, to_self: bool) -> Work:
     """Start to send flat bytes; `to_self`: to the rank that sends them."""
     data = _within(array) if to_self and OVERRUNS and 0 < array.size <= SHORT else as_bytes(array)
-    return MessageWork(messenger, comm.Isend(data, message.peer, message.tag), None, message)
+    return MessageWork(messenger, comm.Isend(data, *wildcards(message.peer, message.tag)), None, message)
 
 
 def start_receive(
