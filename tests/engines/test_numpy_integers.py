@@ -14,8 +14,6 @@ from mpitrain.collectives.algorithm import collective
 from mpitrain.collectives.steps import OUTPUT, SCRATCH, Chunks, Combine, Copy, Reduce, Send, Step
 from mpitrain.interconnect import Cable, Fault, Straggler
 
-pytestmark = pytest.mark.thorough(except_for=["uint8"])
-
 
 def written_with(n):
     """Return an algorithm whose steps and parameters have integers of this type."""
@@ -108,6 +106,7 @@ CALLS = {
 }
 
 
+@pytest.mark.thorough(except_for=["uint8"])
 @pytest.mark.parametrize("n", INTEGERS)
 @pytest.mark.parametrize("name", CALLS)
 def test_the_results_and_their_types_are_the_same(name, n):
