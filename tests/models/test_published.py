@@ -237,7 +237,7 @@ def test_tensor_ranks_split_a_tied_vocabulary(folders, name, table):
     assert virtual.run(rows, 3).results == [[17], [18], [18]]
 
 
-def test_every_trainer_starts_from_the_published_weights_also_in_another_network(folders):
+def test_a_trainer_starts_from_the_published_weights_also_in_another_network_and_the_next_goes_on(folders):
     model, samples = pretrained(folders["bert"], dropout=0), OneBatch(batch_for("Bert"))
     published = load_file(folders["bert"] / "model.safetensors")["bert.pooler.dense.weight"].T
     own = nn.Sequential(encoder=model, more=nn.Linear(3, 3))
@@ -245,6 +245,7 @@ def test_every_trainer_starts_from_the_published_weights_also_in_another_network
         with mpitrain.Trainer(SoloWorld(), network, CLASSES, samples, lr=0.1, global_batch=6, seed=5) as trainer:
             assert np.array_equal(dict(trainer.weights())[key], published)
             trainer.step()
+            assert not np.array_equal(published, published := dict(trainer.weights())[key])
 
 
 def test_trained_weights_are_not_rounded_unless_that_is_asked_for(tmp_path):

@@ -1,7 +1,6 @@
 """Ranks that hold or compute wrong bits are found, and no others. On virtual ranks."""
 
 import json
-import logging
 import socket
 from dataclasses import replace
 from functools import partial
@@ -14,7 +13,7 @@ import mpitrain
 from mpitrain import nn, virtual
 from mpitrain.callbacks import Callback
 from mpitrain.data import Features
-from mpitrain.errors import WrongBits
+from mpitrain.errors import UsageError, WrongBits
 from mpitrain.models import CLASSES
 from mpitrain.optim import SGD, AdamW
 from mpitrain.training.command.build import build
@@ -255,28 +254,29 @@ def test_a_replica_that_differs_is_named_and_nothing_of_it_is_saved(tmp_path, ra
     assert summary["parameters_sha256"] == fit(ranks, tmp_path / "whole", Callback(), **options)[0]["parameters_sha256"]
 
 
-def test_replicas_with_a_custom_optimiser_get_a_warning(tmp_path, caplog):
+def test_replicas_with_a_custom_optimiser_must_not_differ(tmp_path):
     class Custom(SGD):
         pass
 
-    with caplog.at_level(logging.WARNING):
-        summary = fit(3, tmp_path, Flip(2, "values"), optimiser=Custom)[0]
-    assert summary["replicas_alike"] is False and caplog.text.count("rank 2 on host") == 1
+    with pytest.raises(
+        UsageError, match=r"step 8: .* of rank 2 on host .* by 0\.005 of their size, expected one model"
+    ):
+        fit(3, tmp_path, Flip(2, "values"), optimiser=Custom)
+    assert [path.parent.name for path in tmp_path.glob("checkpoints/*/manifest.json")] == ["4"]
 
 
 @pytest.mark.gate
 @pytest.mark.thorough
 @pytest.mark.parametrize("option", ["lr", "seed", "initial"])
-def test_replicas_that_a_program_sets_apart_get_a_warning(tmp_path, caplog, option):
+def test_replicas_that_a_program_sets_apart_are_refused(option):
     def program(world):
         with trainer_of(world) as usual:
             weights = {name: array + world.rank for name, array in usual.weights()}
         value = {"lr": 0.01 * (1 + world.rank), "seed": world.rank, "initial": weights}[option]
-        return mpitrain.fit(trainer_of(world, **{option: value}), tmp_path, progress="none")["replicas_alike"]
+        trainer_of(world, **{option: value})
 
-    with caplog.at_level(logging.WARNING):
-        assert set(virtual.run(program, 2).results) == {False}
-    assert caplog.text.count("since they began with different weights or settings") == 1
+    with pytest.raises(UsageError, match="expected the same on all ranks, which train one model"):
+        virtual.run(program, 2)
 
 
 def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):

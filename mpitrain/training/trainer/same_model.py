@@ -64,11 +64,11 @@ def _compare_descriptions(learner: "BoundLearner") -> None:
         own["options"] = {name: one for name, one in own["options"].items() if name not in OF_OWN_MODELS}
     if not differs(world, zlib.crc32((text := json.dumps(own)).encode())):
         return
-    found = (
-        f"rank 0 has {was} and rank {world.rank} has {now}"
-        for was, now, _ in changes(json.loads(text_of(world, text)), own)
-    )
-    if line := first_text(world, next(found, "")):
+    first = json.loads(text_of(world, text))
+    found = [f"rank 0 has {was} and rank {world.rank} has {now}" for was, now, _ in changes(first, own)]
+    if learner.strategy.alike and first["learners"][0]["start"] != described["start"]:
+        found.append(f"rank {world.rank} starts from other weights than rank 0")
+    if line := first_text(world, next(iter(found), "")):
         remedy = "; each rank gets its own samples and dropout from one seed" if "seed" in line else ""
         raise UsageError(f"{line}, expected the same on all ranks, which train one model{remedy}", agreed=True)
 

@@ -150,8 +150,9 @@ class Trial:
         return self._read("outputs", [self._model], partial(self._outputs, training=False))
 
     def training(self) -> Reading | None:
-        """Return the reading of the model in training. Its random numbers may depend on how a mesh cuts it."""
-        return self._read("training", [self._model], partial(self._outputs, training=True), self._cut)
+        """Return the reading of the model in training. Its random numbers and terms depend on how a mesh cuts it."""
+        conditions = f"{self._cut} {self._learner.mesh.sides['pipeline']}"
+        return self._read("training", [self._model], partial(self._outputs, training=True), conditions)
 
     def repeats(self) -> bool:
         """Return False if the model gives other numbers in training when it gets the same inputs again."""
