@@ -290,9 +290,11 @@ class Trial:
             terms = np.array([float(total) for _, total in sorted(replica.terms.summands, key=lambda one: one[0])])
             found.append((replica.whole_outputs(output, call.positions), terms if training else None))
 
-        for nudge in (0.0, ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE):
+        # A learner's name is in the paths that seed its layers, and not in those of a loaded model.
+        other_seed = int(nudges and self._model is not self._learner.model)
+        for nudge, seed in (0.0, 0), (ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE, other_seed):
             inputs, mask = seeded_inputs(self.form, nudge if nudges else 0.0)
-            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), training, keep, has_targets=False)
+            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), Call(training, seed), keep, has_targets=False)
         return (found[0], found[1]) if found else None
 
     def _losses(self, given: Batch) -> tuple[Any, Any] | None:
@@ -320,16 +322,15 @@ class Trial:
         # Only the shape of the output counts. A stored model has no marks yet, and might refuse the padding.
         mask = None if given.mask is None else np.ones_like(given.mask)
         own = given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy(), mask=mask)
-        self._pass(own, False, keep, True)
+        self._pass(own, Call(False), keep, has_targets=True)
         if errors:
             raise errors[0]
         return (found[0], found[1]) if found else None
 
-    def _pass(self, batch: Batch, training: bool, keep: Callable[[Any, Batch, Call], None], has_targets: bool) -> None:
+    def _pass(self, batch: Batch, call: Call, keep: Callable[[Any, Batch, Call], None], has_targets: bool) -> None:
         """Pass one batch through this replica, and give the output to `keep` on the ranks that have it."""
         learner, replica, count = self._learner, self._learner.replica, count_samples(batch)
-        call = Call(training, samples=np.arange(count), forgetting=True)
-        call = call._replace(counts=(count,) * learner.partition.group.size)
+        call = call._replace(samples=np.arange(count), forgetting=True, counts=(count,) * learner.partition.group.size)
 
         def finish(output: Any, own: Batch, call: Call) -> Scored:
             keep(output, own, call)
