@@ -138,7 +138,7 @@ class Passes:
 
     def _note_step(self, batches: Batches, step: int) -> None:
         """Note whether recorded passes are compared with plain ones in this step."""
-        self._checks_records = step + 1 == batches.last or step == next_check(step - 1)
+        self._checks_records = step + 1 == batches.last or 0 < step == next_check(step - 1)
 
     def confirm_records(self, all_come: bool = True) -> None:
         """Raise `UsageError` if recorded passes have used an old value. Collective if `all_come`.
