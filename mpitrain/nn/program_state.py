@@ -79,7 +79,7 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
     if isinstance(thing, type):
         members = (member for base in thing.__mro__ if _is_programs(base) for member in vars(base).items())
         return [value for name, value in members if name[:2] != "__" or isinstance(value, FunctionType)]
-    parts = [layer for _, layer in descendants(thing)] if isinstance(thing, Layer) else []
+    parts: list[Any] = [layer for _, layer in descendants(thing)] if isinstance(thing, Layer) else []
     if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
         parts += [type(thing), *_attributes_of(thing).values()]
     return parts
@@ -171,7 +171,17 @@ class ProgramState:
 
 def is_restorable(objects: list[Any]) -> bool:
     """Return whether a `ProgramState` can put back all of some objects: not an iterator, or an object of a library."""
-    known = (FunctionType, BuiltinFunctionType, MethodType, partial, type, CellType, np.ufunc, type(np.sum), np.ndarray)
+    known: tuple[type, ...] = (
+        FunctionType,
+        BuiltinFunctionType,
+        MethodType,
+        partial,
+        type,
+        CellType,
+        np.ufunc,
+        type(np.sum),
+        np.ndarray,
+    )
     known += (dict, list, tuple, set, frozenset, deque, range, slice, staticmethod, classmethod, property, PurePath)
     return all(
         isinstance(one, (*known, GetSetDescriptorType, MemberDescriptorType)) or is_ours(type(one)) or _is_programs(one)

@@ -280,7 +280,7 @@ class Trial:
         return (
             None
             if name in self._useless or found is None
-            else Reading.of(*found, precision or learner.precision, conditions)
+            else Reading.of(found[0], found[1], precision or learner.precision, conditions)
         )
 
     def _outputs(self, training: bool, nudges: bool = True) -> tuple[Any, Any] | None:
