@@ -74,7 +74,9 @@ class Physics(nn.Module):
 
 def layers():
     body = nn.Sequential(nn.LayerNorm(8), nn.Linear(8, 8, activation="silu"), nn.Dropout(0.3))
-    return nn.Sequential(nn.Linear(4, 8), nn.ReLU(in_place=True), nn.Residual(body), nn.BatchNorm(8), nn.Linear(8, 3))
+    return nn.Sequential(
+        nn.Linear(4, 8), nn.ReLU(in_place=True), nn.Residual(body), nn.BatchNorm(8, local=True), nn.Linear(8, 3)
+    )
 
 
 def trainer_of(model, task=SQUARES, samples=None, world=None, **options):
