@@ -59,6 +59,7 @@ ONE_OF_EACH_FORMAT = [
     "db81d23/runs/hybrid",
     "format14/runs/fit_marks",
     "43d6af1/runs/table",
+    "format16/runs/fit_kept_state",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
