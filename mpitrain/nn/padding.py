@@ -15,6 +15,7 @@ from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.notes import is_built_in
+from mpitrain.nn.program_state import state_put_back
 from mpitrain.ops.tape.primitive import copied
 from mpitrain.ops.tape.traced import mapped, plain
 
@@ -221,8 +222,6 @@ def check_custom(layer: Layer, x: Any, call: Call, behind: Sequence[Layer]) -> N
 
 def _tried_on(layer: Layer, x: Array, call: Call) -> Any:
     """Return a layer's result in an evaluation, on the host, and leave its state as it was. None if it is no array."""
-    from mpitrain.nn.program_state import state_put_back  # it needs the containers, which need this file
-
     with state_put_back(layer):
         y = layer.forward(x, call._replace(training=False, forgetting=True, recomputing=True, loads=None))[0]
     return to_host(y).astype(np.float64) if hasattr(y, "shape") else None

@@ -33,7 +33,6 @@ import numpy as np
 from mpitrain.base.array import namespace
 from mpitrain.base.process.global_generators import global_states, set_global_states
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of
-from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced
 
@@ -79,7 +78,7 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
     if isinstance(thing, type):
         members = (member for base in thing.__mro__ if _is_programs(base) for member in vars(base).items())
         return [value for name, value in members if name[:2] != "__" or isinstance(value, FunctionType)]
-    parts: list[Any] = [layer for _, layer in descendants(thing)] if isinstance(thing, Layer) else []
+    parts: list[Any] = list(thing.children().values()) if isinstance(thing, Layer) else []
     if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
         parts += [type(thing), *_attributes_of(thing).values()]
     return parts

@@ -1,6 +1,7 @@
 """A program may fill the arrays of its batches again, and its stream must differ between the ranks."""
 
 import threading
+import time
 from functools import partial
 
 import numpy as np
@@ -98,7 +99,7 @@ def test_held_out_samples_are_not_read_while_a_thread_fills_their_buffer():
             if threading.current_thread() is not threading.main_thread():
                 self.is_reading = True
                 self.has_begun.set()
-                threading.Event().wait(0.05)
+                time.sleep(0.05)  # the work of a slow read
                 self.is_reading = False
             return super().batch(indices)
 

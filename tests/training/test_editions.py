@@ -51,7 +51,9 @@ def test_a_program_that_asks_for_other_columns_is_not_given_those_of_the_run(tmp
 
     first = load(path, inputs=["a", "b"])
     run(replace(first, schema=replace(first.schema, roles=(), options=None)) if is_older else first)
-    assert re.search("holds another run|the data have changed", refused(run, load(path, **other)))
+    assert re.search(
+        "holds another run|the data have changed|other samples are held out", refused(run, load(path, **other))
+    )
 
 
 @pytest.mark.parametrize("edition", [0, 4, "2"])

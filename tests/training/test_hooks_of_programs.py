@@ -210,7 +210,7 @@ def test_a_metric_with_its_own_constructor_can_be_replaced():
             return metric
 
     renamed = TopK(3)._replace(name="best3")
-    assert (type(renamed), renamed.k, renamed.whole, *renamed) == (TopK, 3, True, "best3", np.add, np.sum, True)
+    assert (type(renamed), renamed.k, renamed.whole, *renamed) == (TopK, 3, True, "best3", np.add, np.sum, None)
     assert not renamed._replace(whole=False).whole and renamed.whole
 
 

@@ -38,6 +38,7 @@ from mpitrain.models.published.files import (
     GENERATION,
     INDEX,
     MORE_TEMPLATES,
+    SENTENCE_FILES,
     TEMPLATE,
     TOKENIZER,
     TOKENIZER_CONFIG,
@@ -205,7 +206,7 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
     if schema is None:
         return files
     if schema.tokenizer and schema.preprocessing is not None and not _describe_trained_tokenizer(files, model, schema):
-        kept = (GENERATION, TEMPLATE, f"{MORE_TEMPLATES}/*")
+        kept = (GENERATION, TEMPLATE, f"{MORE_TEMPLATES}/*", *SENTENCE_FILES)
         files = {name: content for name, content in files.items() if matches(name, kept)} | _plain_tokenizer(schema)
     if schema.kind == "texts" and (TOKENIZER in files or own.tokenizer):  # `predict` cuts texts to this length
         settings = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}")))

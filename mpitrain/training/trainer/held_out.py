@@ -7,7 +7,7 @@ import numpy as np
 
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.data import Stream
-from mpitrain.data.samples.batch import as_batch, unpacked_targets
+from mpitrain.data.samples.batch import as_batch
 from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches import name_of
@@ -17,7 +17,7 @@ SAMPLES, COLUMNS = 16, 8
 
 
 def held_out_checksum(samples: Any) -> str:
-    """Return a checksum of how the first held-out samples compare in some columns, which no normalisation changes.
+    """Return a checksum of how the first held-out inputs compare in some columns, which no normalisation changes.
 
     It is "" for a stream, for samples that are too large, and for those that are drawn or augmented at random.
     """
@@ -27,12 +27,10 @@ def held_out_checksum(samples: Any) -> str:
         return ""
 
     def read() -> int:
-        inputs, targets, *_ = as_batch(samples.test_batch(slice(0, min(SAMPLES, samples.test_count))), name_of(samples))
+        inputs = as_batch(samples.test_batch(slice(0, min(SAMPLES, samples.test_count))), name_of(samples)).inputs
         found = 0
-        for array in flattened((arrays_of(inputs) if isinstance(inputs, Graph) else inputs, unpacked_targets(targets)))[
-            0
-        ]:
-            if array is not None and array.size and array.dtype.kind in "biuf":
+        for array in flattened(arrays_of(inputs) if isinstance(inputs, Graph) else inputs)[0]:
+            if array.size and array.dtype.kind in "biuf":
                 rows = array.reshape(len(array), -1)
                 some = rows[:, np.linspace(0, rows.shape[1] - 1, COLUMNS + 2, dtype=int)[1:-1]]
                 found = zlib.crc32((some[1:] > some[:-1]).tobytes(), found)

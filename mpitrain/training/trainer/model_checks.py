@@ -19,8 +19,8 @@ def check_model_on_mesh(model: Layer, network: Network, mesh: Mesh) -> None:
             f"expected all ranks that have some; give it mesh['data', 'shard']",
             agreed=True,
         )
-    for layer in subclasses_in(model).values() if mesh.sides["space"] > 1 else ():
-        if (methods := overridden_passes(layer)) and not says_positionwise(layer):
+    for layer in subclasses_in(model).values() if mesh.sides["space"] > 1 else ():  # the slabs refuse a forward
+        if (methods := overridden_passes(layer)) and "forward" not in methods and not says_positionwise(layer):
             raise UsageError(
                 f"space: {type(layer).__name__} overrides {' and '.join(methods)}, which gets only a part of each "
                 f"sample: expected code that mixes no positions; if it is, give its class positionwise = True",
