@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
-from mpitrain.nn.layer import Call, Layer, named
+from mpitrain.nn.layer import Call, Layer, all_layers, named
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.program_state import state_put_back
 from mpitrain.ops.tape.primitive import copied
@@ -135,8 +135,6 @@ def move_to_join(layer: Layer, y: Array, mask: Array | None, joined: Array | Non
 
 
 def _all_in(*layers: Layer) -> Iterator[Layer]:
-    from mpitrain.nn.container import all_layers  # the containers need this file
-
     return (one for layer in layers for one in all_layers(layer))
 
 

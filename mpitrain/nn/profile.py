@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from mpitrain.nn.container import Wrapper, all_layers
+from mpitrain.nn.container import Wrapper
 from mpitrain.nn.cost import owned, pass_flops
 from mpitrain.nn.hooks import hooked, is_hooked, replaced
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call, Layer, all_layers
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import notes_on

@@ -78,7 +78,7 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
     if isinstance(thing, type):
         members = (member for base in thing.__mro__ if _is_programs(base) for member in vars(base).items())
         return [value for name, value in members if name[:2] != "__" or isinstance(value, FunctionType)]
-    parts: list[Any] = list(thing.children().values()) if isinstance(thing, Layer) else []
+    parts: list[Any] = list(thing._inner_layers()) if isinstance(thing, Layer) else []
     if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
         parts += [type(thing), *_attributes_of(thing).values()]
     return parts

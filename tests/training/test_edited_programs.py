@@ -261,6 +261,23 @@ def test_a_callback_may_change_the_model_and_the_loss(tmp_path):
         mpitrain.load(tmp_path, written().model)
 
 
+def test_the_settings_that_a_callback_has_changed_come_back(tmp_path):
+    class Calming(Callback):
+        def after_step(self, run, done):
+            if done.step == 1:
+                run.trainer.model.layers["drop"].p, run.trainer.update.optimiser.momentum = 0.1, 0.5
+
+    def train(world, folder, epochs):
+        model = nn.Sequential(up=nn.Linear(4, 8), drop=nn.Dropout(0.5), head=nn.Linear(8, 2))
+        made = trainer(SimpleNamespace(model=model, task=CLASSES, rate=0.1), world, epochs=epochs, momentum=0.9)
+        return fit(made, tmp_path / folder, callbacks=[Calming()])["parameters_sha256"]
+
+    *_, resumed, whole = virtual.run(
+        lambda world: [train(world, *one) for one in zip("aaab", (1, 2, 3, 3), strict=True)], 2
+    ).results[0]
+    assert resumed == whole
+
+
 def test_other_held_out_samples_are_refused_and_more_training_samples_are_not(tmp_path):
     def train(epochs, learnt, held_out):
         samples = Features("points", 2, POINTS[learnt], LABELS[learnt], POINTS[held_out], LABELS[held_out])

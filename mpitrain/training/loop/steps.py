@@ -23,11 +23,10 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.ops.changes import checksum
-from mpitrain.training.description.changes import learners_of, stored_network
-from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
 from mpitrain.training.loop.carried_state import CarriedState
+from mpitrain.training.loop.changed_settings import changed_settings, restore_settings
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
@@ -139,6 +138,7 @@ class TrainingLoop(Run):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
+        self._last_settings: Mapping[str, Any] = {}  # as callbacks had left them at the checkpoint
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
@@ -163,6 +163,7 @@ class TrainingLoop(Run):
         theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
         self._totals = EpochTotals(seconds=totals.seconds) if theirs else totals
         self._evaluated = own.get("evaluated", -1)
+        self._last_settings = own.get("last_settings", {}) if self._hooks.has_custom_code else {}
         self.evaluation_due = bool(own.get("due"))
         self._hooks.load_state(own, state, of_rank)
 
@@ -187,7 +188,7 @@ class TrainingLoop(Run):
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
-            if self._hooks.has_custom_code and (changed := self._changed_settings()):
+            if self._hooks.has_custom_code and (changed := changed_settings(self.trainer, self._description)):
                 due |= {"last_settings": changed}
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
             due |= {"inputs": notes_on(self.trainer.model).input_shapes, "held_out": self._opened.held_out}
@@ -196,15 +197,6 @@ class TrainingLoop(Run):
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | self._carried.state() | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
-
-    def _changed_settings(self) -> dict[str, Any]:
-        """Return the settings of those layers that the program has changed during the run, by learner and path."""
-        found = {}
-        for name, first in learners_of(self._description).items():
-            now = stored_network(describe_network(self.trainer._learners[name].given.model))
-            if paths := [path for path, one in first["network"].items() if path in now and now[path] != one]:
-                found[name] = {path: now[path].get("settings", {}) for path in paths}
-        return found
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
@@ -221,6 +213,7 @@ class TrainingLoop(Run):
         with self._life.running(), closing(self._timeline):
             self._call("on_start", lambda: (self,), agreeing=True)
             self._carried.start()
+            restore_settings(trainer, self._description, self._last_settings)
             is_virtual = self._opened.network is not None
             batches = trainer.batches
             self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)

@@ -24,8 +24,7 @@ from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.capturing import with_effects
 from mpitrain.errors import UsageError
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
-from mpitrain.nn.container import all_layers
-from mpitrain.nn.layer import Call, Finished, Layer
+from mpitrain.nn.layer import Call, Finished, Layer, all_layers
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.program_state import state_put_back
