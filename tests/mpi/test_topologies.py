@@ -19,18 +19,6 @@ def grid(comm):
     return comm.Create_cart([comm.size, 1], [False, True], reorder=True)
 
 
-def merged(comm, through=lambda between: between.Dup()):
-    if comm.size == 1:
-        pytest.skip("an intercommunicator needs two groups")
-    half = comm.Split(comm.rank % 2)
-    between = half.Create_intercomm(0, comm, 1 - comm.rank % 2)
-    copy = through(between)
-    whole = copy.Merge(high=comm.rank % 2 == 0)
-    for made in (half, between, copy):
-        made.Free()
-    return whole
-
-
 def of_grid(make):
     def made(comm):
         first = grid(comm)
@@ -63,8 +51,6 @@ MAKERS = {
     "Create": of_grid(lambda comm: comm.Create(comm.Get_group().Excl([0]))),
     "Create_group": of_grid(lambda comm: comm.Create_group(comm.Get_group())),
     "Create_cart of a grid": of_grid(lambda comm: comm.Create_cart([comm.size], [True])),
-    "Merge": merged,
-    "Merge after Idup": lambda comm: merged(comm, lambda between: waited(between.Idup())),
 }
 
 
@@ -120,13 +106,13 @@ def test_a_stencil_on_a_grid_that_was_made_before(plain, mpi):
     line.Free()
 
 
-def test_a_group_that_has_no_communicator_of_ours_is_not_waited_for(plain):
+def test_a_group_that_has_no_communicator_of_ours_is_not_waited_for(by_ring, plain):
     if plain.size == 1:
         pytest.skip("an intercommunicator needs two groups")
-    half = plain.Split(plain.rank % 2)
-    half = half if plain.rank % 2 else mpitrain.Communicator(half)
+    ours, theirs = by_ring.Split(plain.rank % 2), plain.Split(plain.rank % 2)
+    half = theirs if plain.rank % 2 else ours
     between = half.Create_intercomm(0, plain, 1 - plain.rank % 2)
     whole = between.Merge()
     assert whole.allreduce(1) == plain.size
-    for made in (whole, between, half):
+    for made in (whole, between, ours, theirs):
         made.Free()

@@ -98,7 +98,7 @@ def ended(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("old", "new"), OF_THE_MODEL + OF_THE_TRAINING)
-@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.parametrize("epochs", [pytest.param(1, marks=pytest.mark.thorough), 2])
 def test_a_resume_refuses_an_edit(ended, old, new, epochs):
     with pytest.raises(UsageError, match=r"holds a run of another program: .* choose another folder"):
         fit(trainer(written(old, new), epochs=epochs), ended)
@@ -144,7 +144,7 @@ def test_other_class_weights_and_another_metric_are_edits(tmp_path):
         train(factor=2)
 
 
-@pytest.mark.thorough(except_for=["pipeline"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [
@@ -224,6 +224,7 @@ def test_a_load_refuses_another_setting_of_a_layer_but_not_of_dropout_or_of_the_
 NOISES = ["np.random.normal()", "own.normal()", "np.random.default_rng().normal()", "(own.random() < 0.01)"]
 
 
+@pytest.mark.thorough(except_for=["own.normal"])
 @pytest.mark.parametrize("noise", NOISES)
 def test_a_model_that_draws_numbers_is_no_edit(tmp_path, noise):
     program = partial(written, "(hidden * self.gain)", f"(hidden * self.gain + {noise})")
@@ -323,6 +324,7 @@ def test_another_loss_of_a_stream_is_an_edit(tmp_path):
         train(*OF_THE_TRAINING[2])
 
 
+@pytest.mark.thorough(except_for=["1"])
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_another_step_is_an_edit_and_its_trial_changes_no_bit(tmp_path, ranks):
     def train(world, folder, epochs, power=2, noise=lambda: 0):
@@ -348,7 +350,7 @@ def test_another_step_is_an_edit_and_its_trial_changes_no_bit(tmp_path, ranks):
 
 
 @pytest.mark.parametrize(("hook", "steps"), [("on_end", None), ("after_evaluation", None), ("after_evaluation", 1)])
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.thorough)])
 def test_a_late_change_is_stored_and_scored_and_the_best_weights_are_the_evaluated_ones(tmp_path, hook, steps, ranks):
     def train(world):
         program, callback = written(), Callback()

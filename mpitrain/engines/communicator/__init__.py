@@ -52,14 +52,14 @@ CONSTRUCTORS = (
 class Settings(NamedTuple):
     """What a communicator hands down to those that are made of it.
 
-    `kind` is its class, without a topology. `origin` has the ranks of the first one, which the program has made: these
-    are known to run mpitrain.
+    `kind` is its class, without a topology. `origin` has the ranks that have only our communicators, under `exec`.
+    Any other rank may bring a plain one to a `Merge`, and would never help to make ours.
     """
 
     algorithms: dict[str, AlgorithmLike]
     engine: str
     kind: type["Communicator"]
-    origin: MPI.Group
+    origin: MPI.Group = MPI.GROUP_EMPTY
 
     def adopt(self, comm: Any) -> Any:
         """Return a communicator that the library has just made as one of ours. Collective.
@@ -119,8 +119,7 @@ class Communicator(MPI.Intracomm):
     def __init__(self, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"):
         if engine not in ("auto", "mpi", "shared"):
             raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
-        origin = self.Get_group() if self else MPI.GROUP_EMPTY
-        self._begin(Settings(algorithms_of(algorithm), engine, _without_topology(type(self)), origin))
+        self._begin(Settings(algorithms_of(algorithm), engine, _without_topology(type(self))))
         if self.calls is not None and self.size == MPI.COMM_WORLD.size and has_plain_hook():
             end_job_on_failure(self.calls.world)
 
