@@ -58,7 +58,8 @@ class Comparison:
             ]
             found, is_certain = [*certain, *network_changes(trained, now)], bool(certain)
             self._difference = next((f"it was saved with {was}, found {now}" for was, now, _ in found), "")
-        has_reading = self._trial.get("last", {}).get("outputs") is not None
+        reading = self._trial.get("last", {}).get("outputs")
+        has_reading = reading is not None and not Reading(*reading).conditions
         is_in_doubt = not is_certain and (has_custom_code(model) or bool(self._difference))
         # A model that may communicate would wait for ranks that do not load it.
         self.needs_trial = has_reading and is_in_doubt and not worlds_among(reachable(model))

@@ -1,19 +1,19 @@
 """Put back what a trial of a program's code changes: a check must not change what it checks.
 
 The state of a model or a loss is what it can reach: attributes, closures, the globals that its functions name, the
-lists, dicts and arrays in these, and random generators. Objects of mpitrain and of libraries are not looked into.
+lists, dicts and arrays in these, and random generators. Objects of mpitrain and of libraries are not looked into; but
+an installed package that defines layers is a program.
 """
 
-import pickle
-import random
-import sys
 import zlib
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from contextvars import ContextVar
+from functools import cache, partial
 from itertools import islice
+from operator import is_
 from pathlib import PurePath
 from types import (
     BuiltinFunctionType,
@@ -27,12 +27,14 @@ from types import (
     SimpleNamespace,
 )
 from typing import Any
+from weakref import WeakMethod
 
 import numpy as np
 
 from mpitrain.base.array import namespace
 from mpitrain.base.process.global_generators import global_states, set_global_states
-from mpitrain.base.process.ownership import Owner, is_ours, owner_of
+from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.nn.attributes import attributes_of, generator_state, set_generator_state
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced
 
@@ -43,6 +45,16 @@ BOUND = ("values", "gradients", "running")
 """The attributes of a layer that hold a trainer's arrays."""
 
 PLAIN = (int, float, complex, str, bytes, type(None), np.generic, ModuleType)
+
+
+READING_AHEAD: ContextVar[WeakMethod[Callable[[], None]] | None] = ContextVar("reading ahead", default=None)
+"""What waits for the thread that reads this rank's next batch. Its buffers and generators must not be put back."""
+
+
+def wait_for_reading() -> None:
+    """Wait until no batch of this rank is being read."""
+    if (wait := (method := READING_AHEAD.get()) and method()) is not None:
+        wait()
 
 
 def reachable(*roots: Any, through_all: bool = False) -> list[Any]:
@@ -77,7 +89,8 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
         return [*(thing.__closure__ or ()), thing.__defaults__, thing.__kwdefaults__, vars(thing), *named]
     if isinstance(thing, type):
         members = (member for base in thing.__mro__ if _is_programs(base) for member in vars(base).items())
-        return [value for name, value in members if name[:2] != "__" or isinstance(value, FunctionType)]
+        running = ((name, one) for name, one in members if name != "__init__")  # which may name all the data
+        return [one for name, one in running if name[:2] != "__" or isinstance(one, FunctionType)]
     parts: list[Any] = list(thing._inner_layers()) if isinstance(thing, Layer) else []
     if _is_programs(thing) or (through_all and not isinstance(thing, Layer)):
         parts += [type(thing), *_attributes_of(thing).values()]
@@ -86,12 +99,19 @@ def _parts_of(thing: Any, through_all: bool) -> list[Any]:
 
 def _is_programs(thing: Any) -> bool:
     kind = thing if isinstance(thing, type | FunctionType) else type(thing)
-    return kind in (SimpleNamespace, Namespace) or owner_of(kind) is Owner.USER
+    if kind in (SimpleNamespace, Namespace) or (owner := owner_of(kind)) is Owner.USER:
+        return True
+    return owner is Owner.LIBRARY and _defines_layers(package_of(kind), Layer)
+
+
+@cache
+def _defines_layers(package: str, base: type) -> bool:
+    return any(package_of(one) == package or _defines_layers(package, one) for one in base.__subclasses__())
 
 
 def _attributes_of(thing: Any) -> dict[str, Any]:
     omitted = BOUND if isinstance(thing, Layer) else ()
-    return {name: value for name, value in getattr(thing, "__dict__", {}).items() if name not in omitted}
+    return {name: value for name, value in attributes_of(thing).items() if name not in omitted}
 
 
 def _content_of(cell: CellType) -> list[Any]:
@@ -109,43 +129,31 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
     return {name: function.__globals__[name] for name in sorted(names) if name in function.__globals__}
 
 
-def _accessors_of(thing: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | None:
-    """Return the functions that get and set the state of a random generator; None for anything else."""
-    if isinstance(thing, np.random.Generator):
-        return partial(getattr, thing.bit_generator, "state"), partial(setattr, thing.bit_generator, "state")
-    if isinstance(thing, random.Random) and not isinstance(thing, random.SystemRandom):
-        return thing.getstate, thing.setstate
-    if isinstance(thing, np.random.RandomState):
-        return partial(thing.get_state, legacy=False), thing.set_state
-    if type(thing) is getattr(torch := sys.modules.get("torch"), "Generator", None):
-        return lambda: thing.get_state().numpy(), lambda state: thing.set_state(torch.from_numpy(state))  # type: ignore[union-attr]
-    return None
-
-
 class Generators:
     """The present states of the global random generators, and of those among some `objects`. With None, of none."""
 
     def __init__(self, objects: list[Any] | None):
+        wait_for_reading()
         self._global = {} if objects is None else global_states()
-        self._own = [(*pair, pickle.dumps(pair[0]())) for pair in map(_accessors_of, objects or ()) if pair]
+        self._own = [(one, state) for one in objects or () if (state := generator_state(one)) is not None]
 
     @property
     def checksum(self) -> str:
         """A checksum of the states of those that are not global."""
-        return f"{zlib.crc32(b''.join(state for *_, state in self._own)):08x}"
+        return f"{zlib.crc32(repr([state for _, state in self._own]).encode()):08x}"
 
     def have_drawn(self) -> bool:
         """Return whether any has drawn a number since."""
         now = global_states()
         has_drawn = any(now[name] != state for name, state in self._global.items())
-        return has_drawn or any(pickle.dumps(get()) != state for get, _, state in self._own)
+        return has_drawn or any(generator_state(one) != state for one, state in self._own)
 
     def put_back(self) -> None:
         """Give all their earlier states."""
         if self._global:
             set_global_states(self._global)
-        for _, set_state, state in self._own:
-            set_state(pickle.loads(state))
+        for generator, state in self._own:
+            set_generator_state(generator, state)
 
 
 class ProgramState:
@@ -209,23 +217,24 @@ def _undoing(thing: Any) -> Iterator[Callable[[], Any]]:
         yield from (
             partial(setattr, thing, *one) for one in numbers.items() if _is_programs(thing) and one[0][0] != "_"
         )
-    elif _is_programs(thing) and isinstance(getattr(thing, "__dict__", None), dict):
+    elif _is_programs(thing):
         yield partial(_set_attributes, thing, _attributes_of(thing))
 
 
 def _refill(container: Any, content: Any) -> None:
-    def identities(one: Any) -> list[int]:
-        return [*map(id, one), *map(id, one.values() if isinstance(one, dict) else ())]
-
-    if identities(container) != identities(content):
+    is_same = len(container) == len(content) and all(map(is_, container, content))
+    if not is_same or (isinstance(content, dict) and not all(map(is_, container.values(), content.values()))):
         container.clear()
         (container.extend if isinstance(container, list | deque) else container.update)(content)
 
 
 def _set_attributes(thing: Any, attributes: dict[str, Any]) -> None:
-    for name in _attributes_of(thing).keys() - attributes:
-        del vars(thing)[name]
-    vars(thing).update(attributes)
+    now = _attributes_of(thing)
+    for name in now.keys() - attributes:
+        object.__delattr__(thing, name)
+    for name, value in attributes.items():
+        if name not in now or now[name] is not value:
+            object.__setattr__(thing, name, value)
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
+from weakref import WeakMethod
 
 import numpy as np
 
@@ -40,6 +41,7 @@ from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
+from mpitrain.nn.program_state import READING_AHEAD
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
@@ -81,6 +83,7 @@ class Prefetch:
             batch = self.read(step)
         if step + 1 < self.end:
             self._begun = step + 1, self.background(lambda: self.read(step + 1))
+            READING_AHEAD.set(WeakMethod(self.wait))
         return batch
 
     def wait(self) -> None:

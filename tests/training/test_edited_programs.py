@@ -1,6 +1,7 @@
 """An edited program does not get the old result, ranks train one model, and healthy programs are left alone."""
 
 import random
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
@@ -244,6 +245,57 @@ def test_trials_leave_the_program_as_it_was(tmp_path):
         return made.values.tolist(), program.seen, program.own.random(), np.random.random(), next(steps)
 
     assert train(True) == train(False)
+
+
+def test_trials_leave_slots_and_the_batch_that_is_read_ahead_alone(tmp_path):
+    @dataclass(slots=True)
+    class Counter:
+        calls: int = 0
+
+    class Noisy:
+        count, test_count, streamed = 12, 4, True
+
+        def __init__(self, generator):
+            self.generator = generator
+
+        def batch(self, indices):
+            return POINTS[indices] + self.generator.normal(), LABELS[indices]
+
+        def test_batch(self, indices):
+            return POINTS[indices], LABELS[indices]
+
+    class Warming(nn.Module):
+        def __init__(self, samples):
+            self.head, self.counter, self.samples = nn.Linear(4, 2), Counter(), samples
+
+        def __call__(self, x):
+            self.counter.calls += self.training
+            return self.head(x) * self.counter.calls
+
+    def train(world, **options):
+        program = SimpleNamespace(model=Warming(samples := Noisy(np.random.default_rng(0))), task=CLASSES, rate=0.01)
+        program.model.not_stored = ("samples",)
+        fit(made := trainer(program, world, samples, epochs=2), tmp_path / str(len(options)), **options)
+        return made.values.tolist(), program.model.counter.calls
+
+    usual, saving = (virtual.run(partial(train, **one), 2).results[0] for one in ({}, {"save_every": 1}))
+    assert usual == saving and usual[1] == 4
+
+
+def test_a_model_may_refuse_the_seeded_inputs_on_a_pipeline(tmp_path):
+    class Checking(nn.Module):
+        def __call__(self, x):
+            assert np.isin(np.asarray(nn.stop_gradient(x)), POINTS).all()
+            return x
+
+    def train(world):
+        model = nn.Sequential(nn.Sequential(Checking(), nn.Linear(4, 4)), nn.Linear(4, 2))
+        samples = from_dataset([*zip(POINTS, LABELS, strict=True)], 0.25)
+        return fit(
+            trainer(SimpleNamespace(model=model, task=CLASSES, rate=0.1), world, samples, mesh="pipeline=2"), tmp_path
+        )
+
+    assert virtual.run(train, 2).results[0]["steps"] == 4
 
 
 def test_a_callback_may_change_the_model_and_the_loss(tmp_path):

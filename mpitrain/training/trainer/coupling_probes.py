@@ -122,6 +122,7 @@ class CouplingProbe:
                 results[TOTAL] = np.array(float(scored.loss_sum))
             return Scored(0.0, 0.0, None)
 
+        batches.take(call.step, 0)  # which may begin to read the next one, and must not be undone
         with _observed(layers, layers) as results, trial.opened():
             batch = self._samples(batches, call.step)
             count = count_samples(batch)

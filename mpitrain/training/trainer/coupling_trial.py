@@ -18,7 +18,7 @@ import numpy as np
 
 from mpitrain.base.array import Array
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.program_state import ProgramState
+from mpitrain.nn.program_state import ProgramState, wait_for_reading
 from mpitrain.ops.product_precision import Products
 from mpitrain.world import World
 
@@ -56,6 +56,7 @@ class CouplingTrial:
     @contextmanager
     def opened(self) -> Iterator[None]:
         """Put back at the end what the `with` block changes. Collective, since virtual ranks share their globals."""
+        wait_for_reading()
         self._everyone.barrier()
         self._state = ProgramState(*self._code)
         self._saved = [one.copy() for one in self._buffers]

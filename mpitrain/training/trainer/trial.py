@@ -26,13 +26,14 @@ from mpitrain.base.process.global_generators import seeded
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch, as_batch, count_samples, unpacked_targets
-from mpitrain.engines.agreement import first_rank, first_text
+from mpitrain.engines.agreement import first_rank, first_text, text_of
+from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
-from mpitrain.nn.container import descendants
+from mpitrain.nn.container import Wrapper, descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
-from mpitrain.nn.program_state import Generators, ProgramState, is_restorable, reachable
+from mpitrain.nn.program_state import Generators, ProgramState, is_restorable, reachable, wait_for_reading
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
@@ -87,11 +88,12 @@ def _calls_in(world: Any) -> object:
 
 
 @contextmanager
-def apart_from_programs(world: World, *roots: Any, with_generators: bool = True) -> Iterator[ProgramState]:
+def apart_from_programs(world: World, *roots: Any) -> Iterator[ProgramState]:
     """Put back at the end what the code in some `roots` can reach. Collective: virtual ranks share their globals."""
     meet = world.barrier if getattr(world, "engine", "") == "virtual" else lambda: None
+    wait_for_reading()
     meet()
-    state = ProgramState(*roots, with_generators=with_generators)
+    state = ProgramState(*roots)
     meet()
     yield state
     meet()
@@ -124,6 +126,21 @@ def first_samples(samples: Any) -> FirstSamples:
     return FirstSamples(pickle.loads(found[0]), generators.checksum if has_drawn else "", found[0] == found[1])
 
 
+class Catching(Wrapper):
+    """A part of a pipeline, whose forward adds an error to a list, and then has no result."""
+
+    def __init__(self, layer: Layer, errors: list[Exception]):
+        super().__init__(layer)
+        self._errors = errors
+
+    def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
+        try:
+            return self.layer.forward(x, call)
+        except Exception as error:
+            self._errors.append(error)
+            return None, None
+
+
 class Trial:
     """The trials of one `learner`. All methods are collective.
 
@@ -136,21 +153,25 @@ class Trial:
     def __init__(self, learner: "BoundLearner"):
         self._learner, self._world = learner, learner.world
         self._model: Layer = getattr(learner, "network", learner.model)  # of a `StepTrainer`, without its wrapper
+        self._errors: list[Exception] = []  # of the program's code in the present trial
         self._useless: set[str] = set()  # the readings that have failed, and are not tried again
-        self._tried: set[str] = set()
-        if learner.samples.test_count:
-            example = learner.batches.example()
-            self.form: InputForm = form_of(example.inputs, example.mask)
-        else:
-            self.form = form_of(checked_inputs(learner.samples.example, None)[0], None)
+        example = learner.batches.example() if learner.samples.test_count else None
+        example = example or Batch(checked_inputs(learner.samples.example, None)[0], np.empty(1))
+        self.form: InputForm = json.loads(text_of(self._world, json.dumps(form_of(example.inputs, example.mask))))
         self.communicates = self.draws = False
+        # If such a model refused the seeded inputs on one rank, the others might wait in its collectives.
+        has_worlds = first_rank(self._world, bool(worlds_among(reachable(self._model)))) is not None
+        self._example = example if has_worlds else None
 
     def outputs(self) -> Reading | None:
         """Return the reading of the model in an evaluation, with the weights that it has now."""
-        return self._read("outputs", [self._model], partial(self._outputs, training=False))
+        conditions = "" if self._example is None else str(zlib.crc32(pickle.dumps(self._example.inputs)))
+        return self._read("outputs", [self._model], partial(self._outputs, training=False), conditions)
 
     def training(self) -> Reading | None:
         """Return the reading of the model in training. Its random numbers and terms depend on how a mesh cuts it."""
+        if self._example is not None:
+            return None
         conditions = f"{self._cut} {self._learner.mesh.sides['pipeline']}"
         return self._read("training", [self._model], partial(self._outputs, training=True), conditions)
 
@@ -196,7 +217,7 @@ class Trial:
     def form_of_targets(self) -> InputForm | None:
         """Return the form of the targets in the last step of a stream that holds nothing out; else None."""
         batches, own = self._learner.batches, ""
-        if not self._learner.samples.test_count and batches._of_step and "graph" not in self.form:
+        if not self._learner.samples.test_count and batches._of_step and "graph" not in self.form and not self._example:
             found = unpacked_targets(batches._of_step[0].targets)
             arrays = tuple(one for one in flattened(found)[0] if one is not None)
             own = json.dumps({**form_of(arrays, None), "names": list(found) if isinstance(found, dict) else []})
@@ -215,7 +236,8 @@ class Trial:
     def rates(self) -> Reading | None:
         """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
         schedule, steps = self._learner.given.lr, self._learner.batches.steps
-        if not callable(schedule) or first_rank(self._world, not is_restorable(reachable(schedule))) is not None:
+        can_try = callable(schedule) and is_restorable(reachable(schedule))
+        if first_rank(self._world, not can_try) is not None or not callable(schedule):
             return None
         tried = sorted({*range(min(steps, FIRST_RATES)), *np.linspace(0, steps - 1, OTHER_RATES, dtype=int).tolist()})
 
@@ -247,31 +269,25 @@ class Trial:
     def _read(
         self, name: str, roots: list[Any], compute: Callable[[], Any], conditions: str = "", precision: str = ""
     ) -> Reading | None:
-        """Return this rank's reading of the two results of `compute`. None if it has none, or any rank fails.
-
-        Only the first trial looks at the generators: later, a thread may be reading the next batch.
-        """
+        """Return this rank's reading of the two results of `compute`. None if it has none, or any rank fails."""
         if name in self._useless:
             return None
-        learner, is_first, found = self._learner, name not in self._tried, None
-        self._tried.add(name)
+        learner, found = self._learner, None
+        self._errors.clear()
         roots = [*roots, *learner.attributes.workers().values()]
         with (
             learner.statistics_kept(),
-            apart_from_programs(self._world, *roots, with_generators=is_first) as state,
+            apart_from_programs(self._world, *roots) as state,
             np.errstate(all="ignore"),
         ):
             calls = list(map(_calls_in, worlds := worlds_among(state.objects)))
             try:
-                found, has_failed = compute(), False
+                found = compute()
             except Exception as error:
-                if learner.mesh.sides["pipeline"] > 1 and name not in ("loss", "rates"):  # other stages wait
-                    error.add_note("This pass tries the model on seeded inputs; on a pipeline it must take them.")
-                    raise
-                has_failed = True
+                self._errors.append(error)
             has_called = name == "outputs" and calls != list(map(_calls_in, worlds))
             has_drawn = state.generators.have_drawn()
-        facts = np.array([has_failed, has_called, has_drawn], np.int32)
+        facts = np.array([bool(self._errors), has_called, has_drawn], np.int32)
         has_failed, has_called, has_drawn = map(bool, self._world.allreduce(facts, "max"))
         self.communicates |= has_called
         self.draws |= has_drawn
@@ -293,12 +309,16 @@ class Trial:
         # A learner's name is in the paths that seed its layers, and not in those of a loaded model.
         other_seed = int(nudges and self._model is not self._learner.model)
         for nudge, seed in (0.0, 0), (ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE, other_seed):
-            inputs, mask = seeded_inputs(self.form, nudge if nudges else 0.0)
-            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), Call(training, seed), keep, has_targets=False)
-        return (found[0], found[1]) if found else None
+            if (example := self._example) is None:
+                inputs, mask = seeded_inputs(self.form, nudge if nudges else 0.0)
+            else:
+                inputs, mask = rows_of(example.inputs, slice(1)), example.mask
+            batch = Batch(inputs, np.empty(self.form["rows"] if example is None else 1), mask)
+            self._pass(batch, Call(training, seed), keep, has_targets=False)
+        return (found[0], found[1]) if len(found) == 2 else None
 
     def _losses(self, given: Batch) -> tuple[Any, Any] | None:
-        learner, found, errors = self._learner, list[Any](), list[Exception]()
+        learner, found = self._learner, list[Any]()
         predictions = learner.batches.predictions if learner.partition.ring is None else None
 
         def results(output: Any, batch: Batch, lowest: int) -> Any:
@@ -317,15 +337,25 @@ class Trial:
             try:  # some losses take any numbers, and others only probabilities
                 found.extend([results(output, batch, lowest) for lowest in (-64, 0)] for _ in range(2))
             except Exception as error:  # the stages of a pipeline must end their pass
-                errors.append(error)
+                self._errors.append(error)
 
         # Only the shape of the output counts. A stored model has no marks yet, and might refuse the padding.
         mask = None if given.mask is None else np.ones_like(given.mask)
         own = given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy(), mask=mask)
         self._pass(own, Call(False), keep, has_targets=True)
-        if errors:
-            raise errors[0]
-        return (found[0], found[1]) if found else None
+        return (found[0], found[1]) if len(found) == 2 else None
+
+    @contextmanager
+    def _errors_caught(self) -> Iterator[None]:
+        """Let the stages of a pipeline end their pass if the code of one fails. It sends zeros then."""
+        stage = self._learner.partition.stage
+        parts = stage.parts
+        stage.parts = [Catching(part, self._errors) for part in parts] if stage.world.size > 1 else parts
+        try:
+            yield
+        finally:
+            self._errors += [UsageError(stage.fault)] if stage.fault else []
+            stage.parts, stage.fault = parts, ""
 
     def _pass(self, batch: Batch, call: Call, keep: Callable[[Any, Batch, Call], None], has_targets: bool) -> None:
         """Pass one batch through this replica, and give the output to `keep` on the ranks that have it."""
@@ -333,14 +363,15 @@ class Trial:
         call = call._replace(samples=np.arange(count), forgetting=True, counts=(count,) * learner.partition.group.size)
 
         def finish(output: Any, own: Batch, call: Call) -> Scored:
-            keep(output, own, call)
+            if not self._errors:
+                keep(output, own, call)
             return Scored(0.0, 0.0, None)
 
         learner.passes.make_room()
         replica.resume()
         replica.terms.begin()
         try:
-            with Products(learner.precision), replica.computing_all():
+            with Products(learner.precision), replica.computing_all(), self._errors_caught():
                 if self._model is learner.model:
                     replica.partition.stage.run([replica.microbatch(lambda: batch, call, finish, targets=has_targets)])
                 else:
