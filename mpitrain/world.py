@@ -846,7 +846,7 @@ class World:
         """
         return self.start_send(buffer, peer, tag)
 
-    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         """Start to receive what `start_send_in_order` sends.
 
         Args:
@@ -854,8 +854,6 @@ class World:
             peer: the other rank.
             tag: a number that separates conversations. Messages with one tag arrive in the order in which they were
                 sent.
-            agreed: True if the ranks have compared the sizes. On Open MPI a long message then arrives while its
-                sender computes, but one that is too long would overrun the buffer.
 
         Returns:
             A `Work`, whose `wait` returns `buffer`.

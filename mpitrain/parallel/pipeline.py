@@ -475,7 +475,7 @@ class PipelinePass:
         tag = self._tag(place, action.microbatch, not forward)
         self._arriving[_key(action)] = (
             batch,
-            [self.world.start_recv_in_order(one, peer, tag, agreed=True) for one in arrays_in(batch)],
+            [self.world.start_recv_in_order(one, peer, tag) for one in arrays_in(batch)],
         )
 
     def ended(self) -> tuple[Any, Any]:

@@ -8,8 +8,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.engines.communicator.arguments import simple
+from mpitrain.engines.communicator.datatypes import convert
 from mpitrain.engines.communicator.methods import Method
 from mpitrain.engines.mpi.bounded import SHORT, SPARE, bounded
+from mpitrain.engines.mpi.messages import as_bytes
 from mpitrain.engines.mpi.start import MPI
 
 REMEMBERED = 1024
@@ -22,6 +24,10 @@ class Bounds(NamedTuple):
     datatype: MPI.Datatype
     nbytes: int
     itemsize: int
+
+    def of(self, spec: Any) -> list[Any]:
+        """Return the memory of a message specification with the bounded datatype."""
+        return [spec[0] if isinstance(spec, (list, tuple)) else spec, 1, self.datatype]
 
 
 _KNOWN: dict[Hashable, Bounds] = {}
@@ -61,19 +67,39 @@ def _bounds_of(spec: Any) -> Bounds | None:
 
 
 def _within(spec: Any, is_sent: bool = False) -> Any:
-    """Return a specification of the same memory, which no message overruns. `is_sent`: its data are sent, too."""
-    if type(spec) is np.ndarray and (known := _KNOWN.get((spec.dtype, spec.nbytes))) and known.nbytes:
-        return [spec, 1, known.datatype]  # the most usual case, without further calls
+    """Return a specification of the same memory, which no message overruns; `spec` itself if the buffer is long.
+
+    `is_sent`: its data are sent, too.
+    """
+    if type(spec) is np.ndarray:  # the most usual case, without further calls
+        nbytes = spec.nbytes
+        if nbytes > SHORT:
+            return spec
+        if nbytes and (known := _KNOWN.get((spec.dtype, nbytes))):
+            return [spec, 1, known.datatype]
     bounds = _bounds_of(spec)
-    if bounds is None:
+    if bounds is None or bounds.nbytes > SHORT:
         return spec
     if bounds.nbytes:
-        return [spec[0] if isinstance(spec, (list, tuple)) else spec, 1, bounds.datatype]
+        return bounds.of(spec)
     return spec if is_sent or bounds.itemsize == 1 else SPARE  # which must not hold a whole element
 
 
+def _long_bounds(spec: Any) -> Bounds | None:
+    """Return the bounds of a long buffer; None for any other."""
+    bounds = _bounds_of(spec)
+    return bounds if bounds is not None and bounds.nbytes > SHORT else None
+
+
+def _probe_and_receive(comm: MPI.Intracomm, buf: Any, bounds: Bounds, source: int, tag: int, status: Any) -> None:
+    """Receive into a long buffer, with its bounded datatype only if the message does not fit."""
+    status = MPI.Status() if status is None else status
+    message = MPI.Intracomm.Mprobe(comm, source, tag, status)
+    message.Recv(buf if status.Get_elements(MPI.BYTE) <= bounds.nbytes else bounds.of(buf), status)
+
+
 def receiving(name: str) -> Method:
-    """Return the method of this name, whose first argument is its receive buffer."""
+    """Return the nonblocking method of this name, whose first argument is its receive buffer."""
     library, is_sent = getattr(MPI.Intracomm, name), name.endswith("_replace")
 
     @wraps(library)
@@ -83,37 +109,64 @@ def receiving(name: str) -> Method:
     return method
 
 
-def exchanging(name: str) -> Method:
-    """Return the method of this name, which sends one buffer and receives into another."""
-    library = getattr(MPI.Intracomm, name)
-
-    @wraps(library)
-    def method(
-        self: MPI.Intracomm, sendbuf: Any, dest: int, sendtag: int = 0, recvbuf: Any = None, *args: Any, **named: Any
-    ) -> Any:
-        if dest == self.Get_rank():
-            sendbuf = _within(sendbuf, is_sent=True)
-        return library(self, sendbuf, dest, sendtag, _within(recvbuf), *args, **named)
-
-    return method
-
-
 @wraps(MPI.Intracomm.Recv)
 def receive(
     self: MPI.Intracomm, buf: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: Any = None
 ) -> None:
-    bounds = None if type(buf) is np.ndarray and buf.nbytes <= SHORT else _bounds_of(buf)
-    if bounds is None or bounds.nbytes <= SHORT:
-        return MPI.Intracomm.Recv(self, _within(buf), source, tag, status)
-    status = MPI.Status() if status is None else status
-    message = MPI.Intracomm.Mprobe(self, source, tag, status)
-    fits = status.Get_elements(MPI.BYTE) <= bounds.nbytes
-    return message.Recv(buf if fits else _within(buf), status)
+    guarded = _within(buf)
+    if guarded is buf and (bounds := _long_bounds(buf)):
+        return _probe_and_receive(self, buf, bounds, source, tag, status)
+    return MPI.Intracomm.Recv(self, guarded, source, tag, status)
+
+
+@wraps(MPI.Intracomm.Isendrecv)
+def start_exchange(
+    self: MPI.Intracomm, sendbuf: Any, dest: int, sendtag: int = 0, recvbuf: Any = None, *args: Any, **named: Any
+) -> MPI.Request:
+    if dest == self.Get_rank():
+        sendbuf = _within(sendbuf, is_sent=True)
+    return MPI.Intracomm.Isendrecv(self, sendbuf, dest, sendtag, _within(recvbuf), *args, **named)
+
+
+@wraps(MPI.Intracomm.Sendrecv)
+def exchange(
+    self: MPI.Intracomm,
+    sendbuf: Any,
+    dest: int,
+    sendtag: int = 0,
+    recvbuf: Any = None,
+    source: int = MPI.ANY_SOURCE,
+    recvtag: int = MPI.ANY_TAG,
+    status: Any = None,
+) -> None:
+    if dest == self.Get_rank():
+        sendbuf = _within(sendbuf, is_sent=True)
+    guarded = _within(recvbuf)
+    if guarded is not recvbuf or not (bounds := _long_bounds(recvbuf)):
+        return MPI.Intracomm.Sendrecv(self, sendbuf, dest, sendtag, guarded, source, recvtag, status)
+    MPI.Intracomm.Iprobe(self, source, recvtag)  # refuses a wrong source or tag before anything is sent
+    sending = MPI.Intracomm.Isend(self, sendbuf, dest, sendtag)
+    try:
+        return _probe_and_receive(self, recvbuf, bounds, source, recvtag, status)
+    finally:
+        sending.Wait()
+
+
+@wraps(MPI.Intracomm.Sendrecv_replace)
+def replace(self: MPI.Intracomm, buf: Any, dest: int, sendtag: int = 0, *args: Any, **named: Any) -> None:
+    guarded = _within(buf, is_sent=True)
+    if guarded is not buf or not (bounds := _long_bounds(buf)):
+        return MPI.Intracomm.Sendrecv_replace(self, guarded, dest, sendtag, *args, **named)
+    copy = as_bytes(np.empty(bounds.nbytes, np.uint8))
+    convert(buf, copy)
+    return exchange(self, copy, dest, sendtag, buf, *args, **named)
 
 
 RECEIVES = {
     "Recv": receive,
-    **{name: receiving(name) for name in ("Irecv", "Recv_init", "Sendrecv_replace", "Isendrecv_replace")},
-    **{name: exchanging(name) for name in ("Sendrecv", "Isendrecv")},
+    "Sendrecv": exchange,
+    "Sendrecv_replace": replace,
+    "Isendrecv": start_exchange,
+    **{name: receiving(name) for name in ("Irecv", "Recv_init", "Isendrecv_replace")},
 }
 """The methods, by their names."""

@@ -212,7 +212,7 @@ class NcclWorld(StreamWorld):
     def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         return self._start_message("send", flat("send", self.xp.ascontiguousarray(buffer), written=False), peer, None)
 
-    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         return self._start_message("recv", flat("recv", buffer), peer, buffer)
 
     def _start_message(self, verb: str, array: Array, peer: int, result: Any) -> Work:

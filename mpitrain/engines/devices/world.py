@@ -74,15 +74,18 @@ class DeviceWorld(World):
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
         return (self._messages if namespace(buffer) is self.xp else self.host).start_recv(buffer, peer, tag)
 
+    def recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Array:
+        if namespace(buffer) is self.xp:
+            return super().recv(buffer, peer, tag)
+        return self.host.recv(buffer, peer, tag)
+
     def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         if self.orders_messages and namespace(buffer) is self.xp:
             return self.devices.start_send_in_order(buffer, peer, tag)
         return self.start_send(buffer, peer, tag)
 
-    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
-        if namespace(buffer) is not self.xp:
-            return self.host.start_recv_in_order(buffer, peer, tag, agreed=agreed)
-        if self.orders_messages:
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        if self.orders_messages and namespace(buffer) is self.xp:
             return self.devices.start_recv_in_order(buffer, peer, tag)
         return self.start_recv(buffer, peer, tag)
 

@@ -5,8 +5,10 @@ and reports the truncation afterwards. If it takes the datatype for one with gap
 stops at the buffer's end. It takes a type so if its first part is displaced, even where a second displacement undoes
 the first. Such a type describes the same memory, so the receive means the same to MPI.
 
-Unpacking is about as fast as the direct copy, but goes on only while the sender, too, is in a call of MPI. So a
-receive of more than `SHORT` bytes takes the direct way whenever it can learn the message's length first.
+Unpacking goes on only while the sender, too, is in a call of MPI, so a message would wait for a sender that computes.
+Only buffers of up to `SHORT` bytes always get such a type. A blocking receive into a longer one probes first, and takes
+the type only for a message that does not fit. A nonblocking one is left to the library: a probe would make it copy its
+message at once, before the caller has started its sends, and two ranks that exchange would copy one after the other.
 
 Open MPI also cuts a short message from a rank to itself, without an error, unless it is sent with such a type.
 """

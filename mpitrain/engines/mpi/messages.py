@@ -69,7 +69,6 @@ class MPIMessenger:
     def __init__(self, comm: MPI.Intracomm, progress: Progress):
         self._comm, self.progress = comm, progress
         self._left: list[Requests] = []  # that nobody waits for any more: MPI still knows their memory
-        self.receives = 0  # that the caller has started
 
     def prepare(self, stage: Stage, tag: int, kept: bool) -> Messages:
         return (PersistentMessages if kept else AdHocMessages)(self._comm, stage, tag)
@@ -149,7 +148,7 @@ class MessageWork(Work):
 
     _request: Any = MPI.REQUEST_NULL
 
-    def __init__(self, messenger: MPIMessenger, request: MPI.Request, buffer: Array, message: Message):
+    def __init__(self, messenger: MPIMessenger, request: MPI.Request | None, buffer: Array, message: Message):
         self._status, self._messenger, self._buffer, self.message = MPI.Status(), messenger, buffer, message
         self._request = request  # last: `__del__` looks at it
         self._note = messenger.progress.tally.note_message(message.call, message.peer, message.nbytes)
@@ -197,22 +196,20 @@ def start_send(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, messa
     return MessageWork(messenger, comm.Isend(data, *wildcards(message.peer, message.tag)), None, message)
 
 
-def start_receive(
-    messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message, agreed: bool
-) -> Work:
-    """Start to receive into `array`, the bytes of `buffer`. A message that is too long writes nothing behind them.
-
-    `agreed`: the message is known to fit.
-    """
+def start_receive(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message) -> Work:
+    """Start to receive into `array`, the bytes of `buffer`. If they are few, no message writes behind them."""
     wanted = wildcards(message.peer, message.tag)
-    messenger.receives += 1
-    if agreed or not OVERRUNS:
+    if array.size > SHORT or not OVERRUNS:
         return MessageWork(messenger, comm.Irecv(as_bytes(array), *wanted), buffer, message)
     if not array.size:
         return EmptyReceive(messenger, comm.Irecv(SPARE, *wanted), buffer, message)
-    if array.size <= SHORT:
-        return MessageWork(messenger, comm.Irecv(_within(array), *wanted), buffer, message)
-    return LongReceive(messenger, comm, array, buffer, message)
+    return MessageWork(messenger, comm.Irecv(_within(array), *wanted), buffer, message)
+
+
+def receive(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message) -> Array:
+    """Receive into `array`, the bytes of `buffer`, and return `buffer`. No message writes behind them."""
+    start = ProbingReceive if array.size > SHORT and OVERRUNS else start_receive
+    return start(messenger, comm, array, buffer, message).wait()
 
 
 class EmptyReceive(MessageWork):
@@ -225,43 +222,21 @@ class EmptyReceive(MessageWork):
         return done
 
 
-class LongReceive(MessageWork):
-    """A receive that takes the direct way if its message has arrived already, or does while the caller waits.
-
-    In between it is posted with a bounded datatype, so that any call of MPI moves it on. While it is withdrawn to look
-    for its message, its request is None.
-    """
+class ProbingReceive(MessageWork):
+    """A blocking receive, which learns the length of its message before it takes it. Until then its request is None."""
 
     def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message):
         self._comm, self._array, self._wanted = comm, array, wildcards(message.peer, message.tag)
-        arrived = self._take_arrived() or self._take_arrived()  # the first look may only fetch what has come
-        super().__init__(messenger, arrived or comm.Irecv(_within(array), *self._wanted), buffer, message)
-        self._posted_as = None if arrived else messenger.receives
-
-    def _take_arrived(self) -> MPI.Request | None:
-        """Start to receive a message that has arrived, and return its request; None if there is none."""
-        status = MPI.Status()
-        found = self._comm.Improbe(*self._wanted, status)
-        if found is None:
-            return None
-        fits = status.Get_elements(MPI.BYTE) <= self._array.size
-        return found.Irecv(as_bytes(self._array) if fits else _within(self._array))
+        super().__init__(messenger, None, buffer, message)
 
     def _test_request(self) -> bool:
-        self._request = self._request or self._take_arrived()
-        if self._request is None or not super()._test_request():
-            return False
-        if self._status.Is_cancelled():
-            self._request, self._status = None, MPI.Status()
-            return False
-        return True
-
-    def wait(self) -> Array:
-        is_last = self._posted_as == self._messenger.receives  # else a later receive could take its message
-        if is_last and self._request:
-            self._posted_as = None
-            self._request.Cancel()
-        return super().wait()
+        if self._request is None:
+            found = self._comm.Improbe(*self._wanted, self._status)
+            if found is None:
+                return False
+            fits = self._status.Get_elements(MPI.BYTE) <= self._array.size
+            self._request = found.Irecv(as_bytes(self._array) if fits else _within(self._array))
+        return super()._test_request()
 
 
 def _within(array: Array) -> Any:

@@ -26,7 +26,7 @@ from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.executor.routines import Collective, Engine, TableCheck, TablePlan
 from mpitrain.engines.mpi.clock import clock_offset
 from mpitrain.engines.mpi.library import LibraryCall, LibraryPlan, library_can
-from mpitrain.engines.mpi.messages import Message, MPIMessenger, envelope, start_receive, start_send, wildcards
+from mpitrain.engines.mpi.messages import Message, MPIMessenger, envelope, receive, start_receive, start_send, wildcards
 from mpitrain.engines.mpi.nodes import (
     File,
     Tables,
@@ -172,13 +172,15 @@ class MPIWorld(ScheduledWorld):
         array = flat("send", buffer, written=False).view("u1")
         return start_send(self.messenger, self._talk, array, Message("send", peer, tag, array.size), peer == self.rank)
 
-    def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0, *, agreed: bool = False) -> Work:
+    def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
         peer, tag = self._check_peer("recv", peer, tag)
         array = flat("recv", buffer).view("u1")
-        return start_receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size), agreed)
+        return start_receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size))
 
-    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0, *, agreed: bool = False) -> Work:
-        return self.start_recv(buffer, peer, tag, agreed=agreed)
+    def recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Array:
+        peer, tag = self._check_peer("recv", peer, tag)
+        array = flat("recv", buffer).view("u1")
+        return receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size))
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         peer, tag = self._check_peer("probe", peer, tag)
