@@ -6,20 +6,24 @@
     arrays    {"stats.mean": array([0., 0., 0.])}
 
 It follows lists, tuples, sets, deques, dicts and objects of the program's classes. Anything else, such as a file or a
-layer, is *foreign*: only its place is noted, and `restored` leaves there what the program has put there.
+layer, is *foreign*: only its place is noted, and `restored` leaves there what the program has put there. So
+is a large container, such as a corpus or a vocabulary, for as long as a watch finds in it what it had at first.
 """
 
 import json
+import marshal
 import random
 import sys
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from enum import Enum
 from functools import cache
 from hashlib import blake2b
+from itertools import chain
+from operator import attrgetter, is_, methodcaller
 from pathlib import PosixPath
 from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -38,6 +42,7 @@ MISSING: Any = object()
 PLAIN = (type(None), bool, int, float, str)
 HALVES = ("float16", "bfloat16")
 CONTAINERS = (dict, list, deque, set, frozenset, tuple)
+LARGE = 256  # items of a container
 FACTORIES: dict[str, Any] = {"int": int, "float": float, "list": list, "dict": dict, "set": set}
 
 AS_TEXT: dict[type, tuple[Any, Any]] = {
@@ -173,10 +178,16 @@ class Encoder:
     Args:
         package: That of the program's classes, if it is installed as a library is.
         lasting: The addresses of arrays that the program has never replaced. They will be restored in place.
+        constant: Given the path of a large container and itself, returns its contents if it is to be left out.
     """
 
-    def __init__(self, package: str = "", lasting: Collection[int] = ()):
-        self._package, self._lasting = package, lasting
+    def __init__(
+        self,
+        package: str = "",
+        lasting: Collection[int] = (),
+        constant: "Callable[[str, Any], Contents | None] | None" = None,
+    ):
+        self._package, self._lasting, self._constant = package, lasting, constant
         self.arrays: list[Any] = []
         self.generators: list[Any] = []
         self.has_traced = False
@@ -216,6 +227,11 @@ class Encoder:
             return tree | {"kind": "foreign"}
         if isinstance(value, Enum):
             return tree | {"kind": "enum", "name": value.name}
+        is_large = isinstance(value, CONTAINERS) and len(value) >= LARGE
+        if is_large and self._constant and (contents := self._constant(name, value)):
+            self.arrays += contents.arrays
+            self.foreign += contents.foreign
+            return tree | {"kind": "foreign", "checksum": contents.checksum}
         self._around.add(id(value))
         tree |= self._parts(name, value)
         self._around.remove(id(value))
@@ -226,18 +242,24 @@ class Encoder:
         tree: dict[str, Any] = {"kind": next((one.__name__ for one in CONTAINERS if isinstance(value, one)), "object")}
         if isinstance(value, dict):
             pairs = list(value.items())
-            tree["items"] = [[self._tree(f"{name}.key", key), self._tree(f"{name}.{key}", one)] for key, one in pairs]
+            tree["items"] = [[self._key(f"{name}.key", key), self._tree(f"{name}.{key}", one)] for key, one in pairs]
         elif isinstance(value, CONTAINERS):
             items = sorted(value, key=repr) if isinstance(value, set | frozenset) else list(value)
-            tree["items"] = [
-                one if type(one) in PLAIN else self._tree(f"{name}.{at}", one) for at, one in enumerate(items)
-            ]
+            encode = self._key if isinstance(value, set | frozenset) else self._tree
+            tree["items"] = [one if type(one) in PLAIN else encode(f"{name}.{at}", one) for at, one in enumerate(items)]
         if isinstance(value, deque):
             tree["longest"] = value.maxlen
         if isinstance(value, defaultdict):
             tree["default"] = getattr(value.default_factory, "__qualname__", "")
         if attributes := attributes_of(value):
             tree["attributes"] = {key: self._tree(f"{name}.{key}", one) for key, one in attributes.items()}
+        return tree
+
+    def _key(self, name: str, value: Any) -> Any:
+        """Return the tree of a key or of a member of a set. It has no place to stay in, so nothing is left out."""
+        constant, self._constant = self._constant, None
+        tree = self._tree(name, value)
+        self._constant = constant
         return tree
 
     def _array(self, name: str, array: np.ndarray) -> dict[str, Any]:
@@ -257,6 +279,70 @@ class Encoder:
         if array.size:
             self._arrays[name] = array.astype(array.dtype.name, copy=False)
         return tree
+
+
+class Contents:
+    """The `checksum`, `arrays` and `foreign` objects of a container, taken level by level and class by class.
+
+    They are not `is_whole` if it has anything that needs an `Encoder`, such as a generator, or holds itself.
+    Plain values that are the very objects of the `earlier` contents are not read again.
+    """
+
+    def __init__(self, container: Any, package: str, earlier: "Contents | None" = None):
+        self._package, self._seen = package, set[int]()
+        self._plain: list[tuple[list[Any], int]] = []  # each group of plain values, and its checksum
+        self._earlier = [] if earlier is None else earlier._plain
+        self.checksum, self.arrays, self.foreign = 0, list[Any](), list[Any]()
+        self.is_whole = self._take([container])
+
+    def _note(self, values: Any) -> None:
+        self.checksum = zlib.crc32(marshal.dumps(values, 2), self.checksum)  # version 2 ignores shared objects
+
+    def _take(self, items: list[Any]) -> bool:
+        known, checksum = self._earlier[len(self._plain)] if len(self._plain) < len(self._earlier) else (None, 0)
+        is_known = known is not None and len(known) == len(items) and all(map(is_, known, items))
+        if is_known or (kinds := set(map(type, items))) <= set(PLAIN):
+            self._plain.append((items, checksum if is_known else zlib.crc32(marshal.dumps(items, 2))))
+            self._note(self._plain[-1][1])
+            return True
+        if len(kinds) == 1:
+            return self._take_alike(items)
+        order = {kind: number for number, kind in enumerate(dict.fromkeys(map(type, items)))}
+        self._note([order[type(one)] for one in items])
+        return all(self._take([one for one in items if type(one) is kind]) for kind in order)
+
+    def _take_alike(self, items: list[Any]) -> bool:
+        first = items[0]
+        kind: Any = type(first)
+        self._note(kind.__qualname__)
+        if kind is np.ndarray or isinstance(first, np.generic):
+            dtypes = dict.fromkeys(map(attrgetter("dtype"), items))
+            if any(dtype.kind not in "biufcSU" for dtype in dtypes):
+                return False
+            self.arrays += items
+            self._note([repr(dtypes), *map(zlib.crc32, map(methodcaller("tobytes"), items))])
+            self._note([*map(attrgetter("shape"), items)])
+            return True
+        if kind in AS_TEXT or isinstance(first, Enum):
+            return self._take([*map(repr, items)])
+        if kind is Traced or is_numbers(first) or generator_state(first) is not None:
+            return False
+        if not is_followed(kind, self._package):
+            self.foreign += items
+            return True
+        if isinstance(first, set | frozenset):  # whose order differs between processes
+            self._note([sum(map(zlib.crc32, map(str.encode, map(repr, one)))) for one in items])
+            return set(map(type, chain.from_iterable(items))) <= {*PLAIN, bytes}
+        parts = [*chain.from_iterable(items)] if isinstance(first, CONTAINERS) else []
+        values = [*chain.from_iterable(map(dict.values, items))] if isinstance(first, dict) else []
+        named = [*map(attributes_of, items)] if kind not in CONTAINERS else []
+        self._note([*map(len, items)] if parts else [])
+        if not self._seen.isdisjoint(addresses := set(map(id, items))):
+            return False
+        self._seen |= addresses
+        is_whole = self._take(parts) and self._take(values) and self._take(named)
+        self._seen -= addresses
+        return is_whole
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
@@ -408,6 +494,7 @@ class Attributes:
         space: The values by name.
         omitted: The names that are no state.
         package: As for `Encoder`.
+        are_weights: Whether a program that begins with other values will get these: then no arrays are left out.
 
     Attributes:
         first: The digest of each value as it was at first.
@@ -416,16 +503,39 @@ class Attributes:
         known_to_change: The names that count as changed, whatever their values are.
     """
 
-    def __init__(self, space: MutableMapping[str, Any], omitted: Collection[str] = (), package: str = ""):
-        self.space, self._omitted, self.package = space, omitted, package
+    def __init__(
+        self,
+        space: MutableMapping[str, Any],
+        omitted: Collection[str] = (),
+        package: str = "",
+        are_weights: bool = False,
+    ):
+        self.space, self._omitted, self.package, self._are_weights = space, omitted, package, are_weights
         self.known_to_change: set[str] = set()
-        self._lasting: dict[int, Any] = {}
-        met = self.walked()
-        self._lasting, self.foreign = {id(array): array for array in met.arrays}, met.foreign
-        encoded = self.encoded()
+        self._large: dict[str, Contents] = {}  # of the large containers that have never changed, by path
+        encoded = self.encoded(None, met := Encoder(package, (), self._note_large))
+        self._lasting, self.foreign = dict(zip(map(id, met.arrays), met.arrays, strict=True)), met.foreign
         self.first = {name: one.digest() for name, one in encoded.items()}
         self.lengths = {name: len(space[name]) for name in encoded if isinstance(space[name], list | deque)}
         self._empty = {name: one for name, one in encoded.items() if not one.has_arrays}
+
+    def _note_large(self, path: str, container: Any) -> Contents | None:
+        contents = Contents(container, self.package)
+        items = container.values() if isinstance(container, dict) else container
+        is_needed = self._are_weights and (contents.arrays or type(None) in map(type, items))  # None: filled on demand
+        if contents.is_whole and not is_needed:
+            self._large[path] = contents
+            return contents
+        return None
+
+    def _constant(self, path: str, container: Any) -> Contents | None:
+        first = self._large.get(path)
+        if first is not None and not (self._are_weights and path.partition(".")[0] in self.known_to_change):
+            now = Contents(container, self.package, first)
+            if now.is_whole and now.checksum == first.checksum:
+                return now
+        self._large.pop(path, None)
+        return None
 
     def names(self) -> list[str]:
         """Return the names that have a value now."""
@@ -433,12 +543,12 @@ class Attributes:
 
     def encoded(self, names: Collection[str] | None = None, encoder: Encoder | None = None) -> dict[str, Encoded]:
         """Return the values of some `names` as they are now; by default of all."""
-        encoder = encoder or Encoder(self.package, self._lasting)
+        encoder = encoder or Encoder(self.package, self._lasting, self._constant)
         return {name: encoder.encode(name, self.space[name]) for name in (self.names() if names is None else names)}
 
     def walked(self, names: Collection[str] | None = None) -> Encoder:
         """Return an encoder that has met all that is in the values of some `names`; by default of all."""
-        self.encoded(names, encoder := Encoder(self.package))
+        self.encoded(names, encoder := Encoder(self.package, (), self._constant))
         return encoder
 
     def changed(self) -> dict[str, Encoded]:

@@ -8,8 +8,6 @@ start, so a setting that no step changes stays the program's. Three things are s
     an optimiser within the object                 is followed
 """
 
-import base64
-import json
 import pickle
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -24,7 +22,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.files.tensor_files import dtype_named
 from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import MISSING, Decoder, Encoded, Encoder, not_stored_by
+from mpitrain.nn.attributes import MISSING, Decoder, Digest, Encoded, Encoder, not_stored_by
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.optim import Average, Optimiser
 from mpitrain.world import Work
@@ -55,8 +53,8 @@ class Snapshot(Encoder):
 
     Attributes:
         names: All attributes.
-        texts: The JSON of each attribute that has any state.
-        vectors: The arrays like the values, which the texts only name, by their paths.
+        entries: Each attribute that has any state. Its arrays may share their memory with the holder's.
+        vectors: The arrays like the values, which the entries only name, by their paths.
         frame: For each attribute, the parts that only a constructor can make: their paths, classes and checksums.
     """
 
@@ -66,16 +64,16 @@ class Snapshot(Encoder):
         self._declared = [array for array in holder.declared() if is_array(array)]
         self._around.add(id(holder.thing))
         self.names, omitted = set(vars(holder.thing)), {*not_stored_by(holder.thing), *OF_ONE_STEP}
-        self.texts: dict[str, str] = {}
+        self.entries: dict[str, Encoded] = {}
         self.vectors: dict[str, Array] = {}
         self.frame: dict[str, set[tuple[str, str, int | None]]] = {}
         for name in (name for name in holder.names() if name not in omitted):
             self._frame = self.frame[name] = set()
             self._has_foreign = False
             self._has_ended_work = False  # then the attribute has only served the last step
-            tree, arrays, generators = self.encode(name, vars(holder.thing)[name])
-            if (_has_state(tree) or not (self._frame or self._has_foreign)) and not self._has_ended_work:
-                self.texts[name] = json.dumps([tree, {key: _packed(one) for key, one in arrays.items()}, generators])
+            encoded = self.encode(name, vars(holder.thing)[name])
+            if (_has_state(encoded.tree) or not (self._frame or self._has_foreign)) and not self._has_ended_work:
+                self.entries[name] = encoded
 
     def _tree(self, name: str, value: Any) -> Any:
         tree: Any
@@ -110,12 +108,12 @@ def _overlap(array: Array, other: Array) -> bool:
     return array is other or (xp is namespace(other) and bool(xp.may_share_memory(array, other)))
 
 
-def _packed(array: np.ndarray) -> list[Any]:
-    return [array.dtype.name, array.shape, base64.b64encode(array.tobytes()).decode()]
-
-
-def _unpacked(dtype: str, shape: Sequence[int], text: str) -> np.ndarray:
-    return np.frombuffer(base64.b64decode(text), dtype).reshape(shape)
+def _detached(value: Encoded) -> Encoded:
+    """Return a copy of a value. Arrays of zeros, as most state begins, take no memory."""
+    arrays = value.arrays.items()
+    return value._replace(
+        arrays={key: one.copy() if one.any() else np.broadcast_to(one.dtype.type(), one.shape) for key, one in arrays}
+    )
 
 
 def _checksum(value: Any) -> int | None:
@@ -150,10 +148,8 @@ class Restorer(Decoder):
         super().__init__(package_of(type(holder.thing)), namespace(values))
         self._holder, self._of_other_shards = holder, of_other_shards
 
-    def restore(self, name: str, text: str) -> None:
-        """Set the attribute of this `name` to the value that a `text` of a snapshot has."""
-        tree, arrays, generators = json.loads(text)
-        encoded = Encoded(tree, {key: _unpacked(*one) for key, one in arrays.items()}, generators)
+    def restore(self, name: str, encoded: Encoded) -> None:
+        """Set the attribute of this `name` to the value that an entry of a snapshot has."""
         if (value := self.restored(encoded, vars(self._holder.thing).get(name, MISSING))) is not MISSING:
             vars(self._holder.thing)[name] = value
 
@@ -179,6 +175,7 @@ class CustomAttributes:
         self._holders, self._values, self._steps = holders, values, 0
         self.name = type(holders[0].thing).__name__
         self._start: list[Snapshot] = []
+        self._digests: list[dict[str, Digest]] = []  # of the start
         self._lasting: dict[int, Array] = {}
         self.restored = set[str]()  # the attributes that a checkpoint has set
 
@@ -188,6 +185,9 @@ class CustomAttributes:
             found = (Snapshot(holder, ()) for holder in self._holders)
             self._lasting = {id(array): array for one in found for array in (*one.arrays, *one.vectors.values())}
             self._start = [Snapshot(holder, self._lasting) for holder in self._holders]
+            self._digests = [{name: one.digest() for name, one in start.entries.items()} for start in self._start]
+            for start in self._start:
+                start.entries = {name: _detached(one) for name, one in start.entries.items()}
 
     def count_step(self) -> None:
         """Take note of a step. After steps 1, 2, 4 and so on, raise the error that a checkpoint would raise."""
@@ -195,16 +195,16 @@ class CustomAttributes:
         if self._steps.bit_count() == 1:
             self.changes()
 
-    def changes(self) -> list[dict[str, str]]:
-        """Return for each holder the texts of the attributes that differ from those of the start.
+    def changes(self) -> list[dict[str, Encoded]]:
+        """Return for each holder the attributes that differ from those of the start.
 
         Raises:
             UsageError: A resume could not restore one of them.
         """
         found = []
-        for holder, start in zip(self._holders, self._start, strict=False):
+        for holder, start, digests in zip(self._holders, self._start, self._digests, strict=False):
             now = Snapshot(holder, self._lasting)
-            found.append({name: text for name, text in now.texts.items() if text != start.texts.get(name)})
+            found.append({name: one for name, one in now.entries.items() if one.digest() != digests.get(name)})
             for name in found[-1]:
                 if new := now.frame[name] - start.frame.get(name, set()):
                     raise UsageError(
@@ -214,17 +214,17 @@ class CustomAttributes:
                     )
         return found
 
-    def restore(self, changes: Sequence[Mapping[str, str]], of_other_shards: bool) -> None:
+    def restore(self, changes: Sequence[Mapping[str, Encoded]], of_other_shards: bool) -> None:
         """Give the holders the attributes of the start with these `changes`. Then `set_vectors` must follow."""
         self.begin()
         for number, (holder, start) in enumerate(zip(self._holders, self._start, strict=True)):
             own = changes[min(number, len(changes) - 1)] if changes else {}
-            for name in Snapshot(holder, self._lasting).texts.keys() - start.names - own.keys():
+            for name in Snapshot(holder, self._lasting).entries.keys() - start.names - own.keys():
                 del vars(holder.thing)[name]
             restorer, omitted = Restorer(holder, self._values, of_other_shards), not_stored_by(holder.thing)
-            for name, text in (start.texts | dict(own)).items():
+            for name, encoded in (start.entries | dict(own)).items():
                 if name not in omitted:
-                    restorer.restore(name, text)
+                    restorer.restore(name, encoded)
             self.restored.update(own)
 
     def vectors(self) -> dict[str, Array]:

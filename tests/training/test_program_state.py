@@ -52,10 +52,10 @@ def test_each_rank_gets_its_own_state_back(tmp_path):
 
 
 @pytest.mark.thorough
-def test_equal_states_are_written_once_and_others_in_files_of_one_kind(tmp_path):
+def test_equal_states_are_written_once_and_large_ones_in_files_of_one_kind(tmp_path):
     virtual.run(lambda world: train(world, tmp_path / "equal", 1, [Stated(0)]), ranks=5)
     assert len(newest_in(tmp_path / "equal").states) == 1
-    virtual.run(lambda world: train(world, tmp_path / "own", 1, [Stated(world.rank)]), ranks=5)
+    virtual.run(lambda world: train(world, tmp_path / "own", 1, [Stated(1000 * world.rank)]), ranks=5)
     assert (tmp_path / "own/checkpoints/3/manifest.json").read_text().count('"program.each"') == 2
 
 

@@ -5,6 +5,9 @@ the mean of arrays of floats, and the first rank's of anything else. A checkpoin
 
 In a model that communicates, an attribute may differ by design, and then has no common value: one that differs from the
 start, or one that stays as the first step has left it, such as the indices of a halo.
+
+Until `compare` has found that the training makes attributes differ, the ranks send nothing for their common values. So
+one rank alone can take the weights.
 """
 
 import json
@@ -70,7 +73,7 @@ class LayerAttributes:
     def __init__(self, model: Layer):
         self._model, self._layers = model, holders_in(model)
         self._watches = {
-            path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)))
+            path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)), are_weights=True)
             for path, layer in self._layers.items()
         }
         held = (one for watch in self._watches.values() for one in watch.foreign)
@@ -82,10 +85,12 @@ class LayerAttributes:
         self._has_stepped = False
         self._steps = 0  # in this process
         self._settled: dict[str, str] | None = None  # the digests after the first of them, if the model communicates
+        self._other_constants = set[str]()  # the keys of those that were not alike at the last comparison
 
-    def bind(self, mesh: Mesh, partition: ModelPartition, xp: ModuleType) -> None:
-        """Take note of the ranks, of this rank's part of the model, and of the module of its device."""
+    def bind(self, mesh: Mesh, partition: ModelPartition, xp: ModuleType, has_all_weights: bool) -> None:
+        """Take note of the ranks, this rank's part of the model, its device, and whether it has the weights alone."""
         self._mesh, self._partition, self._xp = mesh, partition, xp
+        self._may_differ = not has_all_weights  # the same on all ranks
 
     def workers(self) -> dict[str, Layer]:
         """Return the custom layers that compute on this rank, by path. These may be copies of the model's."""
@@ -135,9 +140,17 @@ class LayerAttributes:
         watches = self.working().items()
         return {f"{path}/{name}": one for path, watch in watches for name, one in watch.encoded().items()}
 
-    def _common(self, now: Mapping[str, Encoded]) -> tuple[dict[str, Stored], list[str]]:
-        """Return the attributes to store of this rank's stage, and the keys of those that differ. Collective."""
-        peers, rows = self._mesh[tuple(side for side in SIDES if side != "pipeline")], {}
+    def _peers(self) -> World:
+        return self._mesh[tuple(side for side in SIDES if side != "pipeline")]
+
+    def compare(self) -> None:
+        """Find out whether the training has made the ranks' attributes differ, unless that is known. Collective."""
+        if self._layers and self._mesh.world.size > 1 and not self._may_differ:
+            self._flags(self._now(), asks=True)
+
+    def _flags(self, now: Mapping[str, Encoded], asks: bool) -> tuple[dict[str, Row], dict[str, list[bool]]]:
+        """Return the first rank's rows, and the `Row.flags` that any rank has. Collective if it `asks` the others."""
+        peers, rows = self._peers(), {}
         for key, one in now.items():
             path, _, name = key.rpartition("/")
             watch, digest = self._watches[path], one.digest().values
@@ -146,9 +159,17 @@ class LayerAttributes:
             rows[key] = Row(
                 one.outline(), digest, first, one.has_arrays, is_settled and name not in watch.known_to_change
             )
-        flags = {key: row.flags(row) for key, row in rows.items()}
-        if peers.size > 1 and differs(peers, int(digest_of(rows), 16)):
+        if asks and peers.size > 1 and differs(peers, int(digest_of(rows), 16)):
             rows, flags = _compared(peers, rows)
+            changed = {key: has_changed for key, (_, other_values, _, has_changed, _) in flags.items() if other_values}
+            self._other_constants = {*changed, *now.keys() - flags.keys()}
+            self._may_differ |= any(changed.values())
+            return rows, flags
+        return rows, {key: row.flags(row) for key, row in rows.items() if asks or key not in self._other_constants}
+
+    def _common(self, now: Mapping[str, Encoded], asks: bool = True) -> tuple[dict[str, Stored], list[str]]:
+        """Return the attributes to store of this rank's stage, and the keys of those that differ. As `_flags`."""
+        peers, (rows, flags) = self._peers(), self._flags(now, asks)
         stored, differing, averaged = {}, [], []
         for key, (other_shape, other_values, other_start, has_changed, moves) in flags.items():
             if other_start and other_values and (self._communicates or not has_changed):
@@ -160,8 +181,12 @@ class LayerAttributes:
             elif has_changed or rows[key].has_arrays:
                 stored[key] = Stored(now[key]._replace(generators={}), is_constant=not has_changed)
         if differing:
+            for path, _, name in (key.rpartition("/") for key in differing):
+                note_changing(self._layers[path], [name])
+            now = self._now()  # with the large containers that only other ranks have changed
             first_values, _ = entries_of(peers, {key: now[key] for key in differing if key in now})
-            _average(peers, [first_values[key].arrays for key in averaged], [now[key].arrays for key in averaged])
+            for key in averaged:
+                first_values[key] = mean_of(peers, first_values[key], now[key], peers.size)
             stored |= {key: Stored(one._replace(generators={}), False) for key, one in first_values.items()}
         for key in (key for key, one in stored.items() if not (one.is_constant or one.own_values)):
             path, _, name = key.rpartition("/")
@@ -172,7 +197,7 @@ class LayerAttributes:
     def in_common(self) -> Iterator[None]:
         """Give the layers their common values, up to the next step; but lists only while this lasts. Collective."""
         self.take_own()
-        if self._layers and self._mesh.world.size > 1:
+        if self._layers and self._mesh.world.size > 1 and self._may_differ:
             stored, differing = self._common(self._now())
             for key in differing:
                 self._swap(*key.rpartition("/")[::2], stored[key].value)
@@ -256,7 +281,7 @@ class LayerAttributes:
         if not self._layers:
             return {}
         with self._own_for_now():
-            return self._as_weights(self._common(self._now())[0], taken)
+            return self._as_weights(self._common(self._now(), self._may_differ)[0], taken)
 
     def _as_weights(self, own: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
         stages, every = self._mesh["pipeline"], dict(own)
@@ -312,6 +337,7 @@ class LayerAttributes:
                 watches[path].restore(name, one, xp=self._xp)
             elif path in watches:
                 watches[path].reseed([name], step)
+        self.compare()
         self._show()
 
 
@@ -332,11 +358,16 @@ def _compared(peers: World, rows: Mapping[str, Row]) -> tuple[dict[str, Row], di
     return first, dict(zip(first, flags, strict=True))
 
 
-def _average(peers: World, first: list[Any], own: list[Any]) -> None:
-    """Replace the floats among the `first` rank's arrays by their mean. Numbers that all ranks have keep their bits."""
-    for theirs, mine in zip(first, own, strict=True):
-        for name in (name for name, array in mine.items() if array.dtype.kind == "f"):
+def mean_of(world: World, first: Encoded, own: Encoded, count: int) -> Encoded:
+    """Return the `first` rank's value, with its floats averaged over the `own` values of `count` ranks. Collective.
+
+    Any other rank gives `first` as its own. Numbers that all ranks have keep their bits.
+    """
+    means = dict(first.arrays)
+    for name, array in first.arrays.items():
+        if array.dtype.kind == "f":
             with np.errstate(all="ignore"):  # a mask may hold infinities
-                apart = np.where(mine[name] == theirs[name], 0, np.subtract(mine[name], theirs[name], dtype=float))
-                mean = theirs[name] + peers.allreduce(apart.reshape(-1), "mean").reshape(apart.shape)
-                theirs[name] = np.asarray(mean, mine[name].dtype)
+                apart = np.where(own.arrays[name] == array, 0, np.subtract(own.arrays[name], array, dtype=float))
+                total = world.allreduce(apart.ravel()).reshape(apart.shape)
+                means[name] = np.asarray(array + total / count, array.dtype)
+    return first._replace(arrays=means)

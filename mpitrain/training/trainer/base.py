@@ -209,6 +209,7 @@ class BaseTrainer(FixedArguments, ABC):
             one.writes.hold(one.model, schema, one.statistics_differ, one.attributes)
             held = [*(layer for _, layer in descendants(one.model)), getattr(one, "learner", one)]
             HOLDERS.update({id(thing): self for thing in held})
+        self._compare_attributes()
 
     @abstractmethod
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
@@ -238,11 +239,17 @@ class BaseTrainer(FixedArguments, ABC):
         """Add the learning rates of a step to the hash that `fit` compares between the ranks."""
         self._rates_hash = hash((self._rates_hash, *map(float, rates))) % 2**62
 
-    def _count_steps(self, done: int, together: bool = True) -> None:
-        """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
+    def _compare_attributes(self) -> None:
+        """Find out whether `consensus` must exchange the attributes of custom layers. Collective."""
+        for learner in self._learners.values():
+            learner.attributes.compare()
+
+    def _count_steps(self, done: int) -> None:
+        """Note that so many steps are `done`. Collective for ranks that train one model."""
         self.done = done
         if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
             compare_rates(self)
+            self._compare_attributes()
         if self._is_left_to_program:
             if self.mesh.sides["pipeline"] > 1:  # the stages compute with copies of the layers
                 self._main.attributes._show()

@@ -22,7 +22,7 @@ from mpitrain.nn.marks import marks_of
 from mpitrain.optim import SCHEDULES
 from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
-from mpitrain.parallel.mesh import OWN_SAMPLES
+from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES
 from mpitrain.parallel.strategies.sharded import gather_range
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.assembly import assemble, task_for
@@ -87,7 +87,9 @@ class BoundLearner:
         self.mesh, self.together = self.passes.mesh, self.passes.together
         self.replica, self.strategy = self.passes.replica, self.passes.strategy
         self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
-        self.attributes.bind(self.mesh, self.partition, self.device.xp)
+        is_alike = self.strategy.alike and not self.passes.has_own_pace
+        has_all_weights = is_alike and self.strategy.part is None and self.mesh.size(OWN_PARAMETERS) == 1
+        self.attributes.bind(self.mesh, self.partition, self.device.xp, has_all_weights)
         self.frozen = frozenset(self._run.learners[0].frozen)
         self.layout = self.partition.unpadded
         self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)

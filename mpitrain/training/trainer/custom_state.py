@@ -1,41 +1,42 @@
 """How a checkpoint has what a custom optimiser or strategy keeps in its attributes (parallel/attributes.py).
 
 attributes.Lookahead.slow/fc1.weight     a vector, as those of the strategy
-attributes                               all else that has changed, as JSON, if it is the same on all ranks
-3:attributes pipeline 1 of 2,...         else that of each rank: here of one in replica 3
+attributes.first, attributes.each        all else that has changed (store/rank_states.py)
 """
 
 import json
-import zlib
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote
 
-import numpy as np
-
 from mpitrain.base.array import Array, namespace
-from mpitrain.base.files import FAULTS
 from mpitrain.engines.agreement import agreed, different_texts
-from mpitrain.errors import UsageError
+from mpitrain.nn.attributes import Encoded
 from mpitrain.parallel.attributes import CustomAttributes
 from mpitrain.parallel.mesh import SIDES
-from mpitrain.training.store.saved_state import EACH, SavedState
+from mpitrain.training.store.rank_states import read_by_rank, stored_by_rank
+from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
 ATTRIBUTES = "attributes"
 """How all these keys begin."""
 
-UNREADABLE: tuple[type[Exception], ...] = (*FAULTS, KeyError)
+LAYOUT = "layout"
+"""The entry that has the `_division`, and for each custom object the number of its holders."""
 
 
 def _kept_by(learner: BoundLearner) -> list[CustomAttributes]:
     return [one for one in (learner.update.attributes, learner.strategy._between_replicas._attributes) if one]
 
 
+def sides_within(learner: BoundLearner) -> list[str]:
+    """Return the sides along which ranks belong to one replica."""
+    return [side for side in SIDES if side not in learner.partition.sides.same_state]
+
+
 def _division(learner: BoundLearner) -> list[int]:
     """Return numbers that are the same only for meshes whose ranks divide the masters alike."""
-    strategy, sides = learner.strategy, learner.partition.sides.same_state
-    within = [learner.mesh.sides[side] for side in SIDES if side not in sides]
+    strategy, within = learner.strategy, [learner.mesh.sides[side] for side in sides_within(learner)]
     return [*within, 1 if strategy.part is None else strategy.world.size]
 
 
@@ -60,40 +61,30 @@ def load_custom_vectors(learner: BoundLearner, found: Mapping[str, Array]) -> No
         kept.set_vectors({unquote(key[len(prefix) :]): one for key, one in found.items() if key.startswith(prefix)})
 
 
-def custom_state(learner: BoundLearner, place: str) -> dict[str, Any]:
-    """Return this rank's share of all that is no vector. `place` names it within its replica. Collective."""
+def custom_state(learner: BoundLearner) -> dict[str, Any]:
+    """Return this rank's share of all that is no vector. Collective."""
     if not (every := _kept_by(learner)):
         return {}
     changes = agreed(learner.world, lambda: {kept.name: kept.changes() for kept in every})
-    replicas = learner.mesh[learner.partition.sides.same_state]
-    text = json.dumps([_division(learner), changes]).encode()
-    checksum = zlib.crc32(text)
-    length, highest, minus_lowest = learner.world.allreduce(np.array([len(text), checksum, -checksum]), "max").tolist()
-    array = np.frombuffer(text.ljust(length), np.uint8)  # so that the files of all replicas are of one kind
-    if highest != -minus_lowest:
-        return {f"{replicas.rank}:{ATTRIBUTES} {place}": array}
-    return {ATTRIBUTES: array} if learner.world.rank == 0 else {}
+    entries = {LAYOUT: Encoded([_division(learner), {kind: len(one) for kind, one in changes.items()}], {}, {})}
+    for kind, holders in changes.items():
+        entries |= {f"{kind}/{at}/{name}": one for at, own in enumerate(holders) for name, one in own.items()}
+    return stored_by_rank(learner.mesh, ATTRIBUTES, entries, {})
 
 
-def load_custom_state(learner: BoundLearner, saved: SavedState, place: str) -> None:
-    """Restore what `custom_state` has `saved`. On another mesh, all ranks get the first rank's. Collective."""
+def load_custom_state(learner: BoundLearner, saved: SavedState) -> None:
+    """Restore what `custom_state` has `saved`. On another mesh, all replicas get the first one's. Collective."""
     if not (every := _kept_by(learner)):
         return
-    common = saved.broadcast(learner.world, [ATTRIBUTES]).get(ATTRIBUTES)
-    replicas = learner.mesh[learner.partition.sides.same_state]
+    entries = dict(read_by_rank(learner.mesh, ATTRIBUTES, saved, {}, sides_within(learner)).entries)
+    division, counts = entries.pop(LAYOUT).tree if entries else (_division(learner), {})
+    changes = {kind: [dict[str, Encoded]() for _ in range(count)] for kind, count in counts.items()}
+    for key, one in entries.items():
+        kind, at, name = key.split("/", 2)
+        changes[kind][int(at)][name] = one
 
     def load() -> None:
-        first = min((key for key in saved.keys if key.startswith(f"{EACH}{ATTRIBUTES} ")), default="")
-        own = f"{EACH}{ATTRIBUTES} {place}" if f"{EACH}{ATTRIBUTES} {place}" in saved.keys else first
-        is_own = own and len(saved.replicas([own])) == replicas.size
-        array = saved.find(own, replicas.rank if is_own else 0) if common is None else common
-        try:
-            division, changes = json.loads("[null, {}]" if array is None else np.asarray(array).tobytes())
-            for kept in every:
-                kept.restore(changes.get(kept.name, ()), division not in (None, _division(learner)))
-        except UsageError:
-            raise
-        except UNREADABLE as error:
-            raise UsageError(f"the saved {ATTRIBUTES} of {every[0].name} cannot be read: {error}") from None
+        for kept in every:
+            kept.restore(changes.get(kept.name, ()), division != _division(learner))
 
     agreed(learner.world, load)

@@ -208,6 +208,7 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any, scaling: Scaling | N
     member = Member(passes, partial(raw.read, trainer.model, scaling, wide_type(replica.values.dtype)), finish)
     replica.resume()
     found = None
+    trainer._compare_attributes()
     with (
         trainer.consensus(),
         replica.computing_all(),
@@ -260,6 +261,7 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
     questions = deque[Work]()
     cut_short = False
     trainer.passes.make_room()
+    trainer._compare_attributes()
     with trainer.consensus(), Products(trainer.precision):
         for part, make in microbatches:
             if sums and asked_to_end is not None:

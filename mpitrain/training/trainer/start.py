@@ -19,6 +19,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined, leaves, owners_of
 from mpitrain.nn.layer import Guarded, Layer
 from mpitrain.nn.marks import marks_of
+from mpitrain.nn.modules.outline import own_parameters
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.stored_weights import ValuesOnDemand
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
@@ -61,12 +62,6 @@ def share_of(layer: Layer) -> Share | None:
     """Return what a trainer keeps of a layer's weights; None if they are not a trainer's."""
     share = notes_on(layer).share
     return share if isinstance(share, Share) else None
-
-
-def own_parameters(layer: Layer) -> list[str]:
-    """Return the names of the parameters of a layer that belong to no layer in it."""
-    children = layer.children()
-    return [one.name for one in layer.parameters() if one.name.partition(".")[0] not in children]
 
 
 def own_buffers(layer: Layer) -> list[str]:

@@ -36,7 +36,6 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.nn.marks import copy_marks, marks_of, take_marks
 from mpitrain.parallel.frozen import Types, frozen_types
-from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import (
@@ -59,6 +58,7 @@ from mpitrain.training.trainer.custom_state import (
     custom_vectors,
     load_custom_state,
     load_custom_vectors,
+    sides_within,
 )
 
 OF_THE_RUN = ("done", "last_loss")
@@ -131,7 +131,7 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[str, Any]:
     strategy, replicas = learner.strategy, learner.mesh[learner.partition.sides.same_state]
     state = _statistics(learner, statistics_differ)
-    state |= custom_state(learner, _place(learner))
+    state |= custom_state(learner)
     common, own = custom_vectors(learner)
     own |= strategy.own_state()
     frozen = learner.replica.frozen
@@ -147,7 +147,7 @@ def _state_of_network(learner: BoundLearner, statistics_differ: bool) -> dict[st
         state |= stacked
     if number is not None:
         state |= _named(learner, common, learner.world.rank == 0, number, count)
-    is_first = not any(learner.mesh.at[side] for side in _sides_within(learner))
+    is_first = not any(learner.mesh.at[side] for side in sides_within(learner))
     named = _take_stacked(learner, own, is_own=True)
     named |= _named(learner, own, is_first)
     if not is_first:
@@ -181,15 +181,10 @@ def _statistics(learner: BoundLearner, may_differ: bool) -> dict[str, Any]:
     return {f"{STATISTICS}/{name}": array for name, array in rows.items() if world.rank == 0}
 
 
-def _sides_within(learner: BoundLearner) -> list[str]:
-    """Return the sides along which ranks belong to one replica."""
-    return [side for side in SIDES if side not in learner.partition.sides.same_state]
-
-
 def _place(learner: BoundLearner) -> str:
     """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
     at, sides = learner.mesh.at, learner.mesh.sides
-    named = (side for side in _sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
+    named = (side for side in sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
     return ",".join(f"{side} {at[side]} of {sides[side]}" for side in named)
 
 
@@ -337,7 +332,7 @@ def _load_network(learner: BoundLearner, saved: SavedState, done: int, with_cons
     replica, strategy = learner.replica, learner.strategy
     common, own = dict[str, Array](), dict[str, Array]()
     if with_constants:  # else it is a trial, which takes no step
-        load_custom_state(learner, saved, _place(learner))
+        load_custom_state(learner, saved)
         common, own = custom_vectors(learner)
     own |= strategy.own_state()
     kept = common | strategy.state() | own

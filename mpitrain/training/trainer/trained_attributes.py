@@ -4,8 +4,6 @@ Each rank has trained with its own attributes, and in a pipeline only with those
 (attributes.py), the mean of arrays of floats counts, and the first rank's of anything else.
 """
 
-from collections.abc import Mapping
-
 import numpy as np
 
 from mpitrain.base.process.ownership import package_of
@@ -14,6 +12,7 @@ from mpitrain.nn.attributes import Attributes, Encoded, digest_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_attributes import holders_in, note_changing, omitted_names
 from mpitrain.training.store.rank_states import entries_of
+from mpitrain.training.trainer.attributes import mean_of
 from mpitrain.training.trainer.start import share_of
 from mpitrain.world import World
 
@@ -24,32 +23,28 @@ def join_attributes(world: World, model: Layer) -> None:
     if not layers or first_rank(world, any(map(share_of, layers.values()))) is None:
         return
     for layer in layers.values():
-        watch, share = Attributes(vars(layer), omitted_names(layer), package_of(type(layer))), share_of(layer)
+        watch, share = (
+            Attributes(vars(layer), omitted_names(layer), package_of(type(layer)), are_weights=True),
+            share_of(layer),
+        )
         starts = None if share is None else share.attributes
         if not differs(world, int(digest_of({name: one.values for name, one in watch.first.items()}), 16)):
             continue
         changed = [name for name, one in watch.first.items() if starts is not None and one.values != starts.get(name)]
         if (rank := first_rank(world, bool(changed))) is None:
             continue
+        watch.known_to_change.update(watch.first)  # so that no large container is left out
         first, first_starts = entries_of(world, watch.encoded(changed), dict(starts or {}), rank)
         for name, value in first.items():
             is_per_rank = starts is not None and starts.get(name) != first_starts.get(name)  # from its start
             if first_rank(world, is_per_rank) is None:
                 own = watch.encoded([name])[name] if starts is not None and name in watch.first else None
-                watch.restore(name, value._replace(arrays=_mean(world, value, own), generators={}))
+                watch.restore(name, _mean(world, value, own)._replace(generators={}))
                 note_changing(layer, [name])
 
 
-def _mean(world: World, first: Encoded, own: Encoded | None) -> Mapping[str, np.ndarray]:
-    """Return the arrays of the `first` rank, with floats averaged over the ranks that have their `own`. Collective."""
+def _mean(world: World, first: Encoded, own: Encoded | None) -> Encoded:
+    """Return the value of the `first` rank, with floats averaged over the ranks that have their `own`. Collective."""
     if first_rank(world, own is not None and own.outline() != first.outline()) is not None:
-        return first.arrays
-    count, means = int(world.allreduce(np.array([int(own is not None)]))[0]), dict(first.arrays)
-    for name, array in first.arrays.items():
-        if array.dtype.kind == "f":
-            mine = array if own is None else own.arrays[name]
-            with np.errstate(all="ignore"):  # a mask may hold infinities
-                apart = np.where(mine == array, 0, np.subtract(mine, array, dtype=float))
-                total = world.allreduce(apart.ravel()).reshape(apart.shape)
-                means[name] = np.asarray(array + total / count, array.dtype)
-    return means
+        return first
+    return mean_of(world, first, own or first, int(world.allreduce(np.array([int(own is not None)]))[0]))

@@ -23,6 +23,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Guarded, Layer
 from mpitrain.nn.marks import copy_marks
+from mpitrain.nn.modules.outline import own_parameters
 from mpitrain.nn.notes import Converting, annotate, is_built_in, notes_on
 from mpitrain.ops.cast import cast, converted
 from mpitrain.ops.changes import checksum, take_changes
@@ -35,7 +36,7 @@ from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.attributes import LayerAttributes
 from mpitrain.training.trainer.masters import CONSTANT, LentValues, Loan, Masters
 from mpitrain.training.trainer.replica import Replica
-from mpitrain.training.trainer.start import Share, checksum_of, own_buffers, own_parameters, share_of, weights_of
+from mpitrain.training.trainer.start import Share, checksum_of, own_buffers, share_of, weights_of
 
 SAME_WRITE = "expected the same write on all ranks"
 
