@@ -529,8 +529,7 @@ class Attributes:
         return None
 
     def _constant(self, path: str, container: Any) -> Contents | None:
-        first = self._large.get(path)
-        if first is not None and not (self._are_weights and path.partition(".")[0] in self.known_to_change):
+        if (first := self._large.get(path)) is not None:
             now = Contents(container, self.package, first)
             if now.is_whole and now.checksum == first.checksum:
                 return now
@@ -545,6 +544,10 @@ class Attributes:
         """Return the values of some `names` as they are now; by default of all."""
         encoder = encoder or Encoder(self.package, self._lasting, self._constant)
         return {name: encoder.encode(name, self.space[name]) for name in (self.names() if names is None else names)}
+
+    def whole(self, name: str) -> Encoded:
+        """Return the value of a `name` with all its large containers, for a program that may begin with others."""
+        return Encoder(self.package, self._lasting).encode(name, self.space[name])
 
     def walked(self, names: Collection[str] | None = None) -> Encoder:
         """Return an encoder that has met all that is in the values of some `names`; by default of all."""

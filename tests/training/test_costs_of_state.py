@@ -1,6 +1,7 @@
 """What it costs to store a program's state: messages, files, bytes and values visited. They are counted, not timed."""
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -73,6 +74,22 @@ def test_the_items_of_a_constant_corpus_or_vocabulary_are_not_encoded(tmp_path, 
     monkeypatch.setattr(Encoder, "_tree", lambda self, name, value: visited.append(name) or encode(self, name, value))
     fit(Trainer(SoloWorld(), model, NUMBERS, Stream(reader, 2, example=POINTS[:1]), lr=0.01), tmp_path, progress="none")
     assert len(visited) < 300
+
+
+def test_a_large_list_that_one_rank_has_changed_comes_back_to_each_rank_as_it_was(tmp_path):
+    def main(world, steps):
+        model = Counting()
+        model.table = list(range(300))
+        trainer = trainer_of(world, model, steps)
+        if steps == 1 and world.rank == 0:
+            model.table.reverse()
+        fit(trainer, tmp_path, progress="none")
+        common = model.table[0]
+        trainer.step()
+        return common, model.table[0]
+
+    for steps in (1, 2):
+        assert list(virtual.run(partial(main, steps=steps), ranks=2).results) == [(299, 299), (299, 0)]
 
 
 @dataclass

@@ -140,6 +140,10 @@ class LayerAttributes:
         watches = self.working().items()
         return {f"{path}/{name}": one for path, watch in watches for name, one in watch.encoded().items()}
 
+    def _whole(self, key: str) -> Encoded:
+        path, _, name = key.rpartition("/")
+        return self._watches[path].whole(name)
+
     def _peers(self) -> World:
         return self._mesh[tuple(side for side in SIDES if side != "pipeline")]
 
@@ -179,16 +183,15 @@ class LayerAttributes:
                 differing += [key] if moves else []
                 averaged += [key] if moves and not other_shape else []
             elif has_changed or rows[key].has_arrays:
-                stored[key] = Stored(now[key]._replace(generators={}), is_constant=not has_changed)
+                value = self._whole(key) if has_changed else now[key]
+                stored[key] = Stored(value._replace(generators={}), is_constant=not has_changed)
         if differing:
-            for path, _, name in (key.rpartition("/") for key in differing):
-                note_changing(self._layers[path], [name])
-            now = self._now()  # with the large containers that only other ranks have changed
-            first_values, _ = entries_of(peers, {key: now[key] for key in differing if key in now})
+            own = {key: self._whole(key) for key in differing if key in now}
+            first_values, _ = entries_of(peers, own)
             for key in averaged:
-                first_values[key] = mean_of(peers, first_values[key], now[key], peers.size)
+                first_values[key] = mean_of(peers, first_values[key], own[key], peers.size)
             stored |= {key: Stored(one._replace(generators={}), False) for key, one in first_values.items()}
-        for key in (key for key, one in stored.items() if not (one.is_constant or one.own_values)):
+        for key in (key for key, one in stored.items() if asks and not (one.is_constant or one.own_values)):
             path, _, name = key.rpartition("/")
             note_changing(self._layers[path], [name])
         return dict(sorted(stored.items())), differing
@@ -313,7 +316,7 @@ class LayerAttributes:
                 path, _, name = key.rpartition("/")
                 has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
                 if key in differing or one.generators or has_changed or (key in common and common[key].own_values):
-                    own[key] = one
+                    own[key] = self._whole(key) if key in common else one
             state = stored_by_rank(self._mesh, LAYERS, own, self._starts())
         return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 

@@ -33,12 +33,11 @@ def join_attributes(world: World, model: Layer) -> None:
         changed = [name for name, one in watch.first.items() if starts is not None and one.values != starts.get(name)]
         if (rank := first_rank(world, bool(changed))) is None:
             continue
-        watch.known_to_change.update(watch.first)  # so that no large container is left out
-        first, first_starts = entries_of(world, watch.encoded(changed), dict(starts or {}), rank)
+        first, first_starts = entries_of(world, {name: watch.whole(name) for name in changed}, dict(starts or {}), rank)
         for name, value in first.items():
             is_per_rank = starts is not None and starts.get(name) != first_starts.get(name)  # from its start
             if first_rank(world, is_per_rank) is None:
-                own = watch.encoded([name])[name] if starts is not None and name in watch.first else None
+                own = watch.whole(name) if starts is not None and name in watch.first else None
                 watch.restore(name, _mean(world, value, own)._replace(generators={}))
                 note_changing(layer, [name])
 
