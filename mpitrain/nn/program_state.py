@@ -101,12 +101,17 @@ def _is_programs(thing: Any) -> bool:
     kind = thing if isinstance(thing, type | FunctionType) else type(thing)
     if kind in (SimpleNamespace, Namespace) or (owner := owner_of(kind)) is Owner.USER:
         return True
-    return owner is Owner.LIBRARY and _defines_layers(package_of(kind), Layer)
+    return owner is Owner.LIBRARY and _defines_layers(package_of(kind))
 
 
 @cache
-def _defines_layers(package: str, base: type) -> bool:
-    return any(package_of(one) == package or _defines_layers(package, one) for one in base.__subclasses__())
+def _defines_layers(package: str) -> bool:
+    return package in _packages_with_layers(Layer)
+
+
+def _packages_with_layers(base: type) -> set[str]:
+    kinds: list[type] = base.__subclasses__()
+    return {package for kind in kinds for package in (package_of(kind), *_packages_with_layers(kind))}
 
 
 def _attributes_of(thing: Any) -> dict[str, Any]:

@@ -125,6 +125,23 @@ def test_a_branch_trains_on_with_an_edit_and_keeps_no_result_of_the_old_program(
     assert summary["resumed_at"] == 2 and summary["best"]["value"] > 5
 
 
+def test_an_ended_run_is_not_the_result_of_another_backward(ended):
+    with pytest.raises(UsageError, match="the first step gives other results or gradients"):
+        fit(trainer(written("* self.gain", "* nn.stop_gradient(1 * self.gain)")), ended)
+
+
+def test_a_model_of_one_fold_is_not_scored_on_another(tmp_path):
+    def train(folder, learnt, held_out, **options):
+        samples = Features("points", 2, POINTS[learnt], LABELS[learnt], POINTS[held_out], LABELS[held_out])
+        return fit(trainer(program, samples=samples, **options), tmp_path / folder)["steps"]
+
+    program = written()
+    assert train("first", slice(0, 8), slice(8, 16)) == train("other data", slice(16, 22), slice(22, 28)) + 1
+    with pytest.raises(UsageError, match="has been trained on some samples that are now held out"):
+        train("fold", slice(22, 28), slice(16, 22))
+    assert train("fold", slice(22, 28), slice(16, 22), reinitialise="*") == 1
+
+
 def test_another_schedule_needs_steps_that_are_left(ended, tmp_path):
     with pytest.raises(UsageError, match="has ended at step 2, and the function as lr gives other rates"):
         fit(trainer(written("else 0.5", "else 0.4")), ended)
@@ -431,6 +448,24 @@ def test_a_late_change_is_stored_and_scored_and_the_best_weights_are_the_evaluat
 def test_a_rank_with_another_function_is_refused_before_the_first_step(old, new):
     with pytest.raises(UsageError, match=r"rank 2 computes other outputs" + r".*differ in waves" * ("rng" in old)):
         virtual.run(lambda world: trainer(written(old, new if world.rank == 2 else old), world), 3)
+
+
+def test_ranks_with_other_ids_or_another_loss_are_refused():
+    class Mapping(nn.Module):
+        def __init__(self, seed):
+            self.ids, self.table = np.r_[0, 1, 2 + np.random.default_rng(seed).permutation(6)], nn.Embedding(8, 2)
+
+        def __call__(self, ids):
+            return self.table(self.ids[ids]).sum(axis=1)
+
+    def with_ids(world):
+        samples = from_dataset([(np.arange(at % 5, at % 5 + 4), at % 2) for at in range(16)], 0.25)
+        trainer(SimpleNamespace(model=Mapping(world.rank), task=CLASSES, rate=0.1), world, samples)
+
+    with pytest.raises(UsageError, match=r"rank 1 computes other outputs .* differ in ids"):
+        virtual.run(with_ids, 2)
+    with pytest.raises(UsageError, match="the loss loss gives other results on rank 2"):
+        virtual.run(lambda world: trainer(written(*OF_THE_TRAINING[2] * (world.rank == 2)), world), 3)
 
 
 @pytest.mark.thorough(except_for=["5"])

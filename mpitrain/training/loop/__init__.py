@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.base.messages.log import logger, notes_hidden
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.base.scalars import native
 from mpitrain.data.account import log_account
 from mpitrain.engines.agreement import agreed
@@ -37,6 +38,7 @@ from mpitrain.training.store.experiment import options_of_program
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
+from mpitrain.training.trainer.held_out import note_training, refuse_seen_samples
 
 
 def fit(
@@ -114,12 +116,16 @@ def fit(
             lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None
         )
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
+        if folder.saved is None and folder.trials is not None:
+            refuse_seen_samples(trainer, folder.held_out)
         folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
         if (summary := _ended_before(run, folder, changes, is_quiet)) is None:
             agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
             folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
             summary = run.run_to_end(signals, periods, keep, progress, profile)
+        if summary is not None and folder.trials is not None:
+            note_training(trainer, folder.held_out)
         folder.files.is_interrupted = summary is None
         if summary is not None and given is None:
             folder.end_after_signal(world, signals, run.step, summary)
@@ -140,7 +146,7 @@ def _open(
     """Open the folder `path`, or one for a training that has none. The command has opened its own. Collective."""
     if isinstance(path, OpenFolder):
         return path
-    trials = ProgramTrials(trainer)
+    trials = ProgramTrials(trainer, not all(is_ours(type(one)) for one in callbacks))
     if path is None:
         folder = UnnamedRun(trainer, trials, model, start, settings, callbacks).open()
     else:

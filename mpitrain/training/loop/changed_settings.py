@@ -15,7 +15,7 @@ OPTIMISER = "the optimiser"
 
 def changed_settings(trainer: BaseTrainer, description: StoredRun) -> dict[str, Any]:
     """Return the settings of the layers and optimisers that differ from a run's `description`, by learner and path."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, first in learners_of(description).items():
         learner = trainer._learners[name]
         now = stored_network(describe_network(learner.given.model))

@@ -12,15 +12,18 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.process.ownership import is_ours
+from mpitrain.data import Stream
 from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
-from mpitrain.nn.program_state import Generators, reachable
+from mpitrain.nn.program_state import Generators, reachable, wait_for_reading
+from mpitrain.ops.changes import checksum
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
+from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.diagnosis import squared_norm
 from mpitrain.training.trainer.evaluation import LARGE
-from mpitrain.training.trainer.readings import Reading, is_rough, is_same
+from mpitrain.training.trainer.readings import HALF_ROUNDING, Reading, is_rough, is_same
 from mpitrain.training.trainer.state import undone
-from mpitrain.training.trainer.trial import Trial, apart_from_programs, first_reading, has_custom_code
+from mpitrain.training.trainer.trial import Trial, apart_from_programs, code_of, first_reading, has_custom_code
 
 Readings = dict[str, Reading | None]
 
@@ -36,8 +39,8 @@ LOSS_ROUNDING, SCORE_ROUNDING = 1e-3, 0.02
 class ProgramTrials:
     """The trials of a `trainer` that has not yet loaded a checkpoint. Making it and its methods are collective."""
 
-    def __init__(self, trainer: BaseTrainer):
-        self._trainer = trainer
+    def __init__(self, trainer: BaseTrainer, has_callbacks: bool):
+        self._trainer, self._has_callbacks = trainer, has_callbacks  # of the program's own
         self._first_step: Reading | None = None
         self.renew()
         self._first = {name: self._first_readings(name) for name in self._trials}
@@ -56,9 +59,9 @@ class ProgramTrials:
     def _of_all(self, own: Readings) -> Readings:
         return {kind: first_reading(self._trainer.world, reading) for kind, reading in own.items()}
 
-    def _outputs(self) -> Readings:
-        """Return each learner's reading for the weights that are evaluated, where that is of use and costs little."""
-        trainer, own = self._trainer, Readings()
+    def _outputs(self) -> dict[str, Readings]:
+        """Return each learner's readings for the weights that are evaluated, where that is of use and costs little."""
+        trainer, own = self._trainer, dict[str, Readings]()
         names = [
             name
             for name, one in trainer._learners.items()
@@ -69,8 +72,10 @@ class ProgramTrials:
                 for learner in trainer._learners.values():
                     stack.enter_context(learner.statistics_kept())
                 stack.enter_context(trainer.consensus())
-                own = {name: self._trials[name].outputs() for name in names}
-        return self._of_all(own)
+                for name, trial in ((name, self._trials[name]) for name in names):
+                    found = self._of_all({"outputs": trial.outputs(), "held out": trial.held_out()})
+                    own[name] = {} if trial.communicates else found
+        return own
 
     @property
     def first_notes(self) -> Notes:
@@ -85,7 +90,7 @@ class ProgramTrials:
             last = self._of_all({"loss": trial.loss(targets), "rates": trial.rates()}) if may_vary or targets else {}
             notes[name] = {
                 "first": self._first[name],
-                "last": last | {"outputs": None if trial.communicates else outputs.get(name)},
+                "last": last | outputs.get(name, {}),
                 "inputs": trial.form,
                 "targets": targets,
                 "step": self._first_step,
@@ -120,34 +125,61 @@ class ProgramTrials:
         return [OTHER_LOSS] if is_same(own["last"].get("loss"), now) is False else []
 
     def first_step(self, take: Callable[[], StepDone]) -> StepDone:
-        """Return the result of the first step of a `StepTrainer`, which this is to `take`. Note it as a reading."""
-        trainer: Any = self._trainer
-        generators = Generators(reachable(trainer._step, trainer.model, trainer.samples, through_all=True))
-        norms = (f"{squared_norm(one.strategy.masters):.4g}" for one in trainer._learners.values())
-        conditions = text_of(trainer.world, f"{trainer.mesh} {' '.join(norms)}")
+        """Return the result of the run's first step, which this is to `take`. Note its results and its gradients.
+
+        No other trial shows what the code of a `StepTrainer` computes, or a backward.
+        """
+        trainer, learners = self._trainer, self._trainer._learners.values()
+        if not self._is_custom or isinstance(trainer.samples, Stream) or not is_ours(type(trainer.strategy)):
+            return take()
+        if not trainer.strategy.alike or trainer.mesh.sides["data"] < trainer.world.size:
+            return take()
+        generators = Generators(reachable(*self._code, trainer.samples, through_all=True))
+        starts = [f"{squared_norm(one.strategy.masters):.4g} {_checksum_of_arrays(one)}" for one in learners]
+        how = [getattr(trainer.options, name) for name in ("microbatches", "compress", "shard", "precision", "device")]
+        conditions = text_of(trainer.world, f"{trainer.mesh} {type(trainer.strategy).__name__} {how} {starts}")
         done = take()
         results = np.array([done.loss, *(value for _, value in sorted(done.results.items()))])
-        own = Reading.of(results, None, trainer.precision, f"{conditions} {sorted(done.results)}")
+        gradients = [one.strategy.summed() for one in learners if one.learns]
+        own = Reading.of((results, gradients), None, trainer.precision, f"{conditions} {sorted(done.results)}")
+        own = own._replace(rounding=min(own.rounding, HALF_ROUNDING))
+        wait_for_reading()
         has_drawn = first_rank(trainer.world, generators.have_drawn()) is not None
         self._first_step = None if has_drawn else first_reading(trainer.world, own)
         return done
 
-    def edits_of_steps(self, stored: Notes) -> list[str]:
-        """Take the first step of a `StepTrainer` again, and undo it. Return a sentence if its results are others."""
-        trainer: Any = self._trainer
+    @property
+    def _is_custom(self) -> bool:
+        """Whether a step runs a model, a loss or a step of the program's own."""
+        trainer = self._trainer
+        return trainer.description.own_step or has_custom_code(trainer.model) or not trainer.task._loss.is_built_in
+
+    @property
+    def _code(self) -> list[Any]:
+        trainer = self._trainer
+        rates = (one.given.lr for one in trainer._learners.values())
+        return [trainer.model, getattr(trainer, "_step", None), *code_of(trainer.task._loss), *rates]
+
+    def edits_of_steps(self, stored: Notes, has_ended: bool) -> list[str]:
+        """Take the first step again, and undo it. Return a sentence if its results are others.
+
+        Other trials know a `Trainer` well enough, so it takes no step more unless the run `has_ended`.
+        """
+        trainer = self._trainer
         first = next((one.get("step") for one in stored.values()), None)
 
         def repeated() -> Reading | None:
-            generators = Generators(reachable(trainer.samples, through_all=True))
-            with undone(trainer), apart_from_programs(trainer.world, trainer._step, trainer.model):
+            generators, self._first_step = Generators(reachable(trainer.samples, through_all=True)), None
+            with undone(trainer), apart_from_programs(trainer.world, *self._code):
                 self.first_step(trainer.step)
             trainer.batches.close()
             generators.put_back()
             return self._first_step
 
-        is_edited = first and not trainer.done and is_same(first, now := repeated()) is False and now == repeated()
+        is_due = first and not trainer.done and (has_ended or trainer.description.own_step)
+        is_edited = is_due and is_same(first, now := repeated()) is False and now == repeated()
         self._first_step = first
-        return ["the first step gives other results"] if is_edited else []
+        return ["the first step gives other results or gradients"] if is_edited else []
 
     def edits_of_models(self, stored: Notes) -> list[str]:
         """Return a sentence for each model that computes something else with the stored weights, which it has now."""
@@ -156,8 +188,8 @@ class ProgramTrials:
         return [
             f"{_model(name)} computes other outputs with the stored weights"
             for name, now in self._outputs().items()
-            if name in stored and "last" in stored[name] and not self._trials[name].communicates
-            if is_same(stored[name]["last"].get("outputs"), now) is False
+            if name in stored and "last" in stored[name]
+            if any(is_same(stored[name]["last"].get(kind), one) is False for kind, one in now.items())
             if not (stored[name]["may_vary"] and self._begins_alike(stored, name))
         ]
 
@@ -177,15 +209,14 @@ class ProgramTrials:
     def other_result(self, stored: Notes, summary: Mapping[str, Any]) -> str:
         """Evaluate a run that has ended, and has loaded its weights. Return a sentence if its `summary` is not true."""
         trainer, task = self._trainer, self._trainer.task
-        is_custom = trainer.description.own_step or has_custom_code(trainer.model) or not task._loss.is_built_in
-        if not trainer.held_out_count or not (is_custom or not all(is_ours(one.sums) for one in task.metrics)):
+        if not trainer.held_out_count or not (self._is_custom or not all(is_ours(one.sums) for one in task.metrics)):
             return ""
         if trainer.pace is not None:  # each rank scores other samples from one evaluation to the next
             return ""
         may_vary = not trainer.description.own_step and any(one.get("may_vary") for one in stored.values())
         results = {key.removeprefix("test_"): one for key, one in without_added(summary).items() if "test_" in key[:5]}
-        if not stored:  # earlier releases have computed some scores otherwise
-            results = {"loss": results.get("loss")}
+        if not stored:  # earlier releases have computed some scores otherwise, and stored less of callbacks
+            results = {} if self._has_callbacks else {"loss": results.get("loss")}
         elif may_vary:  # a callback may have changed these
             results = {one.name: results.get(one.name) for one in task.metrics}
 
@@ -203,7 +234,15 @@ class ProgramTrials:
             return ""
         if any(not math.isclose(again, found[key], rel_tol=1e-6) for key, again in evaluate().items() if key in keys):
             return ""  # the evaluation draws random numbers
-        return f"its weights had the held-out {keys[0]} {results[keys[0]]:.4g}, and have {found[keys[0]]:.4g} now"
+        doubt = "" if stored else " (or an earlier release has not stored what its model keeps on self)"
+        return (
+            f"its weights had the held-out {keys[0]} {results[keys[0]]:.4g}, and have {found[keys[0]]:.4g} now{doubt}"
+        )
+
+
+def _checksum_of_arrays(learner: BoundLearner) -> int:
+    """Return a checksum of the arrays that custom layers keep. Each start may draw others, until it loads the run's."""
+    return checksum(map(np.ascontiguousarray, learner.attribute_weights().values()))
 
 
 def _model(name: str) -> str:

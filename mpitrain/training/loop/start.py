@@ -260,7 +260,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
         )
 
     readings = notes.get("trials", {})
-    of_steps = [] if folder.trials is None else folder.trials.edits_of_steps(readings)  # which needs the first weights
+    has_ended = saved.origin.step >= trainer.batches.last
+    of_steps = [] if folder.trials is None else folder.trials.edits_of_steps(readings, has_ended)  # before the load
 
     def load() -> list[str]:
         try:

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.files import parsing
-from mpitrain.data import Stream
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
@@ -438,10 +437,8 @@ class TrainingLoop(Run):
         return bool(learners) and first_rank(self.world, before != list(map(_checksums_of, learners))) is not None
 
     def _first_step(self, asked: Asked) -> StepDone:
-        """Take the first step. That of a `StepTrainer` is noted, since no other trial shows what its code computes."""
-        trainer, trials = self.trainer, self._opened.trials
-        is_repeatable = trainer.description.own_step and not isinstance(trainer.samples, Stream)
-        if trials is None or not is_repeatable or self._hooks.has_custom("on_start"):
+        """Take the first step, which the trials note, unless `on_start` may have changed it."""
+        if (trials := self._opened.trials) is None or self._hooks.has_custom("on_start"):
             return self._next_step(asked)
         return trials.first_step(lambda: self._next_step(asked))
 

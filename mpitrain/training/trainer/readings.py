@@ -22,6 +22,9 @@ MOST_ARRAYS, MOST_NUMBERS = 8, 128
 ROUNDING, ROUGH_ROUNDING = 5e-4, 0.1
 """By how much of their norm two computations of the same numbers may differ; with 16 bits or TF32, by the second."""
 
+HALF_ROUNDING = 0.01
+"""The same for numbers in 16 bits that have passed few layers, or the same layers on the same mesh."""
+
 NUDGE, ROUGH_NUDGE = 2.0**-20, 2.0**-7
 """A factor by which inputs are moved to see how the function magnifies rounding: a few units in their last place."""
 
@@ -108,6 +111,11 @@ class Reading(NamedTuple):
         noise = float(np.linalg.norm(numbers - again)) if numbers.shape == again.shape else 1e9
         rounding = ROUGH_ROUNDING if is_rough(precision) else ROUNDING
         return cls([float(f"{one:.7g}") for one in numbers], shapes, rounding, noise, conditions)
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether the second call has given the same numbers, up to the order of sums on a GPU."""
+        return self.noise <= self.rounding / 100 * float(np.linalg.norm(self.numbers))
 
     @property
     def tolerance(self) -> float:

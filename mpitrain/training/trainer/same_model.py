@@ -14,15 +14,18 @@ from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
+from mpitrain.nn.program_state import reachable
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.training.description.changes import changes, stored
 from mpitrain.training.trainer.readings import is_same
-from mpitrain.training.trainer.trial import Trial, first_reading, first_samples, has_custom_code
+from mpitrain.training.trainer.trial import Trial, code_of, first_reading, first_samples, has_custom_code, worlds_among
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer.base import BaseTrainer
     from mpitrain.training.trainer.bound_learner import BoundLearner
+
+ONE_SEED = "draw its constants with one seed, as np.random.default_rng(0) does"
 
 OF_OWN_MODELS = ("lr", "clip", "schedule", "warmup_steps")
 """The options in which replicas may differ if each has a model of its own."""
@@ -34,6 +37,8 @@ def check_one_model(learner: "BoundLearner") -> None:
         _compare_descriptions(learner)
         if has_custom_code(learner.model):
             _compare_outputs(learner)
+        if not learner.replica.objective.is_built_in and learner.strategy.alike:
+            _compare_losses(learner)
     if learner.options.reproducible:
         _refuse_other_randomness(learner)
 
@@ -76,8 +81,8 @@ def _compare_descriptions(learner: "BoundLearner") -> None:
 def _compare_outputs(learner: "BoundLearner") -> None:
     world, trial = learner.world, Trial(learner)
     with trial.without_zeros():
-        own = trial.outputs()
-    rank = first_rank(world, is_same(first_reading(world, own), own) is False)
+        readings = trial.outputs(), trial.held_out()
+    rank = first_rank(world, False in [is_same(first_reading(world, own), own) for own in readings])
     if rank is None or trial.communicates:
         return
     replicas = learner.mesh[learner.partition.sides.same_state]
@@ -92,9 +97,23 @@ def _compare_outputs(learner: "BoundLearner") -> None:
         return
     raise UsageError(
         f"rank {rank} computes other outputs than the first for the same inputs{where}, expected one model on all "
-        f"ranks; draw its constants with one seed, as np.random.default_rng(0) does",
+        f"ranks; {ONE_SEED}",
         agreed=True,
     )
+
+
+def _compare_losses(learner: "BoundLearner") -> None:
+    world, sides, loss = learner.world, learner.mesh.sides, learner.replica.objective
+    has_parts = any(sides[side] > 1 for side in ("tensor", "sequence", "space", "expert"))
+    if has_parts or first_rank(world, bool(worlds_among(reachable(*code_of(loss))))) is not None:
+        return
+    own = Trial(learner).loss()
+    if (rank := first_rank(world, is_same(first_reading(world, own), own) is False)) is not None:
+        raise UsageError(
+            f"the loss {loss.name} gives other results on rank {rank} than on the first, expected one loss on all "
+            f"ranks; {ONE_SEED}",
+            agreed=True,
+        )
 
 
 def _constants_of(model: Layer) -> dict[str, int]:
@@ -112,7 +131,7 @@ def _refuse_other_randomness(learner: "BoundLearner") -> None:
     first = first_samples(learner.samples) if learner.world.rank == 0 else None
     if first_rank(learner.world, first is not None and (bool(first.generators) or not first.repeats)) is not None:
         fault = f"{learner.batches.name} draws from a generator of its own; draw from np.random, random or torch"
-    elif has_custom_code(learner.model) and not trial.repeats():
+    elif has_custom_code(learner.model) and trial.training() is None and trial.draws:
         fault = (
             "the model gives other results for the same batch; draw from self.random or call.seed, and keep what it "
             "changes in buffers"

@@ -1,6 +1,7 @@
 """Try a learner's model, loss and schedule, to tell whether two ranks, or two starts of a program, have the same.
 
     outputs     of the model in an evaluation, for seeded inputs
+    held out    the same for the first held-out samples, whose ids and range the seeded ones may lack
     training    the same in training, with the terms that it adds to the loss
     loss        and its gradient, for seeded outputs and the first held-out targets
     rates       of a function as lr, for some steps
@@ -29,6 +30,7 @@ from mpitrain.data.samples.batch import Batch, as_batch, count_samples, unpacked
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
+from mpitrain.models.loss import Loss
 from mpitrain.nn.container import Wrapper, descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
@@ -41,6 +43,7 @@ from mpitrain.parallel.mesh import Mesh
 from mpitrain.training.batches import name_of
 from mpitrain.training.trainer.evaluation import LARGE
 from mpitrain.training.trainer.readings import (
+    HALF_ROUNDING,
     NUDGE,
     ROUGH_NUDGE,
     ROWS,
@@ -71,6 +74,11 @@ IN_PLACE_OF_ZERO = 0.125
 def has_custom_code(model: Layer) -> bool:
     """Return whether a model has a layer of the program's own."""
     return not all(is_ours(type(layer)) for _, layer in descendants(model))
+
+
+def code_of(loss: Loss) -> list[Any]:
+    """Return the functions that a program has given for a loss and its score."""
+    return [loss.function.function, loss.function.score] if isinstance(loss.function, FunctionLoss) else [loss.function]
 
 
 def worlds_among(objects: list[Any]) -> list[Any]:
@@ -147,7 +155,7 @@ class Trial:
     Attributes:
         form: That of the seeded inputs.
         communicates: Whether the model has called a world of its own in a trial. Its outputs then depend on the ranks.
-        draws: Whether some code that was tried has drawn from a generator that the run's seed does not decide.
+        draws: Whether some code that was tried has drawn numbers that the run's seed does not decide, or keeps state.
     """
 
     def __init__(self, learner: "BoundLearner"):
@@ -168,18 +176,20 @@ class Trial:
         conditions = "" if self._example is None else str(zlib.crc32(pickle.dumps(self._example.inputs)))
         return self._read("outputs", [self._model], partial(self._outputs, training=False), conditions)
 
+    def held_out(self) -> Reading | None:
+        """Return the same as `outputs` for the first held-out samples, if the model has custom code."""
+        if not (self._learner.samples.test_count and has_custom_code(self._model)):
+            return None
+        batch = self._first_held_out
+        compute = partial(self._outputs, training=False, sample=batch)
+        return self._read("held out", [self._model], compute, str(zlib.crc32(pickle.dumps(batch.inputs))))
+
     def training(self) -> Reading | None:
         """Return the reading of the model in training. Its random numbers and terms depend on how a mesh cuts it."""
         if self._example is not None:
             return None
         conditions = f"{self._cut} {self._learner.mesh.sides['pipeline']}"
         return self._read("training", [self._model], partial(self._outputs, training=True), conditions)
-
-    def repeats(self) -> bool:
-        """Return False if the model gives other numbers in training when it gets the same inputs again."""
-        reading = self._read("repeats", [self._model], partial(self._outputs, training=True, nudges=False))
-        is_steady = reading is None or reading.noise == 0
-        return not self.draws and first_rank(self._world, not is_steady) is None
 
     def loss(self, targets: InputForm | None = None) -> Reading | None:
         """Return the reading of the loss and the score. If none are held out, give the form of the `targets`."""
@@ -189,14 +199,14 @@ class Trial:
         if loss.is_built_in and (self.form["rows"] < ROWS or learner.partition.whole.size > LARGE):  # which is dear
             weights = learner.task._loss.class_weights
             return Reading.of((weights, np.array([zlib.crc32(loss.name.encode()) % 97])), None, "fp32", "built-in")
-        code = loss.function
-        roots = [code.function, code.score] if isinstance(code, FunctionLoss) else [code]
+        roots = code_of(loss)
         batch = self._first_held_out if targets is None else self._seeded_batch(targets)
         conditions = f"{self._cut} {zlib.crc32(batch.targets.tobytes())}"
         if any(isinstance(one, Layer) for one in reachable(*roots)):  # so it may read the weights
             conditions += f" {learner.squares_at_start:.3g}"
         compute = partial(self._losses, batch)
-        return self._read("loss", [self._model, *roots], compute, first_text(self._world, conditions))
+        reading = self._read("loss", [self._model, *roots], compute, first_text(self._world, conditions))
+        return reading and reading._replace(rounding=min(reading.rounding, HALF_ROUNDING))  # it computes in float32
 
     @cached_property
     def _first_held_out(self) -> Batch:
@@ -241,8 +251,9 @@ class Trial:
             return None
         tried = sorted({*range(min(steps, FIRST_RATES)), *np.linspace(0, steps - 1, OTHER_RATES, dtype=int).tolist()})
 
-        def compute() -> tuple[Any, Any]:
-            return np.log10(np.array([float(schedule(step, steps)) for step in tried]) + 1e-12), None
+        def compute() -> list[Any]:
+            rates = np.log10(np.array([float(schedule(step, steps)) for step in tried]) + 1e-12)
+            return [rates, rates, None]
 
         return self._read("rates", [schedule], compute, f"{steps} steps", "fp32")
 
@@ -269,7 +280,10 @@ class Trial:
     def _read(
         self, name: str, roots: list[Any], compute: Callable[[], Any], conditions: str = "", precision: str = ""
     ) -> Reading | None:
-        """Return this rank's reading of the two results of `compute`. None if it has none, or any rank fails."""
+        """Return this rank's reading of what `compute` returns: results, those of a repeat, and the nudged ones.
+
+        None if this rank has no results, or if any rank fails or cannot repeat them.
+        """
         if name in self._useless:
             return None
         learner, found = self._learner, None
@@ -285,21 +299,21 @@ class Trial:
                 found = compute()
             except Exception as error:
                 self._errors.append(error)
-            has_called = name == "outputs" and calls != list(map(_calls_in, worlds))
+            has_called = name in ("outputs", "held out") and calls != list(map(_calls_in, worlds))
             has_drawn = state.generators.have_drawn()
+        precision = precision or learner.precision
+        has_drawn |= found is not None and not Reading.of(found[0], found[1], precision).is_steady
         facts = np.array([bool(self._errors), has_called, has_drawn], np.int32)
         has_failed, has_called, has_drawn = map(bool, self._world.allreduce(facts, "max"))
         self.communicates |= has_called
         self.draws |= has_drawn
         if has_failed or has_drawn:
             self._useless.add(name)
-        return (
-            None
-            if name in self._useless or found is None
-            else Reading.of(found[0], found[1], precision or learner.precision, conditions)
-        )
+        if name in self._useless or found is None:
+            return None
+        return Reading.of(found[0], found[2], precision, conditions)
 
-    def _outputs(self, training: bool, nudges: bool = True) -> tuple[Any, Any] | None:
+    def _outputs(self, training: bool, sample: Batch | None = None) -> list[Any] | None:
         replica, found = self._learner.replica, []
 
         def keep(output: Any, batch: Batch, call: Call) -> None:
@@ -307,17 +321,23 @@ class Trial:
             found.append((replica.whole_outputs(output, call.positions), terms if training else None))
 
         # A learner's name is in the paths that seed its layers, and not in those of a loaded model.
-        other_seed = int(nudges and self._model is not self._learner.model)
-        for nudge, seed in (0.0, 0), (ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE, other_seed):
-            if (example := self._example) is None:
-                inputs, mask = seeded_inputs(self.form, nudge if nudges else 0.0)
+        other_seed = int(self._model is not self._learner.model)
+        for nudge, seed in (
+            (0.0, 0),
+            (0.0, 0),
+            (ROUGH_NUDGE if is_rough(self._learner.precision) else NUDGE, other_seed),
+        ):
+            if (given := sample or self._example) is None:
+                inputs, mask = seeded_inputs(self.form, nudge)
             else:
-                inputs, mask = rows_of(example.inputs, slice(1)), example.mask
-            batch = Batch(inputs, np.empty(self.form["rows"] if example is None else 1), mask)
+                inputs, mask = rows_of(given.inputs, slice(None)), given.mask
+                for array in (one for one in flattened(inputs)[0] if is_array(one) and is_inexact(one.dtype)):
+                    array *= 1 + nudge
+            batch = Batch(inputs, np.empty(self.form["rows"] if given is None else count_samples(given)), mask)
             self._pass(batch, Call(training, seed), keep, has_targets=False)
-        return (found[0], found[1]) if len(found) == 2 else None
+        return found if len(found) == 3 else None
 
-    def _losses(self, given: Batch) -> tuple[Any, Any] | None:
+    def _losses(self, given: Batch) -> list[Any] | None:
         learner, found = self._learner, list[Any]()
         predictions = learner.batches.predictions if learner.partition.ring is None else None
 
@@ -343,7 +363,7 @@ class Trial:
         mask = None if given.mask is None else np.ones_like(given.mask)
         own = given._replace(inputs=rows_of(given.inputs, slice(None)), targets=given.targets.copy(), mask=mask)
         self._pass(own, Call(False), keep, has_targets=True)
-        return (found[0], found[1]) if len(found) == 2 else None
+        return [*found, None] if len(found) == 2 else None
 
     @contextmanager
     def _errors_caught(self) -> Iterator[None]:
