@@ -15,6 +15,7 @@ import marshal
 import random
 import sys
 import zlib
+from argparse import Namespace
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
@@ -156,7 +157,7 @@ def is_numbers(value: Any) -> bool:
 @cache
 def is_followed(kind: type, package: str) -> bool:
     """Return whether the attributes of a class's objects are the program's state. Its classes may be in a `package`."""
-    if kind is SimpleNamespace:
+    if kind in (SimpleNamespace, Namespace):
         return True
     if issubclass(kind, Layer | type):
         return False
