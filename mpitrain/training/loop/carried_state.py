@@ -1,7 +1,11 @@
 """What a program changes beside its model while it trains. A checkpoint has each rank's, and a resume gives it back.
 
     callback NAME/ATTRIBUTE    of a callback without a `state` of its own: an attribute that the steps have changed
-    started NAME/ATTRIBUTE     one that only its `on_start` has changed
+    function NAME/VARIABLE     likewise of a loss or a schedule (kept_attributes.py)
+    started PATH/ATTRIBUTE     one of either kind that only `on_start` has changed
+    form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
+    opens/PATH, anew/PATH      `on_start`, or a step, has made something there that cannot be stored
+    samples/ATTRIBUTE          a number that a callback has set (set_by_callbacks.py)
     state/NAME                 what a callback's `state` returns, where that is not rank 0's
     stream FUNCTION/VARIABLE   of a `Stream` (stream_state.py)
     generators/NAME            the global generators, if something has drawn from them
@@ -9,23 +13,29 @@
 On another mesh, a generator that was a rank's own gets a new seed, since no rank may draw the numbers of another.
 """
 
+import json
 import pickle
 import random
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.base.process.global_generators import BORROWED
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.data.samples.adapters import Stream
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, first_text
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import Attributes, Decoder, Digest, Encoded, Encoder, digest_of, not_stored_by
+from mpitrain.models.function_loss import FunctionLoss
+from mpitrain.nn.attributes import Attributes, Decoder, Encoded, Encoder, digest_of, not_stored_by
+from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.stream_state import StreamState, holds_iterator
+from mpitrain.training.loop.kept_attributes import KeptAttributes
+from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
+from mpitrain.training.loop.stream_state import StreamState, holds_iterator, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM
 from mpitrain.training.store.rank_states import RankState, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
@@ -33,9 +43,13 @@ from mpitrain.training.trainer.base import BaseTrainer
 
 FIRST_BATCH = "first batch/checksum"
 
+BEGINS_ANEW = (
+    "%s begins anew, since no checkpoint can store its %s; name that in not_stored to get back its other attributes"
+)
+
 
 class CarriedState:
-    """Watches the callbacks of some `hooks`, a `trainer`'s stream and the global generators from now on."""
+    """Watches the callbacks of some `hooks`, a `trainer`'s functions and stream, and the global generators."""
 
     def __init__(self, trainer: BaseTrainer, hooks: Hooks):
         self._trainer, self._hooks, self._saved = trainer, hooks, RankState({})
@@ -44,13 +58,23 @@ class CarriedState:
             for name, one in hooks.by_name.items()
             if not is_ours(type(one)) and (is_ours(one.state) or is_ours(one.load_state))
         }
-        self._started: dict[str, Digest] = {}  # the attributes of those after `on_start`
+        self._watches |= _watches_of_functions(trainer)
+        self._kept = {path: KeptAttributes(watch) for path, watch in self._watches.items()}
+        self._set = SetByCallbacks(trainer.samples)
+        hooks.around = self._during
         self._stream = StreamState(trainer.batches) if isinstance(trainer.samples, Stream) else None
         if self._stream is not None:
             self._watches |= {f"stream {name}": one for name, one in self._stream.watches.items()}
         with BORROWED:
             self._watches["generators"] = Attributes(_global_generators())
+        self._has_started = False
         self._steps, self._foreign = 0, dict[str, list[Any]]()
+
+    @contextmanager
+    def _during(self, callback: str, hook: str) -> Iterator[None]:
+        kept = self._kept.get(f"callback {callback}")
+        with self._set.during(hook), nullcontext() if kept is None else kept.noting_times():
+            yield
 
     def _starts(self) -> dict[str, str]:
         watches = self._watches.items()
@@ -65,21 +89,39 @@ class CarriedState:
         elsewhere = list(entries)
         if self._stream is not None and self._stream.first is not None:
             entries[FIRST_BATCH] = Encoder().encode("", self._stream.first)
+        entries |= {f"samples/{name}": Encoder().encode(name, one) for name, one in self._set.stored().items()}
+        entries |= self._kept_entries()
         with BORROWED:
-            for path, watch in self._watches.items():
-                for name, one in watch.encoded().items():
-                    key, digest = f"{path}/{name}", one.digest()
-                    if digest != self._started.get(key, watch.first.get(name)) or name in watch.known_to_change:
-                        entries[key] = one
-                    elif digest != watch.first.get(name):
-                        entries[key.replace("callback", "started", 1)] = one
+            for path in (path for path in self._watches if path not in self._kept):
+                entries |= {f"{path}/{name}": one for name, one in self._watches[path].changed().items()}
         entries = {key: one for key, one in entries.items() if not one.is_foreign}
         return stored_by_rank(self._trainer.mesh, PROGRAM, entries, self._starts(), elsewhere)
+
+    def _kept_entries(self) -> dict[str, Encoded]:
+        """Return the entries of the callbacks and functions. One begins anew on all ranks if on any. Collective."""
+        anew = {path: name for path, kept in self._kept.items() if (name := kept.lacking())}
+        if self._hooks.has_custom_code:
+            anew |= json.loads(first_text(self._trainer.world, json.dumps(anew) if anew else "") or "{}")
+        entries = {f"anew/{path}": Encoded(name, {}, {}) for path, name in anew.items()}
+        for path, kept in self._kept.items():
+            by_steps, by_start = ({}, {}) if path in anew else kept.changed()
+            entries |= {f"{path}/{name}": one for name, one in by_steps.items()}
+            entries |= {f"form {path}/{name}": Encoded(kept.forms.get(name), {}, {}) for name in by_steps}
+            entries |= {f"started {path}/{name}": one for name, one in by_start.items()}
+            entries |= {f"opens/{path}": Encoded(True, {}, {})} if by_start and kept.opens else {}
+        return entries
 
     def load(self, saved: SavedState) -> dict[str, Any]:
         """Continue from a checkpoint. Return those states of callbacks that are not rank 0's, by name. Collective."""
         self._saved = own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
-        self._restore_all("callback", "started")
+        self._restore_all("callback", "function", "started")
+        for kept in self._kept.values():
+            kept.before_start()
+        for kind, _, name in (key.partition("/") for key in own.entries):
+            if kind == "samples":
+                self._set.restore(name, Decoder().restored(own.entries[f"{kind}/{name}"]))
+            elif kind == "anew" and name in self._kept and self._trainer.world.rank == 0:
+                logger.warning(BEGINS_ANEW, name.removesuffix(".0"), own.entries[f"{kind}/{name}"].tree)
         states = {key.partition("/")[2]: one for key, one in own.entries.items() if key.startswith("state/")}
         return {name: Decoder().restored(one) for name, one in states.items()}
 
@@ -91,28 +133,36 @@ class CarriedState:
 
     def _restore(self, key: str) -> None:
         """Give a variable the value that the checkpoint has under a `key`."""
-        path, _, name = key.rpartition("/")
-        if (watch := self._watches.get(path.replace("started", "callback", 1))) is None:
+        place, _, name = key.rpartition("/")
+        if (watch := self._watches.get(path := place.removeprefix("started "))) is None:
             return
-        value = self._saved.entries[key]
+        value, kept = self._saved.entries[key], self._kept.get(path)
+        if kept is not None and place != path:  # a flag must not keep `on_start` from opening its file again
+            waits = f"opens/{path}" in self._saved.entries
+            if waits != self._has_started or (waits and not kept.is_untouched(name)):
+                return
+        elif kept is not None and (form := self._saved.entries.get(f"form {key}")) is not None:
+            value = kept.merged(name, value, form.tree)
         if self._saved.is_same_mesh or key not in self._saved.differing:
             watch.restore(name, value)
         else:
-            if path.startswith(("callback", "started")):
+            if kept is not None:
                 watch.restore(name, value._replace(generators={}))
             watch.reseed([name], self._trainer.done)
-        if not path.startswith("started"):
+        if place == path:
             watch.known_to_change.add(name)
 
     def start(self) -> None:
         """Restore what the steps had changed, after `on_start`, which may have reset it. Collective."""
-        for path, watch in self._watches.items():
-            if path.startswith("callback"):
-                self._started |= {f"{path}/{name}": one.digest() for name, one in watch.encoded().items()}
+        self._has_started = True
+        for kept in self._kept.values():
+            kept.after_start()
+        if self._hooks.has_custom_code:
+            self._set.watch_functions(self._layers())
         agreed(self._trainer.world, self._refuse_now)
         if not self._skip_batches() or self._saved.is_same_mesh:
             self._restore_all("stream")
-        self._restore_all("callback", "generators")
+        self._restore_all("callback", "function", "started", "generators")
         self._saved = RankState({})
 
     def _skip_batches(self) -> bool:
@@ -153,8 +203,20 @@ class CarriedState:
         callbacks = {path.rpartition(".")[0]: one for path, one in self._watches.items() if path.startswith("callback")}
         for path, watch in (callbacks | self._layers()).items():
             for name in watch.names():
-                if holds_iterator(watch.walked([name]).foreign):
+                foreign = watch.walked([name]).foreign
+                if holds_iterator(one for one in foreign if not hasattr(one, "execute")):  # a cursor of a database
                     raise _cannot_store(f"{path or 'the model'}: self.{name}", "an iterator")
+
+
+def _watches_of_functions(trainer: BaseTrainer) -> dict[str, Attributes]:
+    """Start to watch what the program's loss and schedules can change, but for callbacks, which have their own."""
+    loss = trainer.task._loss.function
+    functions: dict[str, Any] = {"loss": loss.function if isinstance(loss, FunctionLoss) else loss}
+    functions |= {f"lr {name}".strip(): one.given.lr for name, one in trainer._learners.items()}
+    watches = dict[str, Attributes]()
+    for name, function in functions.items():
+        watches |= watches_of(function, f"function {name}", Callback)
+    return watches
 
 
 def _global_generators() -> dict[str, Any]:

@@ -6,6 +6,7 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from difflib import get_close_matches
 from functools import partial
 from types import CodeType
@@ -31,7 +32,8 @@ class Hooks:
     """Calls the `callbacks`. `taken` are the names of the task's results, which nobody may log. Collective to
     make.
 
-    `stopped` is what all ranks have agreed on: the callback that has stopped the run, and its reason.
+    `stopped` is what all ranks have agreed on: the callback that has stopped the run, and its reason. Each hook
+    of the program runs inside `around`, which is given the names of the callback and of the hook.
     """
 
     def __init__(self, world: World, callbacks: Sequence[Callback], taken: Sequence[str] = ()):
@@ -45,6 +47,7 @@ class Hooks:
         self.taken_over: list[str] = []  # fields of ours that callbacks have just begun to log
         self.wish: tuple[str, str] | None = None  # this rank's, to stop
         self.stopped: tuple[str, str] | None = None
+        self.around: Callable[[str, str], AbstractContextManager[Any]] = lambda name, hook: nullcontext()
         self._pending: dict[str, float] = {}
         self._calling, self._warned = "", set[str]()
         self._having = {
@@ -63,6 +66,7 @@ class Hooks:
                 agreed=True,
             )
         self.by_name = _by_name(callbacks)
+        self._names = list(self.by_name)
         for callback in callbacks:
             _check_hooks(callback)
 
@@ -97,7 +101,8 @@ class Hooks:
             number = next((at for at in waiting if first(self.callbacks[at])), waiting[0]) if first else waiting[0]
             waiting.remove(number)
             self._calling = self.settings[number]
-            getattr(self.callbacks[number], hook)(*arguments())
+            with self.around(self._names[number], hook) if number in self._custom[hook] else nullcontext():
+                getattr(self.callbacks[number], hook)(*arguments())
         if agreeing and self.has(hook):
             self.agree()
 

@@ -53,11 +53,14 @@ def names_in(code: CodeType) -> set[str]:
     return set(code.co_names).union(*(names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
 
 
-def watches_of(function: Any) -> dict[str, Attributes]:
-    """Start to watch all that a stream's `function` can change, also through the program's functions that it names."""
+def watches_of(function: Any, start: str = "next_batch", skipped: Any = ()) -> dict[str, Attributes]:
+    """Start to watch all that a `function` can change, also through the program's functions that it names.
+
+    The paths of the watches begin with `start`. Variables that hold an object of the class `skipped` are left out.
+    """
     watches, seen, omitted = dict[str, Attributes](), set[int](), not_stored_by(function)
     package = package_of(getattr(function, "func", function))
-    waiting = [("next_batch", function)]
+    waiting = [(start, function)]
     while waiting:
         path, thing = waiting.pop(0)
         if id(thing) in seen or not callable(thing) or isinstance(thing, type):
@@ -75,7 +78,8 @@ def watches_of(function: Any) -> dict[str, Attributes]:
         else:
             spaces = {"": {"self": thing, "function": type(thing).__call__}}
         for kind, space in spaces.items():
-            watches[path + kind] = Attributes(space, omitted, package)
+            others = {name for name, one in space.items() if isinstance(one, skipped)}
+            watches[path + kind] = Attributes(space, omitted | others, package)
             waiting += [(f"{path}.{name}", space[name]) for name in watches[path + kind].names()]
     return watches
 
