@@ -5,7 +5,7 @@ layer the mask of its input, which `Layer.mask_after` of the layer before return
 """
 
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -29,8 +29,12 @@ DEFINE_MASK_AFTER = (
 BEHIND: ContextVar[Sequence[Layer] | None] = ContextVar("layers behind", default=None)
 """The layers that get the mask of the layer that runs now. None outside the forward of a padded batch."""
 
+POOLED: ContextVar[bool] = ContextVar("pooled", default=False)
+"""Whether the layer that runs now stands behind one that has removed the positions of a padded batch."""
+
 _ON_HOST: dict[int, np.ndarray] = {}  # the copy of each mask on a device, by its id, as long as it exists
 _TRIED: dict[int, dict[bool, bool]] = {}  # likewise for a layer: the outcome of its trial, with and without holes
+_POOLS: dict[int, bool] = {}  # likewise for a module: whether its last padded forward has removed the positions
 
 
 def keep_host_copy(placed: Array, mask: np.ndarray) -> Array:
@@ -143,6 +147,32 @@ def needs_mask(*layers: Layer) -> bool:
     return any(getattr(one, "_needs_mask", False) for one in _all_in(*layers))
 
 
+def are_positions_gone(layers: Iterable[Layer], were_gone: bool = False) -> bool:
+    """Return whether the batch's positions are gone behind some layers. One's own `mask_after` brings them back."""
+    for layer in layers:
+        removes = _POOLS.get(id(layer)) or getattr(layer, "_removes_positions", False)
+        were_gone = (were_gone or removes) and not has_own_mask_after(layer)
+    return were_gone
+
+
+def note_pooling(module: Layer, has_pooled: bool) -> None:
+    """Remember whether a module has returned a result without the positions of its padded input."""
+    if id(module) not in _POOLS:
+        weakref.finalize(module, _POOLS.pop, id(module), None)
+    _POOLS[id(module)] = has_pooled
+
+
+def is_features(x: Any, mask: Array | None) -> bool:
+    """Return whether `x` is rows of features, which cannot be the flattened sequences of a mask."""
+    is_rows = mask is not None and getattr(x, "ndim", 0) == 2 and x.dtype.kind not in "biu"
+    return is_rows and x.shape[1] % mask.shape[1] != 0  # type: ignore[union-attr]
+
+
+def is_all_ours(layer: Layer) -> bool:
+    """Return whether a layer has no custom code in it, and nothing that follows the rule of an earlier release."""
+    return all(is_built_in(one) and not getattr(one, "_marks", ()) for one in all_layers(layer))
+
+
 def tamed(model: Layer, x: Any, mask: Array) -> Any:
     """Return the input of a model without huge numbers and NaN in its padding. They would spoil the gradients."""
 
@@ -181,6 +211,11 @@ def reads_mask_on_host(model: Layer) -> bool:
     readers = [one for one in _all_in(model) if getattr(one, "_needs_mask", False)]
     has_code = any(one._runs_on_tape and not is_built_in(one) for one in _all_in(model))
     return any(hasattr(one, "_padding_number") or (has_code and hasattr(one, "gates")) for one in readers)
+
+
+def has_own_mask_after(layer: Layer) -> bool:
+    """Return whether the class of a custom layer defines `mask_after`."""
+    return not type(layer).mask_after.__module__.startswith("mpitrain.")
 
 
 def states_its_mask(layer: Layer) -> bool:

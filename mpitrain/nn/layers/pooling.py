@@ -225,6 +225,7 @@ class GlobalAveragePool(Marked):
 
     ignores_padding = True
     _counted_padding = False
+    _removes_positions = True
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return math.prod(x_shape)

@@ -21,11 +21,12 @@ from mpitrain.nn.modules.masks import Code, keeping_notes, mask_for, note_result
 from mpitrain.nn.modules.outline import Inlined, Member
 from mpitrain.nn.modules.recompute import call_recomputed
 from mpitrain.nn.modules.recording import Recording, check_thread, like_parameter, present_recording
-from mpitrain.nn.padding import keeps_padding_apart, needs_mask, states_its_mask
+from mpitrain.nn.padding import are_positions_gone, has_own_mask_after, keeps_padding_apart, needs_mask, states_its_mask
 from mpitrain.ops.tape.moves import MASKS, UNKNOWN, Masks, Note, unmoved
+from mpitrain.ops.tape.pooled import Pooled, bare
 from mpitrain.ops.tape.primitive import fitted, tapes_in
 from mpitrain.ops.tape.tape import OPEN
-from mpitrain.ops.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
+from mpitrain.ops.tape.traced import Operand, Traced, constant, flattened, is_array, mapped, plain, resolved
 
 
 def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
@@ -38,6 +39,7 @@ def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
 
 def _call_with_mask(recording: Recording, layer: Layer, x: Any, mask: Any) -> Any:
     call, mask = recording.call, plain(mask)
+    x = x if mask is None else bare(x)
     if mask is None and call.mask is None and MASKS.get() is None:
         return _call(recording, layer, x, False)
     recording.call = call._replace(mask=None if mask is None else fitted(mask, recording.like))
@@ -80,15 +82,21 @@ def _call_padded(recording: Recording, member: Member, x: Any, is_private: bool,
     """Call a layer that is neither a module nor a chain with the mask of its input, and note that of its result."""
     layer, call, note = member.layer, recording.call, masks.note_on(x)
     mask, token = mask_for(layer, x, masks), MASKS.set(None)
+    given, x = x, bare(x)
     if mask is not masks.mask:
         recording.call = call._replace(mask=None if mask is None else fitted(mask, recording.like))
     try:
         y = _call_whole(recording, member, unmoved(x), is_private)
-        if not states_its_mask(layer) and _mixes_padding(recording, member, unmoved(x)):
+        if type(given) is not Pooled and not states_its_mask(layer) and _mixes_padding(recording, member, unmoved(x)):
             note = Note(UNKNOWN, keeps_end=False)
     finally:
         MASKS.reset(token)
         recording.call = call
+    if type(y) is Traced and recording.field is None:
+        if type(given) is Pooled and not has_own_mask_after(layer):
+            return Pooled(y, given.is_stretched and y.ndim > 2)
+        if y.ndim == 2 and are_positions_gone([layer]):
+            return Pooled(y)
     note_result(layer, note, x, y, mask, masks)
     return y
 
@@ -126,12 +134,14 @@ def _call_block(recording: Recording, member: Member, code: Code, arguments: Any
 def _call_chain(chain: Layer, x: Any) -> Any:
     """Call the layers of a `Sequential` one by one."""
     is_private, masks = False, MASKS.get()
-    at_start = own = None if masks is None else masks.note_on(x).mask
+    at_start = own = None if masks is None or type(x) is Pooled else masks.note_on(x).mask
     for layer in chain.children().values():
         if own is at_start:
             y = _call(RECORDING.get(), layer, x, is_private)
         else:  # also modules and custom layers get the mask that an earlier layer has changed
             y = _call_with_mask(RECORDING.get(), layer, x, own)
+        if type(y) is Pooled:
+            at_start = own = None
         if masks is not None and own is not None and own is not UNKNOWN and (after := layer.mask_after(own)) is not own:
             own, y = after, masks.noted(unmoved(y), Note(after))
         x = y

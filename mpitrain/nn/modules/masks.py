@@ -19,14 +19,18 @@ from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.padding import (
     BEHIND,
     DEFINE_MASK_AFTER,
+    POOLED,
     has_holes,
+    is_all_ours,
     known_on_host,
     needs_mask,
+    note_pooling,
     on_host,
     states_its_mask,
     tamed,
 )
 from mpitrain.ops.tape.moves import MASKS, UNKNOWN, Masks, Note, unmoved
+from mpitrain.ops.tape.pooled import Pooled, bare
 from mpitrain.ops.tape.refusals import refusal
 from mpitrain.ops.tape.traced import Traced, alias, flattened, mapped
 
@@ -41,7 +45,7 @@ def forward_with_masks(module: Inlined, x: Any, call: Call, run: Callable[[Code,
     """
     if call.mask is None and MASKS.get() is None:
         return run(module._apply, x)
-    mask, behind = call.mask, BEHIND.get() or ()
+    mask, behind, is_gone = call.mask, BEHIND.get() or (), POOLED.get()
     known = None if mask is None else known_on_host(mask)
     is_padded = mask is not None and call.positions is None and (known is None or not known.all())
     masks = Masks(mask) if is_padded else None
@@ -49,24 +53,31 @@ def forward_with_masks(module: Inlined, x: Any, call: Call, run: Callable[[Code,
     def code(arguments: Any) -> Any:
         if masks is None:
             return module._apply(arguments)
-        _note_inputs(masks, arguments)
+        if type(arguments) is Traced and is_gone:
+            arguments = Pooled(arguments)
+        else:
+            _note_inputs(masks, arguments)
         results = module._apply(arguments)
-        sequences = (y for y in flattened(results)[0] if np.ndim(y) > 2 and y.shape[:2] == masks.shape)
-        is_moved = any(masks.is_moved(masks.note_on(y)) for y in sequences)
+        sequences = (y for y in flattened(results, False)[0] if np.ndim(y) > 2 and y.shape[:2] == masks.shape)
+        is_moved = any(type(y) is Pooled or masks.is_moved(masks.note_on(y)) for y in sequences)
+        is_moved &= masks.is_read or not is_gone  # behind a pooling, only the mask can tell the batch's length
         if is_moved and not states_its_mask(module) and needs_mask(*behind):
             raise UsageError(
                 f"{named(module)} may move the positions of a padded sequence, expected the mask of its result for "
-                f"{named(next(filter(needs_mask, behind)))}; {DEFINE_MASK_AFTER}"
+                f"{named(next(filter(needs_mask, behind)))}; {DEFINE_MASK_AFTER}, "
+                f"`return None` if its result has none of them"
             )
-        return results
+        note_pooling(module, type(results) is Pooled and results.ndim == 2)
+        return bare(results)
 
-    x = x if mask is None else tamed(module, x, mask)
-    tokens = MASKS.set(masks), BEHIND.set((module, *behind))
+    x = x if mask is None or is_gone else tamed(module, x, mask)
+    tokens = MASKS.set(masks), BEHIND.set((module, *behind)), POOLED.set(False)
     try:
         return run(code, x)
     finally:
         MASKS.reset(tokens[0])
         BEHIND.reset(tokens[1])
+        POOLED.reset(tokens[2])
 
 
 def _note_inputs(masks: Masks, arguments: Any) -> None:
@@ -84,6 +95,8 @@ def _note_inputs(masks: Masks, arguments: Any) -> None:
 
 def mask_for(layer: Layer, x: Any, masks: Masks) -> Array | None:
     """Return the mask for a layer that gets `x` and no mask=. Raise `UsageError` if it needs an unknown one."""
+    if type(x) is Pooled:
+        return _mask_for_pooled(layer, x, masks)
     note = masks.note_on(x)
     if not needs_mask(layer):
         return masks.mask[:, ::-1] if _has_trained_reversed(layer, note, masks) else masks.mask  # type: ignore[index]
@@ -91,6 +104,8 @@ def mask_for(layer: Layer, x: Any, masks: Masks) -> Array | None:
         return masks.mask
     if note.mask is not UNKNOWN:
         return note.mask
+    if note.padded is not None and (after := layer.mask_after(note.padded)) is not None and masks.is_of_batch(after):
+        return note.padded  # the layer takes away what np.pad has added, as a causal convolution does
     if (x.ndim < 3 and x.dtype.kind not in "iu") or on_host(masks.mask).all():
         return None
     readers = [one for _, one in descendants(layer) if getattr(one, "_needs_mask", False)]
@@ -109,6 +124,23 @@ def mask_for(layer: Layer, x: Any, masks: Masks) -> Array | None:
         f"{named(layer)} gets a sequence whose padding your code may have moved, expected its mask; call it with "
         f"mask=self.mask if the positions are those of the batch, with mask=None if self.mask is None else "
         f"self.mask[:, ::-1] if they are reversed, or with another mask of that input"
+    )
+
+
+def _mask_for_pooled(layer: Layer, x: Pooled, masks: Masks) -> Array | None:
+    """Return the mask for a layer whose input has lost the positions. Raise `UsageError` if they may be back."""
+    if not needs_mask(layer):
+        return masks.mask if x.is_stretched or not is_all_ours(layer) else None
+    if not x.is_stretched or masks.mask is None:
+        return None
+    readers = [one for _, one in descendants(layer) if getattr(one, "_needs_mask", False)]
+    real = on_host(masks.mask)
+    if real.all() or (all(map(_is_causal, readers)) and not has_holes(real)):
+        return None
+    raise refusal(
+        f"{named(layer)} gets a sequence of shape {x.shape} that your code has made from a result without positions, "
+        f"expected its mask; call it with mask=None if its length is its own, or with mask=self.mask if it has the "
+        f"positions of the batch"
     )
 
 
@@ -206,6 +238,7 @@ def keeping_notes(call: Callable[[Code, Any], Any], code: Code, arguments: Any) 
             MASKS.reset(token)
         of_results[:] = [own.note_on(y) for y in flattened(results)[0]]
         masks.lost |= own.lost
+        masks.is_read |= own.is_read
         masks.keeps_end &= own.keeps_end
         return results
 

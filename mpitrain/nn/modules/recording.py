@@ -25,6 +25,7 @@ from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.tape.backward import Backward
+from mpitrain.ops.tape.moves import MASKS
 from mpitrain.ops.tape.primitive import copied, fitted, record_step, tapes_in
 from mpitrain.ops.tape.refusals import refusal, users_line
 from mpitrain.ops.tape.rows import ORDERS, RowOrders
@@ -337,6 +338,8 @@ class Recording:
     def mask(self) -> Array | None:
         """Return the padding mask of the positions that this rank has."""
         mask, positions = self.call.mask, self.call.positions
+        if (masks := MASKS.get()) is not None:
+            masks.is_read = True
         return None if mask is None else constant(mask if positions is None else positions.take(mask))
 
     def random_numbers(self, module: Layer) -> RandomNumbers:

@@ -33,11 +33,13 @@ class Note(NamedTuple):
         keeps_end: If the batch has its padding at the end, so has this array.
         direction: 1 for the module's input, -1 after `x[:, ::-1]`, and 0 after anything but that and built-in layers.
             By this, 0.7.0 has reversed the mask of recurrent layers, and so the models that it has stored do.
+        padded: After `np.pad` before the positions: its mask if that has added as many to each sequence.
     """
 
     mask: Any
     keeps_end: bool = True
     direction: int = 0
+    padded: np.ndarray | None = None
 
 
 class Masks:
@@ -47,6 +49,7 @@ class Masks:
         of_images: What images and volumes without a note have in the place of `mask`.
         lost: The shapes, (batch, length), of the moved arrays whose notes were lost.
         keeps_end: Whether all of those had `Note.keeps_end`.
+        is_read: Whether the code has asked for the mask.
     """
 
     def __init__(self, mask: Array | None, is_stated: bool = False):
@@ -54,7 +57,7 @@ class Masks:
         self.shape: tuple[int, ...] = () if mask is None else mask.shape[:2]
         self.of_images: Any = mask
         self.lost = frozenset[tuple[int, ...]]()
-        self.keeps_end = True
+        self.keeps_end, self.is_read = True, False
         self._key = object()  # which its copies share: an array may outlive the forward
 
     def note_on(self, x: Any) -> Note:
@@ -74,7 +77,7 @@ class Masks:
         """Give a new array `y` its note, and return it. Anything but a traced array stays as it is."""
         if type(y) is not Traced:
             return y
-        if is_array(note.mask) and note.mask is not self.mask and self._is_of_batch(note.mask):
+        if is_array(note.mask) and note.mask is not self.mask and self.is_of_batch(note.mask):
             note = note._replace(mask=self.mask, keeps_end=True)
         y.note = self._key, note
         if self.is_moved(note) and type(y.tape) is not Moved:
@@ -91,7 +94,8 @@ class Masks:
         """Return a copy that knows the same notes, and loses others by itself."""
         return copy(self)
 
-    def _is_of_batch(self, mask: Array) -> bool:
+    def is_of_batch(self, mask: Array) -> bool:
+        """Return whether a mask marks the same positions as the batch's."""
         return self.mask is not None and np.array_equal(to_host(mask), to_host(self.mask))
 
     # What the rules report
@@ -121,8 +125,19 @@ class Masks:
         if has_same_rows and type(parts[1]) is slice:
             return Note(note.mask[:, ::-1], False, -note.direction) if _reorders(parts[1]) else note
         if _is_whole(parts[0]) and type(parts[1]) is slice and y.ndim == x.ndim:
+            if y.shape[:2] == self.shape and self._trims_to_batch(note.mask, parts[1]):
+                return Note(self.mask)
             return Note(UNKNOWN, note.keeps_end and not _reorders(parts[1]) and (parts[1].start or 0) >= 0)
         return _indexed_note(note, x.shape, index)
+
+    def _trims_to_batch(self, mask: Array, part: slice) -> bool:
+        """Return whether a slice such as `:-2` leaves the batch's positions, if it trims each sequence by itself."""
+        first, last = part.start or 0, -(part.stop or 0)
+        if first < 0 or last < 0 or part.step not in (None, 1):
+            return False
+        real = to_host(mask).reshape(mask.shape[:2]).astype(bool)
+        ranks = real.cumsum(axis=1)
+        return self.is_of_batch((real & (ranks > first) & (ranks <= ranks[:, -1:] - last))[:, part])
 
     def reordered(self, x: Any, axes: Any) -> None:
         """Take note that some `axes` of `x` get another order. After a transposition, any may have the positions."""
@@ -148,6 +163,16 @@ def rebuilt(y: Any, keeps_end: bool) -> Any:
     if (masks := MASKS.get()) is not None and (y.ndim > 2 or y.dtype.kind in "iu"):
         masks.noted(y, Note(UNKNOWN, keeps_end and masks.keeps_end))
     return y
+
+
+def lengthened(x: Any, y: Any, before: int, after: int) -> Any:
+    """Report that `y` is `x` with so many constant positions `before` and `after` its own, and return it."""
+    if (masks := MASKS.get()) is not None and y.ndim > 2 and not after and is_array(mask := masks.note_on(x).mask):
+        real = to_host(mask).reshape(mask.shape[:2]).astype(bool)
+        if real[:, 0].all() and len(y) == len(real):
+            padded = np.pad(real, ((0, 0), (before, 0)), constant_values=True)
+            return masks.noted(y, Note(UNKNOWN, masks.keeps_end, padded=padded))
+    return rebuilt(y, keeps_end=True)
 
 
 def unmoved(x: Any) -> Any:

@@ -19,6 +19,7 @@ from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.ops.tape.moves import MASKS, unmoved
+from mpitrain.ops.tape.pooled import Pooled
 from mpitrain.ops.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
 from mpitrain.ops.tape.refusals import users_line
 from mpitrain.ops.tape.rows import RowOrders, report
@@ -210,6 +211,8 @@ def getitem(x: Any, given: Any) -> Array:
     view.origin = ref(x), given
     if (masks := MASKS.get()) is not None:
         masks.indexed(x, index, view)
+        if x.ndim == 3 and index[:2] == (_WHOLE, -1) and is_array(masks.note_on(x).mask):  # the last state
+            return Pooled(as_view(view, x))
     return as_view(view, x)
 
 

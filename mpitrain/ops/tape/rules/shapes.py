@@ -12,7 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.ops.tape.moves import MASKS, rebuilt
+from mpitrain.ops.tape.moves import MASKS, lengthened, rebuilt
 from mpitrain.ops.tape.primitive import bound, copied, holds_operands, implements, primitive
 from mpitrain.ops.tape.refusals import no_rule
 from mpitrain.ops.tape.rows import RowOrders, report
@@ -353,7 +353,7 @@ def pad(array: Any, pad_width: Any, mode: str = "constant", constant_values: Any
     shape = tuple(side + sum(pair) for pair, side in zip(widths, array.shape, strict=True))
     if not isinstance(constant_values, Operand):
         y = _pad(array, inside=inside, shape=shape, fill=constant_values)
-        return rebuilt(y, keeps_end=True) if array.ndim > 1 and any(widths[1]) else y
+        return lengthened(array, y, *widths[1]) if array.ndim > 1 and any(widths[1]) else y
     is_inside = _compute_pad(xp.ones(array.shape, bool), inside, shape, False)
     return where(is_inside, _pad(array, inside=inside, shape=shape, fill=0), constant_values)
 
