@@ -14,7 +14,13 @@ PACKAGE = Path(mpitrain.__file__).parent
 
 KINDS = {"speed", "memory", "advice", "report", "open"}
 
-STILL_OPEN = ("data/", "torch/", "training/command/train.py", "nn/layers/recurrent.py")
+STILL_OPEN = (
+    "data/",
+    "torch/",
+    "training/command/train.py",
+    "training/loop/carried_state.py",
+    "nn/layers/recurrent.py",
+)
 
 
 def warning_functions(node, function=""):
