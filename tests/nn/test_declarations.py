@@ -176,7 +176,7 @@ def test_a_subclass_keeps_all_that_its_code_cannot_make_false(name):
     for use in ("second derivative", "ONNX", "tensor", "sequence", "space"):
         works = outcome(use, name) != "no"
         assert (outcome(use, name, Renamed) != "no") == works, use
-        assert (outcome(use, name, Reversing) != "no") == (works and use != "second derivative"), use
+        assert (outcome(use, name, Reversing) != "no") == (works and use not in ("second derivative", "space")), use
 
 
 @pytest.mark.parametrize("name", LAYERS)

@@ -45,10 +45,10 @@ def test_copies_that_drift_are_found_and_shrunk_to_their_cause(monkeypatch):
 
 
 def test_a_write_that_is_lost_is_found(monkeypatch):
-    monkeypatch.setattr(write_watch, "adopt_values", lambda strategy: None)
+    monkeypatch.setattr(write_watch.Masters, "adopt", lambda self, written: None)
     assert fault_of(PLAIN | {"writes": True, "precision": "bf16"})
 
 
 def test_statistics_that_are_not_averaged_are_found(monkeypatch):
     monkeypatch.setattr(BoundLearner, "average_statistics", lambda self: None)
-    assert "the stored model" in fault_of(PLAIN | {"model": "buffers", "sequence": 2})
+    assert "the model is not the run's" in fault_of(PLAIN | {"model": "buffers", "sequence": 2})

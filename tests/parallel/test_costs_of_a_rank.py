@@ -76,16 +76,17 @@ def test_one_stage_computes_a_layer_that_is_custom():
 
 @pytest.mark.parametrize("mesh", ["data=3", "data=2,shard=2", "data=2,pipeline=2", "shard=2,tensor=2"])
 def test_only_rank_0_receives_the_best_weights_and_those_of_the_hash(tmp_path, mesh):
-    class Count(mpitrain.callbacks.Callback):
+    class Count(KeepBest):
         def after_evaluation(self, run, results):
             run.world.barrier()
             sent.clear()
             run.world.barrier()
+            super().after_evaluation(run, results)
 
     def program(world):
         options = {"mesh": mesh, "shard": "optimiser", "lr": 0.1, "global_batch": 4}
         trainer = Trainer(world, model(), CLASSES, SAMPLES, **options)
-        return mpitrain.fit(trainer, tmp_path, callbacks=[Count(), KeepBest()], progress="none")["parameters_sha256"]
+        return mpitrain.fit(trainer, tmp_path, callbacks=[Count()], progress="none")["parameters_sha256"]
 
     model, ranks = partial(mlp, 5, 2, (256,) * 5), math.prod(sides_of(mesh).values())
     with traffic() as sent:

@@ -1,5 +1,6 @@
 """Ranks that share the work on any mesh compute what one rank does; and mistakes are noticed."""
 
+import copy
 import re
 from copy import deepcopy
 from functools import partial
@@ -152,11 +153,12 @@ def test_layers_of_ones_own():
 def test_a_network_is_left_as_it_was_given():
     """Its layers know of their ties after a run in which others had them."""
     model = Sequential({"c.weight": "a.weight"}, a=Linear(8, 8), b=ReLU(), c=Linear(8, 8), d=Linear(8, 2))
-    points = np.resize(POINTS, (60, 8))
+    other, points = copy.deepcopy(model), np.resize(POINTS, (60, 8))
     data = Features("signs", 8, points[20:], LABELS[20:], points[:20], LABELS[:20])
 
     def losses(world, **sides):
-        trainer = Trainer(world, model, CLASSES, data, lr=0.1, global_batch=20, mesh=Mesh(world, **sides))
+        own, mesh = other if world.rank else model, Mesh(world, **sides)
+        trainer = Trainer(world, own, CLASSES, data, lr=0.1, global_batch=20, mesh=mesh, reinitialise="*")
         return [trainer.step().loss for _ in range(3)]
 
     before = virtual.run(losses, 1).results[0]

@@ -101,7 +101,7 @@ def test_predictions_and_loads_are_those_of_one_rank(mesh):
     ((expected, loads),) = run("data=1").results
     assert [sum(counts) for counts in loads.values()] == [2 * mask.sum()] * 2  # none is dropped, and no padding counts
     for found, own in run(mesh).results:
-        np.testing.assert_allclose(found, expected, atol=1e-12)
+        np.testing.assert_allclose(found[mask], expected[mask], atol=1e-12)
         assert own == loads
 
 

@@ -79,6 +79,11 @@ ACCEPTED = {
     ),
     ((0, 7, 0), (0, 8, 0)): (
         Accepted(
+            "callbacks-(order_of_passes.*|passes_with_recomputation|calls_of_(a_module|a_loss|samples))",
+            "(fresh|stored): calls",
+            "A break: a program's model, loss, rate and samples are also called outside of steps, to compare them.",
+        ),
+        Accepted(
             "example-gated_layer.*",
             "(fresh|stored): exit code before .*",
             "A break: a custom metric counted as better if it was higher, also an error.",

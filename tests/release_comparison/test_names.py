@@ -7,7 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 from accepted import GONE
+from mpi4py import MPI
 from sides import RELEASES, MissingHistory, Side
+
+from mpitrain import Communicator
 
 pytestmark = pytest.mark.release
 
@@ -41,9 +44,16 @@ def in_reference(side):
                     yield from (f"{module}.{path}({parameter}=)" for parameter in names.parameter_names(one))
 
 
+def is_of_mpi4py(name):
+    """The reference says that `Communicator` has all methods of mpi4py's class, and does not list each."""
+    method = re.match(r"mpitrain\.Communicator\.(\w+)", name)
+    return bool(method) and hasattr(MPI.Intracomm, method[1]) and hasattr(Communicator, method[1])
+
+
 def test_the_reference_has_lost_only_what_the_changelog_names(release):
     old = set(in_reference(release))
-    assert len(old) > 1000 and sorted(old - set(in_reference(Side()))) == sorted(GONE)
+    lost = [name for name in old - set(in_reference(Side())) if not is_of_mpi4py(name)]
+    assert len(old) > 1000 and sorted(lost) == sorted(GONE)
 
 
 def test_what_the_manual_imports_is_there(release):

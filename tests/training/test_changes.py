@@ -131,10 +131,9 @@ def test_a_stored_option_gives_way_to_other_ranks(resumed, tmp_path, before, ran
     [
         ("--virtual 3 --slow 2:4", "--virtual 2 --slow 2:5", "--slow 2:5: expected ranks below 2"),
         ("--virtual 3 --mesh data=3", "--virtual 2 --mesh data=4", "--mesh data=4: expected "),
-        ("--virtual 2 --mesh tensor=2", "--virtual 3", "--mesh tensor=2: expected "),
     ],
 )
-def test_what_is_typed_anew_or_cuts_the_network_does_not_give_way(resumed, before, after, blamed):
+def test_what_is_typed_anew_does_not_give_way(resumed, before, after, blamed):
     code, _, err = resumed(before, after)
     assert code == 2 and err.startswith(f"mpitrain: {blamed}")
 

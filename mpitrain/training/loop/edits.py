@@ -42,12 +42,17 @@ class ProgramTrials:
     def __init__(self, trainer: BaseTrainer, has_callbacks: bool):
         self._trainer, self._has_callbacks = trainer, has_callbacks  # of the program's own
         self._first_step: Reading | None = None
-        self.renew()
+        self._trials = {name: Trial(learner) for name, learner in trainer._learners.items()}
+        self._samples = trainer.samples
         self._first = {name: self._first_readings(name) for name in self._trials}
 
     def renew(self) -> None:
         """Try the learners as they are now, after an upgrade has given them other parts or samples."""
         self._trials = {name: Trial(learner) for name, learner in self._trainer._learners.items()}
+        if self._samples is not self._trainer.samples:
+            self._samples = self._trainer.samples
+            for name, trial in self._trials.items():
+                self._first[name] |= self._of_all({"samples": trial.samples()})
 
     def _first_readings(self, name: str) -> Readings:
         trial, own = self._trials[name], Readings()
@@ -137,6 +142,7 @@ class ProgramTrials:
         generators = Generators(reachable(*self._code, trainer.samples, through_all=True))
         starts = [f"{squared_norm(one.strategy.masters):.4g} {_checksum_of_arrays(one)}" for one in learners]
         how = [getattr(trainer.options, name) for name in ("microbatches", "compress", "shard", "precision", "device")]
+        how += [(one.options.clip, None if callable(one.given.lr) else one.lr(0)) for one in learners]
         conditions = text_of(trainer.world, f"{trainer.mesh} {type(trainer.strategy).__name__} {how} {starts}")
         done = take()
         results = np.array([done.loss, *(value for _, value in sorted(done.results.items()))])

@@ -293,13 +293,14 @@ def _edits(folder: OpenFolder, stored: Mapping[str, Any], known: list[str]) -> l
         return []
     trials.renew()
     other_samples = not folder.new_data and trials.changed_samples(stored)
-    edits = [] if other_samples else known
+    schedules = trials.changed_schedules(stored)
+    edits = [] if other_samples or schedules else known  # either may explain another first step
     edits += [*trials.edits_at_start(stored, folder.new_data), *trials.edits_of_streams(stored)]
     edits += trials.edits_of_models(stored)
     if edits and not folder.is_branching:
         raise edited(folder, edits[0])
     folder.new_data |= bool(edits)  # so that earlier results are not compared with later ones
-    return edits + trials.changed_schedules(stored) + (["the training samples have changed"] if other_samples else [])
+    return edits + schedules + (["the training samples have changed"] if other_samples else [])
 
 
 def edited(folder: OpenFolder, edit: str) -> UsageError:

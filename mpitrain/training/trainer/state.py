@@ -267,7 +267,11 @@ def _first_held(learner: BoundLearner, name: str, held: Iterable[tuple[str, Piec
 
 def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
     """Do as `load_saved`, given the states of all ranks, rank 0's first."""
-    return load_saved(trainer, SavedState(states))
+    left = load_saved(trainer, SavedState(states))
+    for one in trainer._learners.values():
+        if one.writes.is_open:  # a stored state is no write of the program
+            one.writes.begin()
+    return left
 
 
 def load_saved(

@@ -147,7 +147,7 @@ def test_local_steps_with_plain_sgd_are_data_parallel_training():
             trainer = build(world, settings, load("fashion"))
             for _ in range(10):
                 trainer.step()
-            with trainer.strategy.consensus():
+            with trainer.consensus():
                 return trainer.values
 
         return virtual.run(program, 4).results[0]
