@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.base.files import parsing, read_json
+from mpitrain.base.files.access import create
 from mpitrain.errors import UsageError
 from mpitrain.world import Activity
 
@@ -71,7 +72,8 @@ class TraceFile:
         content = whole(path.read_bytes()) if path.exists() else HEAD + END
         times = re.findall(rb'"ts": ?([0-9.]+)', content[-10_000:])
         self.seconds, self.nbytes = max(map(float, times), default=0.0) / 1e6, len(content)
-        path.touch()
+        if not path.exists():
+            create(path).close()
         self._file = path.open("rb+")  # not emptied before it is written
         self._file.write(content)
         self._file.truncate()

@@ -90,7 +90,7 @@ class JobRecord:
             with suppress(FileExistsError):
                 folder.mkdir()
                 (folder / ".gitignore").write_text("*\n")
-            with open(self.history, "ab", buffering=0) as file:
+            with open(os.open(self.history, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab", buffering=0) as file:
                 file.write(f"\n{json.dumps([self.start, *entry])}".encode())  # a torn line spoils no other
 
     def entries(self, *kinds: str) -> Iterator[list[Any]]:

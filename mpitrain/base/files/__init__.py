@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from mpitrain.base.files.access import create
 from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.errors import UsageError
 
@@ -171,12 +172,12 @@ def write_at_once(
     """A reader finds the old file or the new one, never a part. `OSError` if it cannot be written.
 
     It is written under another name first. What is there of that name is removed, not opened: in a folder from
-    elsewhere it may be a link to any file.
+    elsewhere it may be a link to any file. access.py says who may read the new file.
     """
     unfinished = unfinished or path.with_name(path.name + ".unfinished")
     unfinished.unlink(missing_ok=True)
     try:
-        with unfinished.open("xb") as file:
+        with create(unfinished, replaces=path) as file:
             file.writelines(content)
             file.flush()
             os.fsync(file.fileno())

@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from mpitrain.base.files import parsing, unreadable
+from mpitrain.base.files.access import note_source
 from mpitrain.errors import UsageError
 
 LENGTH = 8  # bytes
@@ -112,6 +113,7 @@ def open_safetensors(path: Path) -> dict[str, np.ndarray]:
 
 def map_safetensors(path: Path) -> TensorFile:
     """Check the header of a file against its size, and map its tensors. Raise `OSError` or `DamagedTensors`."""
+    note_source(path)
     with path.open("rb") as file:  # only once: a run may replace it meanwhile
         content = mapped(file)
     places, about = tensors_in(lambda start, stop: content[start:stop], len(content))

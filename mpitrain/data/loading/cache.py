@@ -6,7 +6,8 @@
             cells                         an array: its bytes, rows first
 
 An entry is written under another name and then renamed, so it is whole or not there. Two jobs may make the same entry
-at once: the first one to finish counts. Nothing is ever written beside the source.
+at once: the first one to finish counts. Nothing is ever written beside the source. An entry is no more open than its
+source; if that leaves only its owner, each user has entries of their own.
 """
 
 import fcntl
@@ -16,17 +17,19 @@ import math
 import os
 import re
 import shutil
+import struct
 import tempfile
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.files.access import NO_GROUP, NOTED, Barrier, barriers_before, group_for, restrict
 from mpitrain.base.files.tensor_files import releasable
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
@@ -49,12 +52,17 @@ ABANDONED = 7 * 24 * 3600  # seconds after which an unfinished entry is taken fo
 INDEX = "entry.json"
 LONGEST_WAIT = 900  # seconds for which a process waits for another one that makes the same entry
 
+F_OFD_SETLKW = 38
+"""Linux's lock that belongs to one open file. That of lockf(3) ends if the process closes any other descriptor of the
+file. Python names it only if it was built with a recent C library."""
+
 
 class Stamp(NamedTuple):
-    """The state of a source: a `digest` that changes with it, and the size of its files."""
+    """The state of a source: a `digest` that changes with it, the size of its files, and who cannot read them."""
 
     digest: str
     nbytes: int
+    barriers: frozenset[Barrier] = frozenset()
 
 
 def files_of(source: Path) -> Iterator[str]:
@@ -66,21 +74,31 @@ def files_of(source: Path) -> Iterator[str]:
         yield from walk(source, hidden_files=True, strict=False) if source.is_dir() else [""]
 
 
-def stamp_of(source: Path) -> Stamp:
-    """Return the stamp of a file, folder or pattern: from names, sizes and times, and both ends of a single file."""
-    digest, nbytes = hashlib.sha256(), 0
-    with suppress(OSError):  # the reader reports what cannot be read
-        for name in files_of(source):
-            with suppress(OSError):
-                state = os.stat(os.path.join(source, name) if name else source)
-                digest.update(f"{name!a} {state.st_size} {state.st_mtime_ns}\n".encode())
-                nbytes += state.st_size
-        if source.is_file():
-            with source.open("rb") as file:
-                digest.update(file.read(1 << 18))
-                file.seek(max(file.tell(), nbytes - (1 << 18)))
-                digest.update(file.read(1 << 18))
-    return Stamp(digest.hexdigest()[:12], nbytes)
+def stamp_of(sources: Sequence[Path], team: Team, title: str = "") -> Stamp:
+    """Return the stamp of files, folders or patterns, and note them as sources. Call it on all members of the team."""
+    digest, nbytes, barriers = team.once(lambda: _look_at(sources), title)
+    stamp = Stamp(digest, nbytes, frozenset(Barrier(*one) for one in barriers))
+    NOTED.update(stamp.barriers)
+    return stamp
+
+
+def _look_at(sources: Sequence[Path]) -> tuple[str, int, list[Barrier]]:
+    """Return the parts of a stamp. The digest is of names, sizes and times, and of both ends of a single file."""
+    digest, nbytes, paths = hashlib.sha256(), 0, []
+    for source in sources:
+        with suppress(OSError):  # the reader reports what cannot be read
+            for name in files_of(source):
+                with suppress(OSError):
+                    paths.append(os.path.join(source, name) if name else str(source))
+                    state = os.stat(paths[-1])
+                    digest.update(f"{name!a} {state.st_size} {state.st_mtime_ns}\n".encode())
+                    nbytes += state.st_size
+            if source.is_file():
+                with source.open("rb") as file:
+                    digest.update(file.read(1 << 18))
+                    file.seek(max(file.tell(), state.st_size - (1 << 18)))
+                    digest.update(file.read(1 << 18))
+    return digest.hexdigest()[:12], nbytes, list({*barriers_before(paths)})
 
 
 def cache_folder(runs: Path) -> Path | None:
@@ -136,7 +154,8 @@ class Draft:
         offset = (start * math.prod(shape[1:]) + within) * rows.itemsize
         with self.writing(), (self.folder / name).open("r+b") as file:
             with suppress(OSError):  # NFS may lose one of two writes to a page without a lock; Lustre may have no locks
-                fcntl.lockf(file, fcntl.LOCK_EX, max(1, rows.nbytes), offset)
+                span = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, offset, max(1, rows.nbytes), 0)
+                fcntl.fcntl(file, F_OFD_SETLKW, span)
             file.seek(offset)
             file.write(rows.reshape(-1).view(np.uint8).data)
         if rows.nbytes >= AT_ONCE // 8 and self._syncing.acquire(blocking=False):
@@ -214,8 +233,9 @@ def cannot_write(folder: Path, fault: OSError) -> UsageError:
 class Cache:
     """The entries of one source in `folder`. If that is None they go to a temporary folder, and last while mapped."""
 
-    def __init__(self, folder: Path | None, team: Team, source: Path, stamp: str):
+    def __init__(self, folder: Path | None, team: Team, source: Path, stamp: str, barriers: Iterable[Barrier] = ()):
         self.folder, self.team, self.source, self.stamp = folder, team, source, stamp
+        self._barriers = set(barriers)
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
     def entry(self, what: object, make: Callable[[Draft], Any], in_turns: bool = False) -> Entry:
@@ -230,12 +250,17 @@ class Cache:
         folder, lasting = self.folder, self._temporary is None
 
         def entry_name() -> str:
-            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what]))
+            group = group_for(folder / INDEX, self._barriers)
+            readers = {None: [], NO_GROUP: ["user", os.geteuid()]}.get(group, ["group", group])
+            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what, *readers]))
             return f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
 
         def find() -> tuple[str, str]:
             name = entry_name()
-            return name, "" if _index(folder / name) else _begin(folder, name)
+            unfinished = "" if _index(folder / name) else _begin(folder, name)
+            for one in _entries_like(folder / name) if self._barriers else ():  # the source may have been open before
+                restrict(one, self._barriers)
+            return name, unfinished
 
         with _turn(folder / entry_name()) if in_turns and self.team.size == 1 and lasting else nullcontext():
             name, unfinished = self.team.once(find)
@@ -257,8 +282,10 @@ class Cache:
 
     def depends_on(self, files: Callable[[], list[Path]]) -> None:
         """Let the entries from here on be made anew when one of these other files changes, too."""
-        if stamps := self.team.once(lambda: [stamp_of(file).digest for file in files()]):
-            self.stamp = _digest([self.stamp, stamps])
+        if others := [*map(Path, self.team.once(lambda: [*map(str, files())]))]:
+            found = stamp_of(others, self.team)
+            self.stamp = _digest([self.stamp, found.digest])
+            self._barriers |= found.barriers
 
     def close(self) -> None:
         """Remove the temporary folder, if there is one. Arrays that are mapped from it stay valid."""
@@ -348,10 +375,16 @@ def _finish(draft: Draft, about: Any, final: Path, lasting: bool) -> None:
         _remove_outdated(final)
 
 
+def _entries_like(entry: Path) -> Iterator[Path]:
+    """Yield all entries and drafts of the same source."""
+    stem, path, _, _ = entry.name.split("-")
+    return entry.parent.glob(f"{stem}-{path}-*-*")
+
+
 def _remove_outdated(entry: Path) -> None:
     """Remove the entries of earlier states of the source, but for the last one: a running job may still read it."""
-    stem, path, state, _ = entry.name.split("-")
-    alike = sorted(entry.parent.glob(f"{stem}-{path}-*-*"), key=lambda other: other.stat().st_mtime)
+    state = entry.name.split("-")[2]
+    alike = sorted(_entries_like(entry), key=lambda other: other.stat().st_mtime)
     earlier = [found for other in alike if (found := other.name.split("-")[2]) != state]
     for other in alike:
         if other.suffix:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.base.files import FAULTS, parsing
+from mpitrain.base.files.access import note_source
 from mpitrain.data.editions import rules_of
 from mpitrain.data.editions.chats import OldChats
 from mpitrain.data.loading.request import Options, Request
@@ -45,6 +46,7 @@ def read_prompts(path: Path, encoding: str | None, notes: list[str]) -> Iterator
     """Yield the place and the record of each line that is not blank. Add to the `notes` what was decided."""
     if path.exists() and not (path.is_file() or path.is_dir()):
         raise UsageError(f"{path}: a pipe or a device, expected a file, which all ranks can read; save the prompts")
+    note_source(path)
     endings = {ending.lower() for ending in path.suffixes[-1 if path.suffix == ".txt" else -2 :]}
     if endings & TABLE_ENDINGS or not is_text(head_of(path)):
         raise UsageError(f"{path}: a table or a binary file, {EXPECTED}")

@@ -9,6 +9,7 @@ import numpy as np
 
 from mpitrain import __version__
 from mpitrain.base.files import private_name
+from mpitrain.base.files.access import create
 from mpitrain.data.loading.extras import library
 from mpitrain.data.parsing.cf_conventions import attribute_text
 from mpitrain.data.parsing.stores import ONLY_A_DIMENSION
@@ -42,6 +43,7 @@ def write_netcdf(
     final = Path(os.path.realpath(path))
     unfinished = private_name(final)
     try:
+        create(unfinished, replaces=final).close()
         with h5py.File(unfinished, "w", locking=False, track_order=True) as file:
             _write(file, grid, shape, space, variables, blocks)
         unfinished.replace(final)
@@ -60,7 +62,7 @@ def _write(
     variables: Sequence[OutputArray],
     blocks: Iterable[Sequence[np.ndarray]],
 ) -> None:
-    def create(name: str, axes: Sequence[str], attributes: Mapping[str, Any], **content: Any) -> Any:
+    def create_array(name: str, axes: Sequence[str], attributes: Mapping[str, Any], **content: Any) -> Any:
         name = name.replace("/", "_")
         while name in file:
             name += "_"
@@ -81,16 +83,18 @@ def _write(
     for axis, length in lengths.items():
         own = labels.pop(axis) if axis in labels and list(labels[axis].axes) == [axis] else None
         if own is not None:
-            scales[axis] = create(axis, (), own.attributes, data=_storable(own.values), track_order=True)
+            scales[axis] = create_array(axis, (), own.attributes, data=_storable(own.values), track_order=True)
         else:
-            scales[axis] = create(axis, (), {}, shape=(length,), dtype="f4", track_order=True)
+            scales[axis] = create_array(axis, (), {}, shape=(length,), dtype="f4", track_order=True)
         scales[axis].make_scale(axis if own else f"{ONLY_A_DIMENSION.decode()}.{length:10}")
     for name, one in labels.items():
-        create(name, one.axes, one.attributes, data=_storable(one.values))
+        create_array(name, one.axes, one.attributes, data=_storable(one.values))
     scalars, written = _names_of_scalars(variables), dict[str, str]()
     for variable, names in zip(variables, scalars, strict=True):
         for name, one in zip(names, variable.scalars.values(), strict=True):
-            written[name] = written.get(name) or create(name, (), one.attributes, data=_storable(one.values)).name[1:]
+            written[name] = (
+                written.get(name) or create_array(name, (), one.attributes, data=_storable(one.values)).name[1:]
+            )
     arrays, start = list[Any](), 0
     for block in blocks:
         for number, (variable, values) in enumerate(zip(variables, block, strict=True)):
@@ -106,7 +110,9 @@ def _write(
                 }
                 attributes |= {"_FillValue": values.dtype.type("nan")} if values.dtype.kind == "f" else {}
                 arrays.append(
-                    create(variable.name, axes, attributes, shape=[lengths[axis] for axis in axes], dtype=values.dtype)
+                    create_array(
+                        variable.name, axes, attributes, shape=[lengths[axis] for axis in axes], dtype=values.dtype
+                    )
                 )
             values = np.moveaxis(values, -1, place).reshape(len(values), *arrays[number].shape[1:])
             arrays[number][start : start + len(values)] = values

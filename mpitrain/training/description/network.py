@@ -7,6 +7,7 @@ its stored runs still know it.
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
+from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.base.scalars import native
 from mpitrain.nn.container import descendants, joined
@@ -82,6 +83,7 @@ def settings_of(thing: object) -> dict[str, Any]:
     """Return the plain attributes of a layer or an optimiser that are named like parameters of its constructors.
 
     A program's own class may keep an argument under another name, or in parts. Then all its public attributes count.
+    Texts with secrets do not.
     """
     omitted = {"path", *getattr(thing, CHANGING, ())}  # what a training changes is stored with the weights
     attributes = {name: native(value) for name, value in getattr(thing, "__dict__", {}).items() if name not in omitted}
@@ -100,4 +102,6 @@ def settings_of(thing: object) -> dict[str, Any]:
         if is_plain(value):  # a record, such as a convolution's window, may gain fields, too
             fields = value._asdict() if hasattr(value, "_asdict") else {"": value}
             settings |= {joined(name, field): own for field, own in fields.items()}
-    return settings
+    return {
+        name: one for name, one in settings.items() if not isinstance(one, str) or without_secrets(one, name) == one
+    }

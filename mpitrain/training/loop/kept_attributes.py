@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
+from mpitrain.base.messages.secrets import is_secret
 from mpitrain.nn.attributes import MISSING, Attributes, Digest, Encoded, Encoder
 from mpitrain.training.loop.run import Run
 from mpitrain.training.trainer.base import BaseTrainer
@@ -82,12 +83,12 @@ class KeptAttributes:
         return ""
 
     def changed(self) -> tuple[dict[str, Encoded], dict[str, Encoded]]:
-        """Return the values that the steps have changed, and those that only `on_start` has."""
+        """Return the values that the steps have changed, and those that only `on_start` has, but for secrets."""
         watch, by_steps, by_start = self.watch, {}, {}
         for name, one in watch.encoded([name for name in watch.names() if not self._is_time(name)]).items():
             if (digest := one.digest()) != self._started.get(name) or name in watch.known_to_change:
                 by_steps[name] = one
-            elif digest != watch.first.get(name):
+            elif digest != watch.first.get(name) and not (isinstance(one.tree, str) and is_secret(name, one.tree)):
                 by_start[name] = one
         return by_steps, by_start
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import write_at_once
 from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import first_rank, from_rank_0
 from mpitrain.errors import UsageError
@@ -88,7 +89,7 @@ class UnnamedRun:
         folder.again = f"to continue in another job, give fit the path {folder.files.path}"
         if self._mark:
             with suppress(OSError):  # the run's own files meet the same fault, and report it
-                (folder.files.path / MARK).write_text(json.dumps(self._mark))
+                write_at_once(folder.files.path / MARK, [json.dumps(self._mark).encode()])
             if taken is None:
                 self._warn_of_new_run()
         return folder

@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.files import read_json
+from mpitrain.base.files.access import note_source
+from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.errors import UsageError
 from mpitrain.training.description.changes import Change, StoredRun, learners_of
 from mpitrain.training.store.damage import checking
@@ -47,6 +49,7 @@ class Experiment:
     @classmethod
     def read(cls, run: RunFolder) -> "Experiment":
         """Return what a run has stored; an empty one if it has no such file. Raise `Damaged` if it is."""
+        note_source(run.metrics)  # for reports
         if not is_there(run.experiment):
             return cls()
         with checking(run.experiment, "expected what a run has written; remove it", TypeError, KeyError):
@@ -55,7 +58,7 @@ class Experiment:
             for name, value in known.items():
                 if type(value) is not type(getattr(empty, name)):
                     raise ValueError(f"{name} is {value!r:.40}")
-            return cls(**known)
+            return cls(**known | {"settings": _without_secrets(known.get("settings", {}))})  # 0.7.0 has stored them
 
     def write(self, run: RunFolder) -> None:
         """Store it in a run's folder, on rank 0. A file of this name that no run has written is kept as a copy."""
@@ -81,7 +84,7 @@ def options_of_program(run: StoredRun) -> dict[str, Any]:
 
 
 def plain_settings(settings: Any, depth: int = 0) -> dict[str, Any]:
-    """Return a program's settings in the types of JSON, with dots in the names of nested ones.
+    """Return a program's settings in the types of JSON, with dots in the names of nested ones, and without secrets.
 
     Raise `UsageError` unless they are a mapping.
     """
@@ -96,7 +99,11 @@ def plain_settings(settings: Any, depth: int = 0) -> dict[str, Any]:
     for name, value in settings.items():
         nested = plain_settings(value, depth + 1) if isinstance(value, Mapping) else None
         found |= {f"{name}.{key}": one for key, one in nested.items()} if nested else {str(name): _plain(value)}
-    return found
+    return found if depth else _without_secrets(found)
+
+
+def _without_secrets(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: without_secrets(value, name) for name, value in settings.items()}
 
 
 def _plain(value: Any) -> Any:

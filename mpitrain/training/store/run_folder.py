@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from mpitrain.base.files import FAULTS, parsing, private_name, read, write_at_once
+from mpitrain.base.files.access import NOTED, restrict
 from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.base.messages.log import logger
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
@@ -230,6 +231,7 @@ class RunFolder:
                     write_whole(self.best, iter(partial(file.read, 1 << 22), b""))
             if other.pretrained.exists():
                 shutil.copytree(other.pretrained, self.pretrained, copy_function=shutil.copyfile, dirs_exist_ok=True)
+                restrict(self.pretrained, NOTED)
         except OSError as error:
             raise cannot_write(self.path, error) from None
 
@@ -386,6 +388,7 @@ class RunFolder:
         """Write the metrics from now on for TensorBoard, too."""
         self._has_tensorboard = True
         self._scalars = tensorboard_writer()(str(self.path / "tensorboard"))
+        restrict(self.path / "tensorboard", NOTED)
 
     def forget_after(self, step: int, evaluation_due: bool = False) -> None:
         """Drop the metrics of later steps, which a resumed run will write again, and a line that was cut short.

@@ -25,6 +25,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.access import barriers_before, restrict
 from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import TREE, first_text, from_rank_0, gathered_values, text_of
 from mpitrain.engines.watch.endings import say_last
@@ -352,6 +353,7 @@ def save_as_checkpoint(
     remove_checkpoint(path)
     run.write_backlog(backlog)
     path.mkdir(parents=True, exist_ok=True)
+    restrict(path, barriers_before([run.metrics]))  # the keepers know nothing of the data
     left = dict(RankFiles.listed([path], manifest["files"]).table[:, 1:3].tolist())  # the checksums, by rank
     fault = ""
     for copy in (0, 1):
