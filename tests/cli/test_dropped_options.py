@@ -45,7 +45,8 @@ def test_a_resumed_run_drops_what_only_its_old_options_needed(here, tmp_path, be
     ],
 )
 def test_what_does_not_fit_the_new_ranks_gives_way(here, tmp_path, before, ranks, note):
-    (tmp_path / "small.toml").write_text('topology = "torus"\nshape = [2, 2]\nalpha = "1 us"\nbeta = "1 GB/s"\ngamma = "1 GB/s"\n')
+    links = 'alpha = "1 us"\nbeta = "1 GB/s"\ngamma = "1 GB/s"\n'
+    (tmp_path / "small.toml").write_text(f'topology = "torus"\nshape = [2, 2]\n{links}')
     assert here(*f"--virtual {before} {SMALL}".split())[::2] == (0, "")
     code, out, err = here(*f"--resume run --steps 3 --virtual {ranks}".split())
     assert (code, err) == (0, "") and f"{note}: the new ranks do not go with it\n" in out

@@ -17,6 +17,7 @@ from mpitrain.models import NUMBERS, Task
 
 POINTS = np.random.default_rng(0).standard_normal((30, 3)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS[6:], POINTS[6:, :1], POINTS[:6], POINTS[:6, :1])
+HOUR = 3600
 
 
 def train(folder, epochs, callback=None, world=None, model=None, task=NUMBERS, samples=SAMPLES, lr=None):
@@ -46,7 +47,7 @@ def resumed(folder, make):
     return callback
 
 
-@pytest.mark.parametrize("clock", [time.time, time.monotonic, datetime.now, lambda: time.time() + 3600])
+@pytest.mark.parametrize("clock", [time.time, time.monotonic, datetime.now, lambda: time.time() + HOUR])
 def test_a_time_that_is_set_once_is_set_again(tmp_path, clock):
     def step(self, run):
         if self.count == 1:

@@ -270,12 +270,14 @@ def _do(actions: Any) -> None:
 
 def _key_tells_all(description: Description, arrays: list[np.ndarray], arguments: Arguments) -> bool:
     """Return True if every call with the same key is this call, on the `arrays` in the same places."""
-    if not description.repeatable or isinstance(description.root, np.ndarray):  # a key has only its size
+    if not description.repeatable:
         return False
     known = {(address(array), array.nbytes) for array in arrays}
     memories = (region.memory.bytes for region in description.regions if region is not None and region.nbytes)
-    in_arrays = all(memory is not None and (address(memory), memory.nbytes) in known for memory in memories)
-    return in_arrays and all(map(_is_constant, arguments))
+    used = {None if memory is None else (address(memory), memory.nbytes) for memory in memories}
+    # An array without axes may be a root or a count, and a key has only its size.
+    numbers = {(address(array), array.nbytes) for array in arrays if not array.ndim and array.dtype.kind in "iu"}
+    return numbers <= used <= known and all(map(_is_constant, arguments))
 
 
 def _is_constant(value: Any) -> bool:

@@ -40,6 +40,7 @@ from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.space.array import Split
 from mpitrain.training.batches import name_of
 from mpitrain.training.trainer.evaluation import LARGE
 from mpitrain.training.trainer.readings import (
@@ -149,6 +150,12 @@ class Catching(Wrapper):
             return None, None
 
 
+def _checksum_of(inputs: Any) -> str:
+    """Return a checksum of a batch's inputs; of a field that is split, that of this rank's part."""
+    own = inputs.local if isinstance(inputs, Split) else inputs
+    return str(zlib.crc32(pickle.dumps(own)))
+
+
 class Trial:
     """The trials of one `learner`. All methods are collective.
 
@@ -173,7 +180,7 @@ class Trial:
 
     def outputs(self) -> Reading | None:
         """Return the reading of the model in an evaluation, with the weights that it has now."""
-        conditions = "" if self._example is None else str(zlib.crc32(pickle.dumps(self._example.inputs)))
+        conditions = "" if self._example is None else _checksum_of(self._example.inputs)
         return self._read("outputs", [self._model], partial(self._outputs, training=False), conditions)
 
     def held_out(self) -> Reading | None:
@@ -182,7 +189,7 @@ class Trial:
             return None
         batch = self._first_held_out
         compute = partial(self._outputs, training=False, sample=batch)
-        return self._read("held out", [self._model], compute, str(zlib.crc32(pickle.dumps(batch.inputs))))
+        return self._read("held out", [self._model], compute, _checksum_of(batch.inputs))
 
     def training(self) -> Reading | None:
         """Return the reading of the model in training. Its random numbers and terms depend on how a mesh cuts it."""
