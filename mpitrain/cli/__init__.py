@@ -14,6 +14,7 @@ from mpitrain.base.messages.escaping import escaped_output
 from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.cli.parser import COMMANDS, parser
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
+from mpitrain.launch.arguments import as_typed
 from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
@@ -33,7 +34,8 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     """
     launched = environment_rank(os.environ)
     of_process = arguments is None
-    arguments = sys.argv[1:] if arguments is None else arguments
+    if arguments is None:
+        arguments = sys.argv[1:] if launched is None else [*map(as_typed, sys.argv[1:])]
     if of_process and launched is not None and launched.size != 1 and _is_alone(_command_of(arguments), launched.rank):
         forget_launcher(os.environ)
         launched = None

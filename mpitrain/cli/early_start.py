@@ -89,9 +89,9 @@ def join_preflight() -> None:
 
 
 def _typed(arguments: Sequence[str]) -> dict[str, str]:
-    """Return the word that follows each flag."""
+    """Return the word that follows each flag, with `~` expanded."""
     words = [part for word in arguments for part in (word.split("=", 1) if word.startswith("--") else [word])]
-    return {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+    return {flag.replace("_", "-"): os.path.expanduser(value) for flag, value in pairwise(words)}
 
 
 def option_files(arguments: Sequence[str]) -> list[Path]:
@@ -100,7 +100,7 @@ def option_files(arguments: Sequence[str]) -> list[Path]:
     runs = [re.sub(r"/checkpoints/\d+/*$", "", typed[flag]) for flag in ("--folder", "--resume") if flag in typed]
     files = [Path(run, "config.toml") for run in runs]
     if "--config" in typed:
-        files.insert(0, Path(os.path.expanduser(typed["--config"])))
+        files.insert(0, Path(typed["--config"]))
     return files
 
 

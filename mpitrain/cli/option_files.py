@@ -37,7 +37,7 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
                     f"{argument.name} cannot change when a run is resumed: {values}; omit it, or start a new run"
                 )
     if config is not None:
-        _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
+        _give(app, arguments, Path(config), f"--config {config}")
     begun = run_with_options(*(None if one is None else Path(one) for one in (resume, folder)))
     if begun is not None:
         check_format(begun)
@@ -92,4 +92,4 @@ class _WithoutCommands:
 
 def _given(arguments: ArgumentCollection, name: str) -> str | None:
     argument = next((argument for argument in arguments if argument.name == name), None)
-    return argument.tokens[0].value if argument is not None and argument.tokens else None
+    return os.path.expanduser(argument.tokens[0].value) if argument is not None and argument.tokens else None

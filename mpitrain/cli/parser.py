@@ -1,7 +1,9 @@
 """The catalogue of commands, and the parser that is made from it."""
 
+import os
 from functools import cache
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, get_args
 
 from mpitrain import __version__
 
@@ -55,12 +57,15 @@ ABOUT = """Train neural networks on many MPI processes, with explicit collective
 Try `mpitrain run -n 4`. For options: `mpitrain COMMAND --help`."""
 
 
-def options_from_files(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
-    """Training takes options from a file, too."""
+def complete_options(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
+    """Give a training the options of its files. Expand `~` in all paths: a shell does not in --folder=~/x."""
     if any(argument.name == "--config" for argument in arguments):
         from mpitrain.cli.option_files import from_toml
 
         from_toml(app, commands, arguments)
+    for argument in arguments:
+        if Path in (argument.hint, *get_args(argument.hint)):
+            argument.tokens[:] = [one.evolve(value=os.path.expanduser(one.value)) for one in argument.tokens]
 
 
 @cache
@@ -73,7 +78,7 @@ def parser(is_overview: bool = False) -> "App":
         help=ABOUT,
         usage="Usage: mpitrain [COMMAND] [OPTIONS]",
         version=__version__,
-        config=options_from_files,
+        config=complete_options,
         suppress_keyboard_interrupt=False,
         default_parameter=Parameter(allow_repeating=True),  # the last counts, as scripts with "$@" at the end expect
     )

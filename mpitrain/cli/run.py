@@ -20,6 +20,7 @@ from mpitrain.cli.options import Asked, check_data, fits_fewer_ranks, train_opti
 from mpitrain.cli.parser import COMMANDS
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
+from mpitrain.launch.arguments import hidden_from_launcher
 from mpitrain.launch.hosts import Host, hosts_of
 from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
@@ -134,9 +135,10 @@ def run(
     limit = limits_of(os.environ, TIMES.silence, None if asked is None else asked.config.stall_abort).abort
     job = AskedJob(
         survey(os.environ),
-        (sys.executable, *interpreter, "-m", "mpitrain", *arguments),
+        (sys.executable, *interpreter, "-m", "mpitrain", *map(hidden_from_launcher, arguments)),
         reads=asked is None or bool(_own_files(asked)),  # which may have a breakpoint
         saves="save the run and to end" if training else SAVES.get(arguments[0], ""),
+        is_program=arguments[:1] == ("exec",),
         ranks=ranks,
         per_node=ranks_per_node,
         hosts=others,

@@ -19,7 +19,7 @@ from mpitrain.cli.early_start import option_files
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
 from mpitrain.cli.run import as_command, programs_of, seconds_to_wait
 from mpitrain.errors import UsageError
-from mpitrain.launch.job_script import EARLY, WITHOUT_CHECKPOINTS, Folder, Job, Swept, early, swept_by
+from mpitrain.launch.job_script import EARLY, VALUE, WITHOUT_CHECKPOINTS, Folder, Job, Swept, early, swept_by
 from mpitrain.launch.record import hash_of, options_in
 from mpitrain.launch.slurm import limits_memory
 
@@ -228,16 +228,22 @@ def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, pref
     given = list(_with_device(arguments, on_gpus))
     if given[:1] == ["sweep"]:
         return _sweep(given, swept, preflight)
+    if swept is not None and swept.option.replace("_", "-") == "run-dir":
+        raise UsageError(f"--array {swept.option}=...: expected an option of the training, or folder= with each run's")
     tasks = [[]] if swept is None else [[f"--{swept.option}", value] for value in swept.checked]
     runs = [train_options([*given, *own]) for own in tasks]
     options, config = runs[0], runs[0].config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
-    for name, path in (("--folder", options.folder), ("--resume", None if options.folder else options.resume)):
-        if path is not None:
-            if swept is not None and name == "--resume":
-                raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")
-            own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
-            folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
+    name, path = ("--folder", options.folder) if options.folder else ("--resume", options.resume)
+    if swept is not None and name == f"--{swept.option}":
+        if given != _without(given, name) or len({one.folder or one.resume for one in runs}) < len(runs):
+            raise UsageError(f"--array {swept.option}=...: expected another folder for each run, and no {name} with it")
+        folder = Folder(name, VALUE)
+    elif path is not None:
+        if swept is not None and name == "--resume":
+            raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")
+        own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
+        folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
     words = (*given, *["--preflight"] * (preflight and "--preflight" not in given))
     return Training(words, folder, str(config.name), runs)
 
@@ -346,7 +352,7 @@ def _tell(job: Job, number: str) -> None:
     name = job.options["job-name"] if "job-name" in job.binding else os.environ.get("SBATCH_JOB_NAME")
     marks = {"%x": str(name or job.options["job-name"]), "%j": number, "%A": number, "%a": "N"}
     output = re.sub("%[xjAa]", lambda mark: marks[mark[0]], os.environ.get("SBATCH_OUTPUT", str(job.options["output"])))
-    if job.folder is None:
+    if job.folder is None or job.folder.path == VALUE:
         print(f"job {number}: its output is {output}")
     else:
         run = shlex.split(job.folder.path)[0].replace(JOB, number).replace(TASK, f"{number}-N")

@@ -4,6 +4,7 @@ A file whose name ends in .xml is MSCCL's, and holds one algorithm for one numbe
 """
 
 import ast
+import os
 import runpy
 import sys
 from collections.abc import Iterator, Mapping
@@ -48,6 +49,7 @@ def how(collective: str) -> str:
 @lru_cache(maxsize=64)
 def algorithms_in(path: str) -> Mapping[str, Algorithm]:
     """All that are written there, by the names of their functions. Read once: each is one object in all calls."""
+    path = os.path.expanduser(path)
     if _is_msccl(path):
         from mpitrain.collectives.formats.msccl_import import read_msccl
 

@@ -5,8 +5,10 @@ tree, so that only that rank pays for their number. With `rows`, every rank does
 """
 
 import json
+import os
 from collections.abc import Callable
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
@@ -83,6 +85,14 @@ def text_of(world: World, text: str, rank: int = 0) -> str:
     """Return the `text` that one `rank` has given. Collective."""
     own = np.frombuffer(text.encode(errors="surrogateescape"), np.uint8)
     return vector_from(world, own, rank).tobytes().decode(errors="surrogateescape")
+
+
+def path_of_rank_0(world: World, path: str | Path) -> Path:
+    """Return the path by which this rank reaches rank 0's `path`, though it may have another working directory."""
+    own = os.path.expanduser(path)
+    typed, whole = from_rank_0(world, lambda: [own, os.path.abspath(own)])
+    is_same = os.path.abspath(typed) == whole or not os.path.exists(os.path.dirname(whole))  # as with other mounts
+    return Path(typed if is_same else whole)
 
 
 def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:

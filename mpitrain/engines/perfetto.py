@@ -61,7 +61,7 @@ def write_trace(path: str | Path, activities: Iterable[Activity]) -> None:
     """
     activities = list(activities)
     names = as_text(rows_of(sorted({activity.rank for activity in activities})))
-    Path(path).write_bytes(HEAD + (names + as_text(events_of(activities))).removeprefix(b",") + END)
+    Path(path).expanduser().write_bytes(HEAD + (names + as_text(events_of(activities))).removeprefix(b",") + END)
 
 
 class TraceFile:

@@ -16,7 +16,7 @@ from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.scalars import native_arguments
 from mpitrain.data.text.prompts import Prompting, Record, record_of
 from mpitrain.device import Device, find
-from mpitrain.engines.agreement import agreed, different_texts, text_of
+from mpitrain.engines.agreement import agreed, different_texts, path_of_rank_0, text_of
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.inference.frozen_network import bytes_on, check_finite
@@ -83,9 +83,10 @@ def generate(
     check_drawing({"max_new_tokens=": max_new_tokens, "top=": top, "seed=": seed, "temperature=": temperature})
     ranks, answers = world or SoloWorld(), list[str]()
     own_device = agreed(ranks, lambda: find(device, ranks.node_rank))
-    saved = saved_network(ranks, Path(path), model, best)
+    run = path_of_rank_0(ranks, path)
+    saved = saved_network(ranks, run, model, best)
     check_memory(ranks, saved, own_device)
-    writer = agreed(ranks, lambda: LanguageModel(Path(path), saved, own_device, None, temperature, top, seed))
+    writer = agreed(ranks, lambda: LanguageModel(run, saved, own_device, None, temperature, top, seed))
     numbered = ((f"prompts[{number}]", record_of(prompt)) for number, prompt in enumerate(prompts))
     writer.answer_all(ranks, numbered, max_new_tokens, lambda found: answers.extend(text for _, text in found), "none")
     return list(json.loads(text_of(ranks, json.dumps(answers))))

@@ -1,6 +1,7 @@
 """A trained model on all ranks of a world, for programs."""
 
 import io
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -79,7 +80,7 @@ class Predictor:
         Raises:
             UsageError: The ranks have different inputs, the model does not take them, or the file cannot be written.
         """
-        world = self._world
+        world, output = self._world, None if output is None else os.path.expanduser(output)
         mapped(releasable, given := (inputs, mask))
         inputs, _, count = raw = RawInputs.on_all(world, *given)
         if output is not None:

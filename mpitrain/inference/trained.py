@@ -16,7 +16,7 @@ from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
 from mpitrain.device import Device, find
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, path_of_rank_0
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.inference.frozen_network import check_finite
@@ -99,7 +99,7 @@ def load(  # type: ignore[misc]
         raise UsageError(f"mesh={mesh!r}: expected world= with it, the ranks that share the model")
     ranks = world or SoloWorld()
     warn_without_integers(ranks, precision)
-    read = partial(saved_network, ranks, Path(path), model, name=name, tries=True)
+    read = partial(saved_network, ranks, path_of_rank_0(ranks, path), model, name=name, tries=True)
     saved = read(best=best)
     if (comparison := saved.comparison) is not None and comparison.needs_trial:
         last = read(best=False) if best else saved  # a run stores the outputs of its last weights

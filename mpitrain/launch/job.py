@@ -32,6 +32,7 @@ class AskedJob:
         allocation: The variables of SLURM that differ if the job has only those `nodes`.
         reads: Whether that may read what is typed.
         saves: What it does on SIGUSR1; see `supervise`.
+        is_program: Whether it is a user's program.
         stall_abort: The seconds of --stall-abort, if there is such a limit.
         survives: Whether the ranks are started again after a failure.
         spares: Further hosts.
@@ -44,6 +45,7 @@ class AskedJob:
     command: Sequence[str]
     reads: bool
     saves: str
+    is_program: bool = False
     ranks: int | None = None
     per_node: int | None = None
     hosts: Sequence[Host] = ()
@@ -93,6 +95,7 @@ class AskedJob:
             [name for name, login in logins.items() if not login.reaches_run],
             self.is_outside,
             (self.stall_abort or TIMES.frozen) if self.survives else None,
+            self.is_program,
         )
 
     def check_hosts(self) -> None:

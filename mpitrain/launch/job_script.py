@@ -1,6 +1,7 @@
 """The script of a SLURM job that saves its work before the time limit, and comes back until it is finished."""
 
 import json
+import os
 import re
 import shlex
 import sys
@@ -17,6 +18,9 @@ EARLY = 120
 
 WITHOUT_CHECKPOINTS = ("predict", "eval", "generate", "doctor")
 """The commands that train nothing to continue from, so that their jobs do not go back into the queue."""
+
+VALUE = '"${values[$SLURM_ARRAY_TASK_ID]}"'
+"""The value of the option of --array, as bash has it."""
 
 Options = Mapping[str, str | int | bool]
 """Long options of sbatch. True: one without a value; False: it is left out."""
@@ -80,7 +84,8 @@ class Job:
         words, before = [*map(shlex.quote, self.arguments)], []
         if self.swept is not None:
             before.append(f"values=({self.swept.values})\n")
-            words += [f"--{self.swept.option}", '"${values[$SLURM_ARRAY_TASK_ID]}"']
+            if self.folder is None or self.folder.path != VALUE:
+                words += [f"--{self.swept.option}", VALUE]
         if self.folder is not None:
             before.append(f"run=${{1:-{self.folder.path}}}\n")
             at = int(words[:1] == ["sweep"])  # the command comes before its options
@@ -148,6 +153,8 @@ def swept_by(array: str) -> Swept:
             raise UsageError(f"--array {array}: expected the smaller number first")
         return Swept(option, f"0-{last - first}{at_once}", f"{{{first}..{last}}}", (str(first), str(last)))
     several = values.split(",")
+    if option in ("folder", "resume"):  # which the script uses, too
+        several = [*map(os.path.expanduser, several)]
     return Swept(option, f"0-{len(several) - 1}{at_once}", " ".join(map(shlex.quote, several)), several)
 
 
@@ -187,9 +194,7 @@ elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NOD
 fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
 
-OF_A_PROGRAM = f"""\
-[ $code != 0 ] || ! {IN_GRACE} ||
-    echo "the job was preempted: despite its exit code 0, check that its work is finished"
+OF_A_PROGRAM = """\
 [ $warned = no ] || [ $code = 75 ] || [ $code = 138 ] ||
     echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
 """.strip()

@@ -45,6 +45,7 @@ class Expected(NamedTuple):
         unwatched: The names of those `hosts` that cannot reach `run`, so that their ranks will not call.
         outside: Whether no rank may run beside `run`, as with a host file, or after `salloc` on a login node.
         frozen: Under --survive, the seconds after which a rank is frozen; else None.
+        is_program: Whether the ranks run a user's program, and no command of ours.
     """
 
     ranks: int
@@ -56,6 +57,7 @@ class Expected(NamedTuple):
     unwatched: Sequence[str] = ()
     outside: bool = False
     frozen: int | None = None
+    is_program: bool = False
 
     @property
     def survives(self) -> bool:
@@ -149,6 +151,7 @@ class Roll:
         failure: The first failure of the machine, unless the program had an error of its own before.
         doubt: The place and the line of the program's first error, if a machine may have caused that.
         restarts: Whether the ranks would be started again after that.
+        needed: The most seconds that a rank has asked for, to save after a signal.
         news: The first word and the rest of each line that is among the `NEWS`. policy.py takes them.
     """
 
@@ -170,7 +173,7 @@ class Roll:
         self._waiting = Counter[str]()  # the ranks that wait for long, by the name of their host
         self._all_waiting = 0
         self._still: dict[int, int] = {}  # the tick since which a rank has had no time on a CPU; the oldest first
-        self.now = 0
+        self.now = self.needed = 0
         self.silence = 0  # the longest that the latest tick has seen, in seconds
         self._joined = self._pardoned = 0  # the ticks of the latest hello, and of the latest `pardon`
         self._started = False
@@ -235,6 +238,8 @@ class Roll:
         elif word in ("ended", "orphaned", "swept", DROPPED):
             member.last_word = word
             self._note_end(member)
+        elif word == "needs":
+            self.needed = max(self.needed, int(rest))
         elif word == "failed":
             self._has_error = True
         elif self.expected.survives:

@@ -31,7 +31,7 @@ from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.launcher import Launch
 from mpitrain.launch.listener import Listener, users_file_limits
 from mpitrain.launch.roll import DROPPED, Node, Roll, Verdict
-from mpitrain.launch.times import TIMES
+from mpitrain.launch.times import KILL_AFTER, TIMES, seconds_to_end
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 """Options of Linux's prctl: get a signal when the parent has ended; adopt the orphans of descendants."""
@@ -48,13 +48,13 @@ SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
 """The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
 NO_EXIT_CODE = (
-    "a rank has ended without an exit code, as by os._exit, upon which MPICH's launcher kills the others: despite its "
-    "exit code 0, check that the work is finished; end with sys.exit"
+    "a rank has ended without an exit code, as by os._exit, upon which MPICH's launcher kills the others, so their "
+    "work may be unfinished; end with sys.exit"
 )
 
-FORWARDED = (
-    "the program has no handler of SIGUSR1, and has got it as SIGTERM or Ctrl-C{outcome}; to come back, save and exit "
-    "with 75"
+CUT_SHORT = (
+    "a signal has asked the program to end, so its exit code 0 does not say that its work is finished; to come back "
+    "after SIGUSR1, save and exit with 75; to finish instead, ignore that signal"
 )
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -278,24 +278,21 @@ def supervise(
         end_children()
     if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)
-    if verdict.code == 0 and not relay.endings:
-        if launch.needs_exit_handlers and launch.ranks > 1 and any(one.code is None for one in roll.members.values()):
-            verdict = Verdict(0, NO_EXIT_CODE)
-        return _verdict_after_warning(roll) or verdict
-    return verdict
+    return verdict if verdict.code else _doubt_of_success(launch, roll, relay) or verdict
 
 
-def _verdict_after_warning(roll: Roll) -> Verdict | None:
-    """Judge the exit code 0 of a program that has got SIGUSR1 as another signal. Return None if it has not.
+def _doubt_of_success(launch: Launch, roll: Roll, relay: Relay) -> Verdict | None:
+    """Return the outcome of a job whose exit code 0 may not stand for finished work; None if it does.
 
-    If that has broken off its work, the work is not finished. If its handler has returned, only the program knows.
+    Our commands end with 0 only if they are finished. Nobody knows what a program has done after a signal.
     """
-    warned = [member for member in roll.members.values() if "forwarded" in member.said]
-    if not warned:
-        return None
-    if all("handled" in member.said for member in warned):
-        return Verdict(0, FORWARDED.format(outcome=": despite its exit code 0, check that its work is finished"))
-    return Verdict(128 + signal.SIGTERM, FORWARDED.format(outcome=", which cut it short: exit code 0 is no success"))
+    members = roll.members.values()
+    was_asked = relay.endings or (relay.heard and roll.lacks_ranks) or any("signalled" in one.said for one in members)
+    if was_asked and roll.expected.is_program:
+        return Verdict(128 + next(iter(relay.endings), signal.SIGTERM), CUT_SHORT)
+    if launch.needs_exit_handlers and launch.ranks > 1 and any(one.code is None for one in members):
+        return Verdict(1, NO_EXIT_CODE)
+    return None
 
 
 def _prepare_launcher(prctl: Callable[[int, int], int], file_limits: tuple[int, int]) -> None:
@@ -308,7 +305,7 @@ def _prepare_launcher(prctl: Callable[[int, int], int], file_limits: tuple[int, 
 
 def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay) -> int | None:
     """Listen to the ranks until the launcher ends, and return its exit code; None if the job has to be ended first."""
-    roll, lingered = board.roll, 0
+    roll, lingered, waited = board.roll, 0, 0
     woken, waker = socket.socketpair()
     waker.setblocking(False)
     board.selector.register(woken, selectors.EVENT_READ, partial(woken.recv, 4096))
@@ -321,10 +318,14 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
             if board.listen():
                 _reap_orphans(but=launcher.pid)
                 lingered = lingered + 1 if roll.is_over and not _is_output_blocked() else 0
+                waited += bool(relay.endings)
+                if waited > seconds_to_end(roll.needed):
+                    late = f"the ranks have not ended within {waited - 1} s of the signal, so they are killed"
+                    roll.verdict = roll.verdict or Verdict(1, f"{late}; {KILL_AFTER} sets another time")
         signal.set_wakeup_fd(-1)
         board.selector.unregister(woken)
-    if roll.is_doomed and not relay.heard:
-        return _end_for_restart(launcher, board)
+    if (roll.is_doomed and not relay.heard) or waited > seconds_to_end(roll.needed):
+        return _kill_ranks(launcher, board)
     with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
         launcher.wait(10 * LOOK)
     if board.listener.was_full:  # a rank may have given up calling
@@ -336,7 +337,7 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
     return launcher.returncode
 
 
-def _end_for_restart(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
+def _kill_ranks(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
     """Kill the ranks at once, and end their launcher. Return its exit code, if it has found the failure by itself."""
     is_ordered = board.roll.verdict is not None
     if is_ordered:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from mpitrain.errors import UsageError
 
-SCALE = "MPITRAIN_TIME_SCALE"
+SCALE, KILL_AFTER = "MPITRAIN_TIME_SCALE", "MPITRAIN_KILL_AFTER"
 
 
 class Times(NamedTuple):
@@ -37,6 +37,7 @@ class Times(NamedTuple):
     rank_exit: int = 2  # for a rank or its daemon to end by itself
     launcher_exit: int = 3  # for each step of ending a launcher
     lingering: int = 15  # that a launcher may go on after its last rank
+    grace: int = 20  # for the ranks to end after a signal, beyond what they have said that they need
     verdict: int = 30  # for `run` to kill ranks that have reported wrong numbers
 
     # Between two starts
@@ -65,6 +66,7 @@ ORDER = (
     ("silence", ("ending", "ending"), "a failure that follows another one is found sooner"),
     ("silence", ("stalled",), "ranks say that they wait before their link counts as cut"),
     ("frozen", ("silence",), "a frozen host is lost, and not taken for frozen ranks"),
+    ("grace", ("echo", "ending"), "a second signal, and a rank that ends itself, come before the deadline"),
     ("launcher_exit", ("rank_exit",), "ranks remove their files before their launcher is killed"),
     ("verdict", ("launcher_exit", "ending"), "ranks that are about to be killed raise no error"),
     ("wait_for_hosts", ("next_step", "login"), "a host that is awaited is tried more than once"),
@@ -86,12 +88,20 @@ def _factor() -> float:
 
 
 def check_scale() -> None:
-    """Raise `UsageError` if the environment has a factor that cannot be used."""
+    """Raise `UsageError` if the environment has a factor or a time that cannot be used."""
+    if not (os.environ.get(KILL_AFTER) or "0").isdecimal():
+        raise UsageError(f"{KILL_AFTER}={os.environ[KILL_AFTER]}: expected whole seconds, such as 300")
     if not _factor():
         raise UsageError(f"{SCALE}={os.environ[SCALE]}: expected a number above 0, up to 1000, such as 0.5")
 
 
 TIMES = Times().scaled(_factor() or 1)
+
+
+def seconds_to_end(needed: int) -> int:
+    """Return the time from a signal until ranks are killed that have said that so many seconds are `needed`."""
+    chosen = os.environ.get(KILL_AFTER, "")
+    return int(chosen) if chosen.isdecimal() else TIMES.grace + needed
 
 
 def pause_for_disk(seconds: float) -> float:

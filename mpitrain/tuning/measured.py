@@ -176,7 +176,7 @@ def read_tables(given: str | Path | None, option: str = "--tuning") -> tuple[Pla
         return ()
     source = f"{VARIABLE}={path}" if given is None else f"{option} {path}"
     try:
-        content = Path(path).read_bytes()
+        content = Path(os.path.expanduser(path)).read_bytes()
     except OSError as error:
         raise UsageError(f"{source}: cannot be read: {error.strerror}; {AGAIN}") from None
     return parsed(content, source)

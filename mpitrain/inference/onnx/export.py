@@ -1,6 +1,7 @@
 """Record the whole function of a network, from raw inputs to results in their own units; run it; and write it."""
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -104,7 +105,8 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
     if not isinstance(model, Layer):
         raise UsageError(f"export_onnx: found a {type(model).__name__}, expected a model; call load without world=")
     runtime, scaling = library("onnxruntime", "ONNX"), notes_on(model).scaling or Scaling()
-    check_outputs({"path": Path(path)}, mapped_files(flattened(inputs)[0]))
+    path = Path(os.path.expanduser(path))
+    check_outputs({"path": path}, mapped_files(flattened(inputs)[0]))
     examples, model = _examples(model, inputs, scaling), unrolled(model, scaling.forecast)
     annotate(model, scaling=notes_on(model).scaling or scaling)
     try:
@@ -113,7 +115,7 @@ def export_onnx(model: Layer, inputs: Any, path: str | Path) -> Exported:
         if scaling.of_inputs is None or getattr(examples, "dtype", None) != np.float64:
             raise
         proto, worst = _checked(runtime, model, scaling, examples, np.float64)
-    write_asked("path", Path(path), [content := proto.SerializeToString()])
+    write_asked("path", path, [content := proto.SerializeToString()])
     shapes = (
         {
             one.name: tuple(side.dim_value or side.dim_param or "?" for side in one.type.tensor_type.shape.dim)

@@ -126,7 +126,7 @@ def save_pretrained(
     scaling = notes_on(model).scaling
     if schema is None and scaling is not None and scaling.schema is not None and scaling.schema.preprocessing:
         schema = scaling.schema
-    folder, kind = Path(folder), _AdapterTensors if layout == "peft" else _Tensors
+    folder, kind = Path(os.path.expanduser(folder)), _AdapterTensors if layout == "peft" else _Tensors
     tensors = kind(model, _present(model) if weights is None else weights, schema)
     sources = [Path(model.published.name)]
     with suppress(UsageError):  # a model from scratch has not read its adapter, which may be of any kind

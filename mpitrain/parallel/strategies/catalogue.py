@@ -2,6 +2,7 @@
 
 import inspect
 import math
+import os
 import re
 import runpy
 from collections.abc import Callable, Mapping
@@ -142,7 +143,7 @@ def _options(option: str, text: str, maker: Callable[..., Any], given: Mapping[s
 
 def _own(name: str) -> type[Strategy]:
     """The strategy in a file, such as my.py, or my.py:Mine if it has several."""
-    path, _, wanted = name.partition(":")
+    path, _, wanted = os.path.expanduser(name).partition(":")
     try:
         content = runpy.run_path(path, run_name="own_strategy")
     except OSError as error:

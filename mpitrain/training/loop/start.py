@@ -19,7 +19,7 @@ from typing import Any
 
 from mpitrain.base.files import read_json
 from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import agreed, first_rank, from_rank_0, text_of
+from mpitrain.engines.agreement import agreed, first_rank, from_rank_0, path_of_rank_0
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
@@ -177,7 +177,8 @@ def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None 
     locked = agreed(world, lambda: lock() if world.rank == 0 else None)
     files = locked or RunFolder(Path())
     try:
-        path = Path(text_of(world, str(files.path)))
+        path = path_of_rank_0(world, files.path)
+        start = None if start is None else path_of_rank_0(world, start)
         files = locked or RunFolder(path)
         watch_lock(files.path)
         saved, experiment = newest_state(world, files), Experiment()

@@ -20,7 +20,7 @@ import numpy as np
 
 from mpitrain.base.files import write_at_once
 from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import first_rank, from_rank_0
+from mpitrain.engines.agreement import first_rank, from_rank_0, path_of_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank
@@ -74,7 +74,8 @@ class UnnamedRun:
             own = checksum(one.strategy.masters for one in trainer._learners.values())
             weights = int(world.allreduce(np.array([own]))[0])
             earlier = from_rank_0(world, lambda: self._list_earlier(weights))
-        possible = [(Path(path), is_known) for path, is_known in earlier if self._may_be_own(RunFolder(Path(path)))]
+        found = [(path_of_rank_0(world, path), is_known) for path, is_known in earlier]
+        possible = [(path, is_known) for path, is_known in found if self._may_be_own(RunFolder(path))]
         taken, is_known = possible[0] if len(possible) == 1 else (None, True)
         if not is_known:
             raise UsageError(

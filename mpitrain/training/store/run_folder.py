@@ -180,6 +180,7 @@ class RunFolder:
     @classmethod
     def at(cls, path: Path) -> "RunFolder":
         """The folder `path`, which is made if it is not there, kept from other processes."""
+        path = Path(os.path.expanduser(path))
         cls(path).check_is_run()
         try:
             path.mkdir(parents=True, exist_ok=True)
