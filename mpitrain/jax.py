@@ -12,7 +12,7 @@ make the same calls in the same order; JAX keeps that order within a program. It
 another call of the world, wait for results with `jax.block_until_ready`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -39,7 +39,7 @@ def psum(tree: Any, world: World) -> Any:
         A tree like `tree`, with the sums in the same types. Booleans are counted, in int32.
     """
     numbers = jax.tree.map(lambda array: array.astype(np.int32) if array.dtype == bool else array, _arrays(tree))
-    return _exchanged("psum", world, partial(_combined, world, "sum"), lambda shape: shape, numbers)
+    return _exchanged("psum", world, numbers)
 
 
 def pmean(tree: Any, world: World) -> Any:
@@ -53,7 +53,7 @@ def pmean(tree: Any, world: World) -> Any:
         A tree like `tree`, with the means. Those of integers and booleans are floats, as after a division in JAX.
     """
     floats = jax.tree.map(lambda array: array / 1 if array.dtype.kind in "biu" else array, _arrays(tree))
-    return _exchanged("pmean", world, partial(_combined, world, "mean"), lambda shape: shape, floats)
+    return _exchanged("pmean", world, floats)
 
 
 def all_gather(tree: Any, world: World) -> Any:
@@ -66,12 +66,10 @@ def all_gather(tree: Any, world: World) -> Any:
     Returns:
         A tree like `tree`. Each array has a new first axis, which counts the ranks.
     """
-    return _exchanged("all_gather", world, partial(_gathered, world), lambda shape: (world.size, *shape), tree)
+    return _exchanged("all_gather", world, tree)
 
 
 LIBRARIES.append(str(Path(jax.__file__).parent))
-
-Exchange = Callable[[Sequence[np.ndarray]], list[np.ndarray]]
 
 
 def _arrays(tree: Any) -> Any:
@@ -79,24 +77,30 @@ def _arrays(tree: Any) -> Any:
     return jax.tree.map(jax.numpy.asarray, tree)
 
 
-def _exchanged(
-    name: str, world: World, exchange: Exchange, shape: Callable[[tuple[int, ...]], tuple[int, ...]], tree: Any
-) -> Any:
-    """The leaves of `tree` after the exchange; `shape`: of what comes of an array."""
+def _exchanged(name: str, world: World, tree: Any) -> Any:
+    """Return the tree after the collective of this name."""
     if not isinstance(world, World):
         raise UsageError(f"mpitrain.jax.{name}: {world!r}: expected a World, which mpitrain.init() gives")
     arrays, form = jax.tree.flatten(_arrays(tree))
+    return jax.tree.unflatten(form, _exchange(name, world, arrays))
+
+
+@partial(jax.jit, static_argnums=(0, 1))  # else a call outside `jit` would compile its new callback each time
+def _exchange(name: str, world: World, arrays: list[jax.Array]) -> Any:
+    """Return the arrays after the collective of this name."""
+    ranks = (world.size,) if name == "all_gather" else ()
+    exchange = partial(_gathered, world) if ranks else partial(_combined, world, name.removeprefix("p"))
 
     @jax.custom_jvp
     def call(*given: jax.Array) -> Any:
-        results = [jax.ShapeDtypeStruct(shape(one.shape), one.dtype) for one in given]
+        results = [jax.ShapeDtypeStruct((*ranks, *one.shape), one.dtype) for one in given]
         return io_callback(lambda *found: exchange([np.asarray(one) for one in found]), results, *given, ordered=True)
 
     @call.defjvp
     def differentiate(*_: Any) -> Any:
         raise UsageError(f"mpitrain.jax.{name} has no derivative: take each rank's gradients first, then their mean")
 
-    return jax.tree.unflatten(form, call(*arrays))
+    return call(*arrays)
 
 
 def _combined(world: World, op: str, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:

@@ -43,6 +43,19 @@ def types():
             np.testing.assert_allclose(array.astype("complex64"), expected[kind][0].astype("complex64"), rtol=1e-2)
 
 
+def compilations():
+    """Outside `jit`, a call is compiled once for its shapes."""
+    events = []
+    jax.monitoring.register_event_duration_secs_listener(lambda name, *_, **__: events.append(name))
+    for number in range(3):
+        events.clear()
+        for name in mpitrain.jax.__all__:
+            found = getattr(mpitrain.jax, name)({"loss": float(number), "counts": np.arange(3)}, world)
+            world.barrier()
+            assert (found["loss"] == number * (world.size if name == "psum" else 1)).all()
+    assert not events, events
+
+
 def learnt():
     random = np.random.default_rng(0)
     inputs, targets = random.normal(size=(10, 32, 8)), random.normal(size=(10, 32, 2))
@@ -65,6 +78,7 @@ def learnt():
 
 exchanges()
 types()
+compilations()
 found = learnt()
 if world.rank == 0:
     print(json.dumps(found))
