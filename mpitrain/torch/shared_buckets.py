@@ -36,6 +36,7 @@ def share(tensor: torch.Tensor) -> None:
     for unused in [one for one in _shared if torch._C._storage_Use_Count(one._cdata) == 1]:
         _shared.pop(unused).leave()
     file, size = storage._share_fd_cpu_()[:2]
+    tensor.data.view(torch.uint8).numpy()  # makes a resize an error: it would crash, and other ranks know this memory
     _shared[storage] = ForeignSegment(file, storage.data_ptr(), size)
 
 

@@ -11,6 +11,7 @@ import ml_dtypes
 import numpy as np
 import torch
 from torch._C import _functorch
+from torch.utils.dlpack import to_dlpack
 
 After = list[Callable[[], Any]]
 """What is to be done once an operation's works are done."""
@@ -31,6 +32,8 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
     """Return the values in one dimension with stride 1, for reading: a view if possible, else a copy."""
     own = tensor.data.to_dense() if tensor.layout != torch.strided else tensor.data
     own = own.resolve_conj().resolve_neg().contiguous()
+    if own.stride() == (1,):
+        return own
     return own.as_strided((own.numel(),), (1,))  # PyTorch calls 0 or 1 elements contiguous at any stride
 
 
@@ -73,10 +76,18 @@ def empty(count: int, dtype: torch.dtype) -> torch.Tensor:
 def numbers_of(values: torch.Tensor) -> np.ndarray:
     """Return a flat tensor as an array to compute with. Booleans are bytes, as they are for gloo."""
     if values.dtype == torch.bfloat16:
-        return values.view(torch.int16).numpy().view(ml_dtypes.bfloat16)
-    return (values.view(torch.uint8) if values.dtype == torch.bool else values).numpy()
+        return as_numpy(values.view(torch.int16)).view(ml_dtypes.bfloat16)
+    return as_numpy(values.view(torch.uint8) if values.dtype == torch.bool else values)
 
 
 def bytes_of(values: torch.Tensor) -> np.ndarray:
     """Return a flat tensor as an array of bytes."""
-    return values.view(torch.uint8).numpy()
+    return as_numpy(values.view(torch.uint8))
+
+
+def as_numpy(values: torch.Tensor) -> np.ndarray:
+    """Return an array over a tensor's memory. Drop it before the program goes on, which may resize the tensor.
+
+    `Tensor.numpy` would forbid that for good, so it is called on another tensor over the same memory.
+    """
+    return torch._C._from_dlpack(to_dlpack(values)).numpy()
