@@ -9,7 +9,9 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial, wraps
+from datetime import timedelta
+from functools import partial, wraps
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -18,13 +20,16 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.start import MANY_THREADS, MPI
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.watch.debugger import VIRTUAL_RANK, stop_at
 from mpitrain.engines.watch.sites import place
 from mpitrain.errors import UsageError
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
+from mpitrain.torch.order import order_callbacks
+from mpitrain.torch.outside import BEFORE_MEETING
+from mpitrain.torch.store import JobStore
 from mpitrain.torch.versions import HAS_BACKEND_REGISTRY
 
 _SERVED = {"mpitrain"}
@@ -49,13 +54,15 @@ class History:
 
 
 HISTORY = History()
+STORE = JobStore()
 
 
 def register() -> None:
     """Tell PyTorch of the backend, and programs written for torchrun who and where they are."""
     address = np.zeros(256, np.uint8)
     if WORLD.rank == 0:
-        with socket.create_server(("", 0)) as free:
+        with socket.socket() as free:  # for programs that open a store of their own; nothing of ours listens there
+            free.bind(("", 0))
             text = f"{socket.gethostname()}:{free.getsockname()[1]}"
         address[: len(text)] = np.frombuffer(text.encode(), np.uint8)
     host, port = bytes(WORLD.bcast(address)).rstrip(b"\0").decode().split(":")
@@ -63,8 +70,11 @@ def register() -> None:
         RANK=str(WORLD.rank), WORLD_SIZE=str(WORLD.size), MASTER_ADDR=host, MASTER_PORT=port,
         LOCAL_RANK=str(WORLD.node_rank), LOCAL_WORLD_SIZE=str(WORLD.node_size), GROUP_RANK=str(WORLD.node),
     )  # fmt: skip
+    # Else each rank of NCCL asks the store once a second, from a thread that outlives Python.
+    os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
     dist.Backend.register_backend("mpitrain", create, extended_api=True, devices=["cpu"])
-    _meet_at(host)
+    _meet_over_mpi()
+    order_callbacks(ENGINE.soon)
     vars(dist)["breakpoint"] = partial(_breakpoint, Counter())
 
 
@@ -79,13 +89,15 @@ def _breakpoint(passed: Counter[str], /, rank: int = 0, skip: int = 0, timeout_s
             dist.barrier()
 
 
-def _meet_at(host: str) -> None:
-    """Make `init_process_group` of our backend use a store on rank 0's `host`, whatever address the program names.
+def _meet_over_mpi() -> None:
+    """Let the job's ranks meet in our store, whatever address the program names.
 
-    Programs name "localhost", and ports that another job may hold. And they would wait there for ever for ranks that
-    the job does not have.
+    PyTorch's store listens on all interfaces, without a key. Programs also name "localhost", and ports that another job
+    may hold. And with our backend they would wait there for ever for ranks that the job does not have.
     """
     init, process = distributed_c10d.init_process_group, os.getpid()
+    rendezvous: Any = import_module("torch.distributed.rendezvous")
+    open_store = rendezvous._create_c10d_store  # of env:// and tcp://
     signature = inspect.signature(init)
 
     @wraps(init)
@@ -95,22 +107,34 @@ def _meet_at(host: str) -> None:
             raise NoGPU('init_process_group("nccl"): PyTorch finds no GPU here; expected "gloo", which goes over MPI')
         if os.getpid() == process and is_ours(given.get("backend") or "undefined") and given.get("store") is None:
             check_place(given.get("rank", -1), given.get("world_size", -1))
-            HISTORY.starts += 1
-            store = dist.PrefixStore(str(HISTORY.starts), store_of_job(host))
-            store.set_timeout(given.get("timeout") or dist.default_pg_timeout)
+            store = _next_store(given.get("timeout") or dist.default_pg_timeout)
             given.update(init_method=None, store=store, rank=WORLD.rank, world_size=WORLD.size)
         init(**given)
 
+    def create_store(host: str, port: int, rank: int, world_size: int, timeout: timedelta, *rest: Any) -> dist.Store:
+        if world_size == 1:
+            return dist.HashStore()
+        if os.getpid() != process or world_size != WORLD.size:  # other processes than the job's ranks meet
+            return open_store(host, port, rank, world_size, timeout, *rest)
+        if not MANY_THREADS:  # rank 0 could not answer while it waits inside NCCL or gloo
+            raise UsageError(
+                "init_process_group: the ranks meet over MPI, from a second thread, which this thread level does not "
+                "allow: expected MPI4PY_RC_THREAD_LEVEL=multiple, or a store of your own as store=",
+                agreed=True,
+            )
+        return _next_store(timeout)
+
     dist.init_process_group = distributed_c10d.init_process_group = init_process_group
+    rendezvous._create_c10d_store = create_store
 
 
-@cache
-def store_of_job(host: str) -> dist.Store:
-    """Return PyTorch's store of keys, on a port that the system chooses. Collective."""
-    server = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False) if WORLD.rank == 0 else None
-    with ENGINE.lock:
-        (port,) = WORLD.bcast(np.array([0 if server is None else server.port]))
-    return dist.TCPStore(host, int(port)) if server is None else server
+def _next_store(timeout: timedelta) -> dist.Store:
+    """Return a part of the job's store that has no keys of earlier starts."""
+    for prepare in BEFORE_MEETING:
+        prepare()
+    HISTORY.starts += 1
+    STORE.set_timeout(timeout)
+    return dist.PrefixStore(str(HISTORY.starts), STORE)
 
 
 def is_ours(backend: str) -> bool:

@@ -29,6 +29,7 @@ from mpitrain.engines.watch.desk import DEBUGGING
 from mpitrain.engines.watch.endings import say
 from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, TELLERS, Told
+from mpitrain.torch.order import ORDERS, CallOrder, Turn
 from mpitrain.torch.tensors import After
 from mpitrain.world import Work
 
@@ -38,7 +39,7 @@ class Operation(dist.Work):
 
     It may take `limit` seconds. `peer`: of a message. `progress`: of its world. `prepare` starts works that must be
     done before it can begin. All ranks must start their collectives in one order, so nothing of it starts until the
-    `earlier` one has begun.
+    `earlier` one has begun. Its callbacks get their turns in `order`.
     """
 
     def __init__(
@@ -50,7 +51,8 @@ class Operation(dist.Work):
         peer: int | None = None,
         progress: Progress | None = None,
         prepare: Callable[[], Sequence[Work]] | None = None,
-        earlier: "Operation | None" = None,
+        earlier: "Operation | Turn | None" = None,
+        order: CallOrder | None = None,
     ):
         super().__init__()
         self.name, self.peer, self._result = name, peer, result
@@ -61,7 +63,7 @@ class Operation(dist.Work):
         self._stages: list[Callable[[], Sequence[Work]]] = [partial(begin, self._after)]
         if prepare is not None:
             self._stages.insert(0, prepare)
-        self._earlier = earlier
+        self._earlier, self._order = earlier, order
         self._error: Exception | None = None
         self._over: Any = Future()
         self.future = self._over.then(lambda _: self._outcome())  # DDP knows no error but one that a callback raises
@@ -71,12 +73,17 @@ class Operation(dist.Work):
         """Whether it has started its last works, or has failed."""
         return not self._stages
 
+    @property
+    def is_held(self) -> bool:
+        """Whether an earlier one has yet to begin."""
+        return self._earlier is not None and not self._earlier.begun
+
     def over(self) -> bool:
         """Move it on; return whether it is done, or has failed. The caller holds the engine's lock."""
         if ENGINE.stopped is not None:
             return self._give_up(ENGINE.stopped)
         try:
-            while (self._earlier is None or self._earlier.begun) and all(work.test() for work in self._works):
+            while not self.is_held and all(work.test() for work in self._works):
                 if not self._stages:
                     return True
                 with torch._C._DisableFuncTorch():
@@ -125,6 +132,8 @@ class Operation(dist.Work):
         return True
 
     def get_future(self) -> Any:
+        if self._order is not None:
+            ORDERS[self.future] = self._order
         return self.future
 
     def is_completed(self) -> bool:
@@ -175,7 +184,7 @@ class Engine:
         self.stopped: str | None = None  # why all operations fail for now
         self._left = threading.Semaphore(0)  # operations that the program left under way
         self._over = False
-        self._ended = ThreadPoolExecutor(64, "mpitrain torch futures")  # as many as are needed
+        self._ended = ThreadPoolExecutor(1024, "mpitrain torch futures")  # as many as are needed
         self._thread = threading.Thread(target=self._run, name="mpitrain torch engine", daemon=True)
         self._thread.start()
         before_finalize(self.end)
@@ -199,6 +208,13 @@ class Engine:
             self._left.release()
         return operation
 
+    def soon(self, function: Callable[[], None]) -> None:
+        """Call a function in another thread."""
+        try:
+            self._ended.submit(function)
+        except RuntimeError:  # Python starts no more threads: a handler of atexit waits for it
+            function()
+
     def close_unused(self) -> None:
         """Close the worlds of groups that are gone, as far as that needs no waiting. The caller holds the lock."""
         busy = [operation.progress for operation in (*self.under_way, *LATE)]
@@ -210,7 +226,7 @@ class Engine:
         """Begin the operation; return whether it is over soon."""
         until = time.perf_counter() + self._patience
         while not operation.over():
-            if time.perf_counter() > until:
+            if time.perf_counter() > until or operation.is_held:
                 return False
             os.sched_yield()
         return True
@@ -226,10 +242,7 @@ class Engine:
                 ended = [operation for operation in self.under_way if operation.over()]
                 self.under_way = [operation for operation in self.under_way if operation not in ended]
             for operation in ended:
-                try:
-                    self._ended.submit(operation.complete)
-                except RuntimeError:  # Python starts no more threads: a handler of atexit waits for it
-                    operation.complete()
+                self.soon(operation.complete)
             looks = 0 if ended else looks + 1
             if not ended:
                 time.sleep(PAUSE if looks < 1000 else 50 * PAUSE)

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from mpitrain.engines.watch.whereabouts import ANYBODY
 from mpitrain.torch.engine import ENGINE, Operation
 from mpitrain.torch.monitored_barrier import meet_in_store
+from mpitrain.torch.order import CallOrder, Turn
 from mpitrain.torch.reductions import SparseSum, op_of, operands
 from mpitrain.torch.shared_buckets import asked_by_autograd, share
 from mpitrain.torch.tensors import After, bytes_of, empty, flat, joined, plain, spread, writable, write
@@ -36,7 +37,7 @@ class Group(dist.ProcessGroup):
         self.world, self._name, self._store = world, options.group_id, options.store
         self._limit = options.timeout.total_seconds()
         self._monitored = itertools.count()
-        self._unbegun: Operation | None = None  # the last collective that could not start its works at once
+        self._order = CallOrder(Turn())
 
     def ask(
         self,
@@ -52,13 +53,14 @@ class Group(dist.ProcessGroup):
         limit = own_limit if own_limit > 0 else self._limit
         if peer is not None:
             return ENGINE.ask(Operation(name, begin, result, limit, peer, self.world.progress))
-        operation = ENGINE.ask(Operation(name, begin, result, limit, None, self.world.progress, prepare, self._unbegun))
-        self._unbegun = None if operation.begun else operation
+        turn = self._order.turn
+        operation = Operation(name, begin, result, limit, None, self.world.progress, prepare, turn.last, self._order)
+        turn.last = None if ENGINE.ask(operation).begun else operation
         return operation
 
     def move_to(self, world: Any) -> None:
         """Go on in a new world of the same ranks, as if nothing had been called yet."""
-        self.world, self._unbegun, self._monitored = world, None, itertools.count()
+        self.world, self._order, self._monitored = world, CallOrder(Turn()), itertools.count()
         self._store = dist.PrefixStore("moved", self._store)
 
     def rank(self) -> int:

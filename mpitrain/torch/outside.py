@@ -21,7 +21,7 @@ OWN_RANKS = signal.SIGRTMIN + 1
 """Tells a rank that its child has tried to become a rank itself."""
 
 BEFORE_MEETING: list[Callable[[], None]] = []
-"""Called before a `State` meets the other ranks, which may still wait for a spawn."""
+"""Called before a group or a `State` meets the other ranks, which may still wait for a spawn."""
 
 
 def starter() -> str | None:

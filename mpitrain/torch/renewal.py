@@ -4,7 +4,6 @@ Their worlds are out of step then: calls are half done, and messages are under w
 worlds are never used or freed again, since MPI could give such a message to a later communicator.
 """
 
-import os
 import weakref
 from collections.abc import Callable, Sequence
 from functools import wraps
@@ -15,7 +14,7 @@ from torch.distributed import distributed_c10d
 
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.torch.backend import HISTORY, store_of_job, world_of
+from mpitrain.torch.backend import HISTORY, world_of
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
 
@@ -41,7 +40,6 @@ class Renewal:
 
     def __init__(self, before_world: Callable[[Sequence[int]], None]):
         HISTORY.took_world, HISTORY.before_world = True, before_world
-        store_of_job(os.environ["MASTER_ADDR"])
         self._abandoned: list[object] = []
         self._left_over: object = None  # the default group of a failed piece of work, which could not destroy it
         init = dist.init_process_group

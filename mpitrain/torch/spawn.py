@@ -3,25 +3,27 @@
     rank 0    is the parent: it runs the script, and in each spawn it is child 0, too
     rank r    waits for rank 0's spawns; for each it imports the script anew, and calls function(r, *arguments)
 
-So the parent's code runs once. If rank 0 makes a group or a `State`, or ends without a spawn, all ranks run the script
-after all. So they do if its text shows no spawn: one inside a library then turns the other ranks into children. On one
-node the arguments travel as they would to child processes: queues and tensors stay shared.
+So the parent's code runs once. All ranks run the script after all if rank 0 turns out to be one of many: it makes a
+group or a `State`, uses MPI, ends without a spawn, or has asked for its rank and does not spawn soon. A later
+spawn then turns the other ranks into children. On one node the arguments travel as they would to child processes:
+queues and tensors stay shared.
 """
 
 import io
+import math
 import multiprocessing
 import os
 import pickle
 import random
-import re
 import signal
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial
 from importlib import import_module
 from multiprocessing import context, reduction, resource_sharer
 from multiprocessing import spawn as child_start
@@ -33,7 +35,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from mpitrain.base.process.ownership import Owner, owner_of
 from mpitrain.engines.mpi.start import MPI, before_finalize
+from mpitrain.engines.mpi.watchdog import LOOK, SERVICES
+from mpitrain.engines.watch.stacks import outwards
+from mpitrain.engines.watch.tally import stamp
 from mpitrain.errors import UsageError
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.torch import outside
@@ -43,16 +49,18 @@ from mpitrain.training.loop.signals import TRY_AGAIN
 PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""
 
+ALONE = 5.0
+"""Seconds for which a script that has asked for its rank may still turn out to be a parent."""
 
-def run_script(script: Callable[[], Any], path: str) -> None:
-    """Run the `script` of the file `path`, with the job's ranks in the place of the processes that it spawns."""
+
+def run_script(script: Callable[[], Any], path: str = "") -> None:
+    """Run the script, with the job's ranks in the place of the processes that it spawns."""
     spawner = Spawner()
     replace_spawn(spawner.start_processes)
-    if _shows_spawn(path):
-        if WORLD.rank == 0:
-            spawner.hold_others()
-        elif spawner.serve():
-            return
+    if WORLD.rank == 0:
+        spawner.hold_others()
+    elif spawner.serve():
+        return
     try:
         script()
     finally:
@@ -65,11 +73,6 @@ def replace_spawn(start_processes: Callable[..., Any]) -> None:
     torch.multiprocessing.start_processes = start_processes
     import_module("torch.multiprocessing.spawn").start_processes = start_processes  # type: ignore[attr-defined]
     _refuse_own_ranks()
-
-
-def _shows_spawn(path: str) -> bool:
-    text = Path(path).read_text(errors="replace") if os.path.isfile(path) else ""
-    return bool(re.search(r"^[^#\n]*\bspawn\(", text, re.MULTILINE)) and "mpi4py" not in text
 
 
 class Call(NamedTuple):
@@ -113,27 +116,38 @@ class Spawner:
     def __init__(self) -> None:
         self._comm = MPI.Intracomm(MPI.COMM_WORLD).Dup()
         self._environment = dict(os.environ)
-        self._holding = self._spawned = False
+        self._holding = self._spawned = self._is_late = False
+        self._lock = threading.RLock()  # the watch's thread releases the others, too
 
     def hold_others(self) -> None:
         """Note on rank 0 that the others have not begun the script; they do so before it needs them itself."""
-        self._holding = True
+        self._holding, self._process = True, os.getpid()
+        self._stamp, self._questions = stamp(), RankQuestions()
         outside.BEFORE_MEETING.append(self.release_others)
-        for module in (dist, import_module("torch.distributed.device_mesh")):
-            vars(module)["init_process_group"] = self._releasing(module.init_process_group)
+        before_finalize(self.release_others)
+        SERVICES.append(self._release_if_needed)
 
-    def _releasing(self, init: Callable[..., None]) -> Callable[..., None]:
-        @wraps(init)
-        def init_process_group(*arguments: Any, **keywords: Any) -> None:
-            self.release_others()
-            init(*arguments, **keywords)
-
-        return init_process_group
+    def _release_if_needed(self, waited: float) -> None:
+        """Release the others if this rank has used MPI or `waited` in it, or has known its rank for long."""
+        with self._lock:
+            if self._holding and (waited > 3 * LOOK or stamp() != self._stamp):
+                self.release_others()
+            elif self._holding and self._questions.age() > ALONE:
+                self._is_late = True
+                self.release_others()
 
     def release_others(self) -> None:
-        if self._holding and multiprocessing.parent_process() is None:
-            self._holding = False
+        """Let the other ranks run the script, unless they do, or have become children."""
+        if self._holding and os.getpid() == self._process and self._end_hold():
             self._tell([RUN_SCRIPT] * WORLD.size)
+
+    def _end_hold(self) -> bool:
+        """Hold the others no more. Return whether they were held."""
+        with self._lock:
+            was_holding, self._holding = self._holding, False
+            if was_holding:
+                self._questions.close()
+            return was_holding
 
     def start_processes(
         self,
@@ -149,12 +163,22 @@ class Spawner:
         if WORLD.rank:
             self.serve()
             _end_process()
+        with self._lock:
+            self._release_if_needed(0.0)
+            if start_method == "fork":  # its children have all that the script has made until here
+                self.release_others()
+            elif self._is_late:
+                raise UsageError(
+                    "mp.spawn: the script has read RANK or LOCAL_RANK, as one for torchrun does, so all ranks have run "
+                    "it up to here: expected only the parent to; read these variables in the spawned function"
+                )
+            self._end_hold()
         main = sys.modules["__main__"]
-        script = None if start_method == "fork" and not self._holding else (str(main.__file__), main.__package__)
+        script = None if start_method == "fork" else (str(main.__file__), main.__package__)
         calls = [Call(pickled(fn, args), script) for _ in range(WORLD.size)]  # each has descriptors of its own
         self._tell([Order.of(call, self._environment) for call in calls])
         if not self._spawned:
-            self._holding, self._spawned = False, True
+            self._spawned = True
             before_finalize(partial(self._tell, [END] * WORLD.size))
         if join:
             with settings_kept():
@@ -184,6 +208,33 @@ class Spawner:
         while not self._comm.Iprobe(rank):
             time.sleep(PAUSE)
         return self._comm.recv(source=rank)
+
+
+class RankQuestions:
+    """Sees whether the user's code reads RANK or LOCAL_RANK, until it is closed."""
+
+    def __init__(self) -> None:
+        self._counts, self._since = Counter(dict.fromkeys(os.environ, 0)), math.inf
+        self._kind: Any = type(os.environ)
+        self._read = self._kind.__getitem__
+
+        def read(environment: Any, name: str) -> Any:
+            owners = (owner for owner in map(owner_of, outwards(sys._getframe(1))) if owner is not Owner.PYTHON)
+            if name in self._counts and next(owners, None) is Owner.USER:
+                self._counts[name] += 1
+            return self._read(environment, name)
+
+        self._kind.__getitem__ = read
+
+    def age(self) -> float:
+        """Return the seconds since a call first found that it has; less than 0 if it has not."""
+        copies = min(self._counts.values())  # of all variables, which ask for none of them
+        has_asked = max(self._counts["RANK"], self._counts["LOCAL_RANK"]) > copies
+        self._since = min(self._since, time.monotonic()) if has_asked else math.inf
+        return time.monotonic() - self._since
+
+    def close(self) -> None:
+        self._kind.__getitem__ = self._read
 
 
 def check_processes(nprocs: int) -> None:

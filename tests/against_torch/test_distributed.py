@@ -174,3 +174,65 @@ def test_the_watch_passes_over_an_operation_that_is_still_being_built():
     assert (
         subprocess.run([sys.executable, "-c", code], text=True, capture_output=True, timeout=LIMIT).stdout == "None\n"
     )
+
+
+@pytest.mark.parametrize(("ranks", "per_node"), [(2, 2), (3, 1), *[(1, 1), (5, 2)] * FULL])
+def test_the_ranks_meet_without_a_port_in_a_store_like_pytorchs(ranks, per_node, tmp_path, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(per_node))
+    found = results(ranks, "torch_store.py", tmp_path)
+    assert found["new ports"] == []
+    assert (found["tickets"], found["winners"]) == (list(range(1, 20 * (ranks - 1) + 1)), 1)
+    assert found["late"].endswith("never']: wait timeout after 0.05 seconds")
+
+
+@pytest.mark.parametrize(("ranks", "per_node"), [(2, 2), (3, 2), *[(1, 1), (5, 5)] * FULL])
+def test_collectives_in_callbacks_keep_their_order_and_tensors_can_be_resized(ranks, per_node, tmp_path, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(per_node))
+    for hook, error in results(ranks, "torch_callbacks.py", tmp_path).items():
+        assert error < (0.02 if "16" in hook else 1e-4), hook
+
+
+PARENT = """
+import os, time, torch, torch.multiprocessing as mp
+from mpi4py import MPI
+def work(rank):
+    torch.distributed.init_process_group("gloo")
+    torch.distributed.barrier()
+def note():
+    with open(os.environ["TMPDIR"] + "/ran", "a") as file:
+        file.write(str(MPI.COMM_WORLD.rank))
+start = mp.spawn
+"""
+
+SCRIPTS = {
+    "a spawn by another name": ("note(); start(work, nprocs=2)", "0"),
+    "a parent that reads its rank": ("os.getenv('RANK'); note(); start(work, nprocs=2)", "0"),
+    "a slow parent that copies all variables": ("{**os.environ}; time.sleep(6); note(); start(work, nprocs=2)", "0"),
+    "a spawn that is never made": ("note(); False and mp.spawn(work)", "01"),
+    "a message before a spawn": ("MPI.COMM_WORLD.bcast(1); note(); start(work, nprocs=2)", "01"),
+    "a new communicator": ("MPI.COMM_WORLD.Split(); note()", "01"),
+    "a world": ("import mpitrain; mpitrain.init().barrier(); note()", "01"),
+    "a fork": ("note(); mp.start_processes(work, nprocs=2, start_method='fork')", "01"),
+    "ranks that meet in a file": (
+        "os.environ['RANK']; note()\n    while os.path.getsize(os.environ['TMPDIR'] + '/ran') < 2: time.sleep(0.1)",
+        "01",
+    ),
+}
+
+
+def run_main(folder, main):
+    (folder / "script.py").write_text(f"{PARENT}if __name__ == '__main__':\n    {main}\n")
+    return run(folder, BIN / "mpitrain", "run", "-n", "2", "exec", "--torch", folder / "script.py")
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_what_a_script_does_decides_which_ranks_run_it(name, tmp_path):
+    main, ranks = SCRIPTS[name]
+    done = run_main(tmp_path, main)
+    assert done.returncode == 0, done.stderr
+    assert "".join(sorted((tmp_path / "ran").read_text())) == ranks
+
+
+def test_a_spawn_is_refused_once_the_script_was_taken_for_one_of_torchrun(tmp_path):
+    done = run_main(tmp_path, "os.getenv('RANK'); time.sleep(6); start(work, nprocs=2)")
+    assert (done.returncode, done.stderr.count("read these variables in the spawned function")) == (2, 1), done.stderr

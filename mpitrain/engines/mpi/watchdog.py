@@ -25,7 +25,7 @@ import threading
 import time
 import zlib
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -103,6 +103,10 @@ def watch(limits: Limits) -> None:
 QUIET = threading.Lock()
 """While somebody else holds it, the watch does not call MPI: Open MPI crashes if a thread does while another one waits
 for a file."""
+
+SERVICES: list[Callable[[float], None]] = []
+"""Called whenever the watch carries its messages, with the seconds that this rank has waited in a call. They may call
+MPI, but wait for no other rank."""
 
 
 def _say_last(text: str) -> None:
@@ -442,6 +446,8 @@ class Watch:
             self._inbox += self._mailbox.collect()
             for rank, kind in [route for route in self._outbox if not self._mailbox.has_unread(route[0])]:
                 self._mailbox.post(self._outbox.pop((rank, kind)), rank)
+        for serve in SERVICES:
+            serve(max(self._carried - self._since, 0.0))
 
     def _carry_if_due(self) -> None:
         if time.monotonic() > self._carried + AT_ONCE:
