@@ -1,11 +1,15 @@
 """`python -m mpitrain`."""
 
+import atexit
 import signal
 import sys
 
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # until a run can answer it, which then hears of it
+from mpitrain.base.process.signal_handlers import keep, take_signal
 
 if __name__ == "__main__":
+    take_signal(signal.SIGUSR1, keep)  # until a run can answer it, which then hears of it
+    signal.siginterrupt(signal.SIGUSR1, False)
+    atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)  # Python's end would remove the handler
     try:
         from mpitrain.launch.lifeline import connected
 

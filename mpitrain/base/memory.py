@@ -18,6 +18,7 @@ import ctypes
 import errno
 import math
 import mmap
+import os
 import resource
 import threading
 from bisect import bisect_left, insort
@@ -166,6 +167,7 @@ class Pool:
 
 
 pool = Pool()
+os.register_at_fork(before=pool._lock.acquire, after_in_parent=pool._lock.release, after_in_child=pool._lock.release)
 
 
 def give_back() -> None:

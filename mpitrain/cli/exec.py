@@ -2,7 +2,6 @@
 
 import os
 import re
-import signal
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
@@ -173,7 +172,6 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     before_finalize(end)  # first: it comes after all ranks' ends
     world = init("mpi")
     take_warnings()  # with which `mpitrain run` asks it to end
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
     program, sys.argv = agreed(world, lambda: program_of(command))
     if json is not None:  # whose folder the program may yet make
         inputs = [*_named_files(command), *algorithm_files(algorithm), tuning_file()]

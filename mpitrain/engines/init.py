@@ -7,8 +7,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from mpitrain.engines.child_world import child_world, expect_children
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.environment import environment_rank, forget_launcher, rank_above
 from mpitrain.launch.lifeline import tell
 from mpitrain.world import World
 
@@ -54,6 +55,11 @@ def init(
         return own_world()
     if engine not in ("auto", "mpi", "shared", "solo"):
         raise ValueError(f"engine {engine!r}: expected auto, mpi, shared or solo")
+    if engine != "solo" and rank_above(os.environ):
+        if (of_child := child_world()) is not None:
+            return of_child
+        engine = "solo"  # a separate program, which a rank has started
+        forget_launcher(os.environ)
     launched = environment_rank(os.environ)
     if engine == "solo" and launched is not None and launched.size != 1:
         raise UsageError(
@@ -99,6 +105,7 @@ def init(
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
     limit_threads(cores_of_rank(world, gather_on_host))
     tell("started")
+    expect_children(world)
     end_job_on_failure(world)
     end_waits_on_interrupt(world)
     end_with_launcher()

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
+from mpitrain.base.process.children import fork_safe, in_children
 from mpitrain.engines.watch.tally import Tally
 from mpitrain.errors import UsageError
 from mpitrain.world import Event, Operation
@@ -88,13 +89,19 @@ class Works:
 
     def __init__(self, lock: Any = None):
         """`lock`, which its holder may take again: of threads, unless other tasks than those share the works."""
-        self.lock = threading.RLock() if lock is None else lock
+        self.lock = fork_safe(threading.RLock()) if lock is None else lock
         self.under_way: list[Moving] = []
         self.unheard: dict[Any, Progress] = {}  # works whose error nobody has waited for, and functions that still run
         self.mover: Mover | None = None
         self.looked_after = False
         self.stopped: Exception | None = None
         self._blocked = 0  # calls, one within the other
+        in_children(self, Works._forget)
+
+    def _forget(self) -> None:
+        """Leave all works to the parent, in a forked child."""
+        self.under_way.clear()
+        self.unheard.clear()
 
     def raise_unheard(self) -> None:
         """At the end of the program: an error that nobody has heard of, in a world that is still open."""

@@ -16,6 +16,7 @@ class ThreadWork(Work):
         self._result: Any = None
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=f"mpitrain {function!r}", daemon=True)
+        self._has_ended = False
         progress.unheard[self] = progress
         self._thread.start()
 
@@ -26,12 +27,15 @@ class ThreadWork(Work):
             self._error = error
         else:
             self._progress.hear(self)
+        self._has_ended = True
 
     def test(self) -> bool:
         return not self._thread.is_alive()
 
     def wait(self) -> Any:
         self._thread.join()
+        if not self._has_ended:  # a forked child does not have the thread
+            self._run()
         if self._error is not None:
             self._progress.hear(self)
             raise self._error

@@ -20,6 +20,8 @@ from mpitrain.base.process.resource_limits import slurm_runs
 HEAD_START = 5.0
 """Seconds that rank 0 gets to say what has failed, if the others cannot wait for it in MPI."""
 
+RANK_PROCESS = "MPITRAIN_RANK_PROCESS"
+
 
 class LaunchedRank(NamedTuple):
     """A rank as its launcher describes it; `size` is None where the launcher tells the rank alone."""
@@ -55,7 +57,27 @@ _RUNNERS = ("busybox", "find", "make", "perl", "python", "xargs")
 
 
 def environment_rank(environment: Mapping[str, str]) -> LaunchedRank | None:
-    """This process's rank and the number of ranks according to its launcher; None if there is no launcher."""
+    """Return this process's rank and the number of ranks; None without a launcher, and in what a rank has started."""
+    return None if rank_above(environment) else _launched(environment)
+
+
+def mark_rank(environment: MutableMapping[str, str], rank: int, size: int) -> None:
+    """Note that this process has started MPI as a rank. Its children inherit the launcher's variables, but are none."""
+    environment[RANK_PROCESS] = f"{os.getpid()} {rank} {size} {_launch_of(environment)}"
+
+
+def rank_above(environment: Mapping[str, str]) -> tuple[int, ...] | None:
+    """Return the process, the rank and the size of a rank that has started this process without a launcher, if any."""
+    *numbers, launch = environment.get(RANK_PROCESS, "").split(" ", 3)
+    is_below = numbers and int(numbers[0]) != os.getpid() and launch == _launch_of(environment)
+    return tuple(map(int, numbers)) if is_below else None
+
+
+def _launch_of(environment: Mapping[str, str]) -> str:
+    return f"{launcher_on_host()} {_launched(environment)}"
+
+
+def _launched(environment: Mapping[str, str]) -> LaunchedRank | None:
     for rank, size, mark, launcher in _LAUNCHES:
         if all(name in environment for name in (rank, size, mark) if name) and not _in_shell_of_srun(environment):
             return LaunchedRank(int(environment[rank]), int(environment[size]) if size else None, launcher)
@@ -85,6 +107,7 @@ def forget_launcher(environment: MutableMapping[str, str]) -> None:
     """Remove the variables that name this process's rank, so that it counts as alone."""
     for rank, *_ in _LAUNCHES:
         environment.pop(rank, None)
+    environment.pop(RANK_PROCESS, None)
 
 
 def _in_shell_of_srun(environment: Mapping[str, str]) -> bool:

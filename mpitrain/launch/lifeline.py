@@ -113,6 +113,7 @@ def _connect() -> None:
     patience, key, silence, port, identity, *addresses = way.split(",")
     host, daemon = socket.gethostname(), launcher_on_host()
     _journals.extend(() if attempt is None else [attempt.journal])
+    os.register_at_fork(after_in_child=_journals.clear)
     if host in unwatched:  # `run` has said so
         return
     try:

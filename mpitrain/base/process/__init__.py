@@ -1,6 +1,8 @@
 """What we ask of this Python process, and of the program that runs in it. Any module may import these.
 
 resource_limits.py      the processor, and the CPUs and the memory that the job may use
+children.py             what a forked child may not use or close
+signal_handlers.py      our handlers, which no child inherits
 garbage_collection.py   keeps the collector out of places where it does harm
 global_generators.py    the random generators that a program's code may draw from
 ownership.py            whether code is ours, Python's, a library's or the user's

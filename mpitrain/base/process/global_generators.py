@@ -16,7 +16,9 @@ from typing import Any
 
 import numpy as np
 
-BORROWED = RLock()
+from mpitrain.base.process.children import fork_safe
+
+BORROWED = fork_safe(RLock())
 
 _KEY: ContextVar[tuple[Any, ...] | None] = ContextVar("key", default=None)
 

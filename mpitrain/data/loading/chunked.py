@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.process.children import fork_safe
 from mpitrain.data.samples.protocols import Converted, Indices, positions
 from mpitrain.errors import UsageError
 
@@ -54,7 +55,7 @@ class Chunked:
         self.lanes = min(MOST_LANES, KEPT // (2 * min(self.rows, len(self)) * row_bytes))
         self.reads = 0  # chunks so far
         self._kept: OrderedDict[int, np.ndarray] = OrderedDict()
-        self._lock = threading.Lock()
+        self._lock = fork_safe(threading.Lock())
 
     @property
     def bounds(self) -> np.ndarray:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 import mpi4py
 
+from mpitrain.base.process.children import only_here
 from mpitrain.base.process.resource_limits import is_crowded
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
@@ -65,6 +66,7 @@ too, but the code is a matter of chance, and may be 0."""
 
 
 @atexit.register
+@only_here
 def _finalize() -> None:
     """When all of Python has ended, which is when mpi4py would do it: arrays lie in MPI's memory until then."""
     if FINALIZED_HERE and not LEAVING.is_set() and not MPI.Is_finalized():
@@ -76,8 +78,8 @@ _ENDINGS: list[Callable[[], object]] = []
 
 def before_finalize(ending: Callable[[], object]) -> None:
     """Call `ending` while MPI still runs: at the program's exit, or in `run_endings`. The last is called first."""
-    _ENDINGS.append(ending)
-    atexit.register(ending)
+    _ENDINGS.append(only_here(ending))
+    atexit.register(_ENDINGS[-1])
 
 
 def run_endings() -> None:

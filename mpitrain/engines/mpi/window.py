@@ -14,12 +14,14 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.process.children import disable, in_children
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.mpi import messages
 from mpitrain.engines.mpi.messages import as_bytes, counted
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import may_saturate
+from mpitrain.engines.shared.forks import copied_at_fork, stop_copying
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import UsageError
 from mpitrain.world import Array, Window
@@ -55,6 +57,10 @@ def _check_room(comm: MPI.Intracomm, nbytes: int, one_node: bool) -> None:
         raise UsageError(fault, agreed=True)
 
 
+def _leave_to_parent(window: Window) -> None:
+    disable(window, ["reach", "put", "get", "accumulate", "fetch_add", "flush"], ["free"])
+
+
 class MPIWindow(Window):
     """Collective to make and to free. Every rank has `count` elements."""
 
@@ -75,7 +81,7 @@ class MPIWindow(Window):
             ) from None
         self._is_ucx = self._win.Get_name().startswith("ucx window")
         self._pending: set[int] = set()  # the peers accessed since their last flush
-        self.local = np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype)
+        self.local = copied_at_fork(np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype))
         self.local[...] = 0
         self._numbers = np.empty(1, dtype), np.empty(1, dtype)  # before and added
         self._reached: list[np.ndarray | None] = [None] * comm.size
@@ -83,10 +89,11 @@ class MPIWindow(Window):
             found = (self._win.Shared_query(peer)[0] for peer in range(comm.size))
             self._reached = [np.asarray(memory).view(np.uint8)[:nbytes].view(dtype) for memory in found]
         self._win.Lock_all(MPI.MODE_NOCHECK)
+        in_children(self, _leave_to_parent)
         comm.Barrier()
 
     def reach(self, peer: int) -> np.ndarray | None:
-        return self._reached[peer]
+        return None if (memory := self._reached[peer]) is None else copied_at_fork(memory)
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
         array, offset = self._checked("put", data, peer, offset, written=False)
@@ -143,6 +150,9 @@ class MPIWindow(Window):
 
     def free(self) -> None:
         self.flush()
+        for memory in (self.local, *self._reached):
+            if memory is not None:
+                stop_copying(memory)
         self.local, self._reached = np.empty(0, self._dtype), []
         with WORKS.blocked():
             self._win.Unlock_all()

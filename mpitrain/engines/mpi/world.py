@@ -13,6 +13,7 @@ from weakref import WeakMethod
 
 import numpy as np
 
+from mpitrain.base.process.children import disable, in_children
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.agreement import rows
@@ -47,6 +48,7 @@ from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.engine import SharedEngine
+from mpitrain.engines.shared.forks import copied_at_fork
 from mpitrain.engines.watch.endings import BEFORE_ABORT, say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
@@ -102,6 +104,23 @@ class MPIWorld(ScheduledWorld):
         self.tags = Tags(self._transport.most_tag, self.progress)
         self.progress.tally.open(name, self.rank)
         self.progress.tally.last_call = WeakMethod(self.wire.channel.last_call)
+        in_children(self, MPIWorld._leave_to_parent)
+
+    def _leave_to_parent(self) -> None:
+        """Refuse all communication with other ranks, in a forked child."""
+        disable(self, skipped=["close", "leave"])
+        vars(self)["abort"] = lambda code=1: os._exit(code)
+        self.shared = None  # so that `empty` gives private memory
+        if self.size > 1 and not self.closed:
+            disable(self, ["_check_open"])
+            disable(self.messenger, ["test", "wait", "pause"])
+            for plan in self._plans:
+                disable(plan, ["run", "start"], ["free"])
+            for channel in (*self.executor.channels, *self.wire.channels):
+                disable(channel, ["advance"], ["give_up"])
+                channel.errors.append(ChildProcessError())  # which keeps compiled code off the channel
+            self.check = None
+            self.cache.clear()
 
     @classmethod
     def of_job(cls, engine: str = "auto", tuning: File = None) -> "MPIWorld":
@@ -138,7 +157,7 @@ class MPIWorld(ScheduledWorld):
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Aligned to 64 bytes, a cache line; on one node, in memory that all ranks share."""
-        return super().empty(count, dtype) if self.shared is None else arena.empty(index(count), dtype)
+        return super().empty(count, dtype) if self.shared is None else copied_at_fork(arena.empty(index(count), dtype))
 
     def reach(self, buffer: Array) -> list[Array]:
         self._check_open()
@@ -156,7 +175,7 @@ class MPIWorld(ScheduledWorld):
             raise UsageError("reach: memory that other ranks cannot see: expected that of World.empty", agreed=True)
         view, dtype = self.shared.arena.view, buffer.dtype
         return [
-            buffer if rank == self.rank else view(rank, place, count, dtype)
+            buffer if rank == self.rank else copied_at_fork(view(rank, place, count, dtype))
             for rank, (place, count) in enumerate(places)
         ]
 

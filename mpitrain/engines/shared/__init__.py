@@ -4,4 +4,5 @@ staging, lowering   a schedule as waits, copies, reductions and posts: for ordin
 tables              these as a table for one size and type
 protocol            how ranks synchronise, and the interpreter that defines the executor
 channel, engine     calls in order, with their errors; how a collective gets its table
+forks               a forked child gets its own copy of the arrays
 """

@@ -17,9 +17,10 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.base.messages.tracebacks import format_error, format_refusal
+from mpitrain.base.process.signal_handlers import take_signal, take_wakeup
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import tell
@@ -82,13 +83,25 @@ GIVING_WAY = 5.0
 
 def has_plain_hook() -> bool:
     """Return whether an uncaught exception only gets printed: neither the program nor a job has set a hook."""
-    return sys.excepthook in (sys.__excepthook__, _report_briefly)
+    return getattr(sys.excepthook, "ours", sys.excepthook) in (sys.__excepthook__, _report_briefly)
+
+
+def _take_hook(module: Any, ours: Callable[..., None]) -> None:
+    """Set the `excepthook` of a module. In a child it calls the previous one, also if others have wrapped it since."""
+    before, process = module.excepthook, os.getpid()
+    before = getattr(before, "before", before)
+
+    def hook(*arguments: Any) -> None:
+        (ours if os.getpid() == process else before)(*arguments)
+
+    vars(hook).update(ours=ours, before=before)
+    module.excepthook = hook
 
 
 def report_errors_briefly() -> None:
     """Shorten the uncaught errors of a script without a launcher. A refusal ends it with code 2."""
     if has_plain_hook():
-        sys.excepthook = _report_briefly
+        _take_hook(sys, _report_briefly)
 
 
 def _report_briefly(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -139,8 +152,8 @@ def end_job_on_failure(world: "World") -> None:
             name = ending.thread.name if ending.thread else "?"
             end(ending.exc_type, ending.exc_value, ending.exc_traceback, f", thread {name},")
 
-    sys.excepthook = lambda kind, error, trace: end(kind, error, trace, "")
-    threading.excepthook = end_from_thread
+    _take_hook(sys, lambda kind, error, trace: end(kind, error, trace, ""))
+    _take_hook(threading, end_from_thread)
 
 
 # Ctrl-C ends a job even where its ranks wait for one another inside the MPI library.
@@ -162,6 +175,7 @@ LATELY = 1.0
 
 _answered = [-math.inf]  # when the handler last ran
 _listeners: dict[int, Callable[[int], bool]] = {}
+os.register_at_fork(after_in_child=_listeners.clear)
 
 
 def interrupt(number: int, frame: object) -> None:
@@ -174,18 +188,14 @@ def interrupt(number: int, frame: object) -> None:
 
 @contextmanager
 def listening(number: int, hear: Callable[[int], bool]) -> Iterator[None]:
-    """While it lasts, `hear` gets this signal first, and says whether it sees to it. For the main thread.
-
-    Afterwards a signal means what it meant before, but nothing if it was blocked: it had been kept for `hear`.
-    """
-    kept = number in signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    before = signal.signal(number, interrupt)
+    """While it lasts, `hear` gets this signal first, and says whether it sees to it. For the main thread."""
+    before = take_signal(number, interrupt)
     outer = _listeners.get(number)  # of a run within whose steps this one is
     _listeners[number] = hear
     try:
         yield
     finally:
-        signal.signal(number, signal.SIG_IGN if kept else before)
+        signal.signal(number, before)
         _listeners.pop(number, None)
         if outer is not None:
             _listeners[number] = outer
@@ -200,11 +210,10 @@ def end_waits_on_interrupt(world: "World") -> None:
         return
     if threading.current_thread() is not threading.main_thread():
         return
-    signal.signal(signal.SIGINT, interrupt)
+    take_signal(signal.SIGINT, interrupt)
     heard, told = os.pipe()
     os.set_blocking(told, False)
-    signal.set_wakeup_fd(told, warn_on_full_buffer=False)
-    os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))  # a child's signals are its own affair
+    take_wakeup(told)
     threading.Thread(target=_hear, args=(heard, world), name="mpitrain signals", daemon=True).start()
 
 

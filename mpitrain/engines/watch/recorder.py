@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any
 
 from mpitrain.base import native
+from mpitrain.base.process.children import in_children
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
 from mpitrain.errors import UsageError
@@ -86,7 +87,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.cursor = array("q", [0, ENTRIES * WORDS, 0])
-        self._use(memoryview(mmap.mmap(-1, RING)))
+        self._use(memoryview(mmap.mmap(-1, RING, mmap.MAP_PRIVATE)))
         self.sites: dict[int, dict[int, Site] | None] = {}  # by code and instruction; None: not the program's code
         self._texts = [SOME_LINE[1]]
         self._kinds: dict[tuple[object, ...], int] = {}
@@ -95,6 +96,13 @@ class Recorder:
         self._file: int | None = None
         self._ring = 0  # its number in the file
         self.who: dict[str, object] = {}
+        in_children(self, Recorder._leave_file)
+
+    def _leave_file(self) -> None:
+        """Record in this process's memory again: a forked child's calls are not those of the rank."""
+        if self._file is not None:
+            self._file = None
+            self._use(memoryview(mmap.mmap(-1, RING, mmap.MAP_PRIVATE)))
 
     def _use(self, memory: memoryview) -> None:
         self.cursor[ADDRESS] = ctypes.addressof(ctypes.c_char.from_buffer(memory))

@@ -21,6 +21,7 @@ import numpy as np
 
 from mpitrain.base.array import Array
 from mpitrain.base.memory import empty
+from mpitrain.engines.shared.forks import stop_copying
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
 from mpitrain.ops.cast import converted
@@ -69,6 +70,8 @@ class SharedWeights(Strategy):
         self._memory = world.empty(layout.count if world.rank == 0 else 0, dtype)  # rank 0's, as long as it lives
         self.values = world.reach(self._memory)[0]
         self._everyones = world.reach(self.gradients)
+        for rank in set(range(world.size)) - {world.rank}:
+            stop_copying(self._everyones[rank])
         self._divided = [slice(0, layout.count)]
         self._own = own_piece(self._divided[0], world.rank, world.size)
         self.part = Shard((self._own,))

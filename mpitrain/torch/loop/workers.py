@@ -1,7 +1,8 @@
 """The workers of a `DataLoader` must outlive a signal to all processes: their rank has a step to finish and to save.
 
 They are started with the signals blocked. That is inherited through fork and exec, so it also holds while a spawned
-worker imports the program, and for the server that forks workers.
+worker imports the program, and for the server that forks workers. Then handlers take the place of the mask, which the
+programs that a worker starts would inherit. A handler cannot see who has sent SIGTERM, so `terminate` uses a pipe.
 """
 
 import multiprocessing
@@ -11,10 +12,13 @@ import threading
 from collections.abc import Callable
 from functools import cache, partial
 from multiprocessing import resource_tracker
+from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from torch.utils.data._utils import worker
+from torch.utils.data._utils import signal_handling, worker
+
+from mpitrain.base.process.signal_handlers import keep, take_signal
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1
 
@@ -26,8 +30,10 @@ def shield_workers() -> None:
 
     def start(process: Any) -> None:
         target, method = process._target, process._start_method or multiprocessing.get_start_method()
+        ends = None
         if target is worker._worker_loop or str(getattr(target, "__module__", "")).startswith("torchdata."):
-            process._target = partial(_work, target)
+            ends = multiprocessing.Pipe(duplex=False)
+            process._target = partial(_work, target, ends[0], signal.pthread_sigmask(signal.SIG_BLOCK, ()))
         elif method == "forkserver":
             process._unblocking = _Unblocking()
         else:
@@ -39,6 +45,8 @@ def shield_workers() -> None:
             plain_start(process)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        if ends is not None:
+            process._popen.terminate = lambda: ends[1].send_bytes(b"")
 
     BaseProcess.start = start  # type: ignore[method-assign, assignment]
     resource_tracker._IGNORED_SIGNALS = SIGNALS  # type: ignore[attr-defined]
@@ -51,16 +59,21 @@ class _Unblocking:
         return signal.pthread_sigmask, (signal.SIG_UNBLOCK, SIGNALS)
 
 
-def _work(loop: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+def _work(loop: Callable[..., None], order: Connection, mask: set[int], /, *arguments: Any, **keywords: Any) -> None:
+    """Run a worker's `loop` with the program's `mask` of signals, until an `order` to end comes."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # a fork server may be older than `State`
-    threading.Thread(target=_await_parent, daemon=True).start()
+    signal_handling._set_worker_signal_handlers()
+    signal_handling._set_worker_signal_handlers = lambda: None  # the loop would let SIGTERM end it again
+    for number in SIGNALS:
+        take_signal(number, keep)
+        signal.siginterrupt(number, False)
+    threading.Thread(target=_await_parent, args=(order,), daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     loop(*arguments, **keywords)
 
 
-def _await_parent() -> None:
-    """End this worker on its parent's SIGTERM, or soon after its parent has ended."""
-    parent = multiprocessing.parent_process()
-    while parent is not None and parent.is_alive():
-        if (sent := signal.sigtimedwait([signal.SIGTERM], 1.0)) is not None and sent.si_pid == parent.pid:
-            break
+def _await_parent(order: Connection) -> None:
+    """End this worker on its parent's `order`, or when its parent has ended."""
+    parent: Any = multiprocessing.parent_process()
+    wait([order, parent.sentinel])
     os._exit(0)

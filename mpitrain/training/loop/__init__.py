@@ -2,11 +2,11 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from mpitrain.base.messages.log import logger, notes_hidden
+from mpitrain.base.process.children import ParentStack
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.base.scalars import native
 from mpitrain.data.account import log_account
@@ -93,7 +93,7 @@ def fit(
     periods = Periods(eval_every, every(options.save_every))
     if tensorboard:
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
-    with ExitStack() as at_the_end:
+    with ParentStack() as at_the_end:
         at_the_end.enter_context(users_errors_only())
         is_quiet = progress == "none" and not isinstance(path, OpenFolder)  # whoever has opened it has notes to print
         if is_quiet:

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from mpitrain.base.messages.log import logger
+from mpitrain.base.process.children import disable, in_children
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
@@ -116,6 +117,7 @@ class RunLife:
         self._own_pace = own_pace
         self._make_writer = lambda: Writer(world, run.files.checkpoints, keep, run.step, schema, frozen)
         self.writer = self._make_writer()
+        in_children(self, lambda life: disable(life, ["ask", "save"]))
         self.first = run.step
         is_there = folder.saved is not None and not (folder.saved.is_snapshot or folder.is_branching)
         self.saved = run.step if is_there else -1

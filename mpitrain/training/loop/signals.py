@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
+from mpitrain.base.process.signal_handlers import raise_kept, take_signal
 from mpitrain.engines.watch.endings import interrupt, listening, say, say_last
 from mpitrain.launch.environment import environment_rank, write_past_launcher
 from mpitrain.launch.lifeline import tell
@@ -222,6 +223,7 @@ class Signals:
                 stack.enter_context(listening(number, self._hear))
             stack.callback(self._end_preparation)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+            raise_kept()
             yield
 
     @contextmanager
@@ -291,8 +293,7 @@ def begin_training(world: World) -> None:
         return
     PROCESS.has_trained = True
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        signal.signal(signal.SIGUSR1, _exit_at_once)
-        os.register_at_fork(after_in_child=_ignore_warning)
+        take_signal(signal.SIGUSR1, _exit_at_once)
     record, program = JobRecord.current(), getattr(sys.modules["__main__"], "__file__", None)
     if world.rank == 0 and program and record.history and record.run is None:  # else `mpitrain run` has done so
         record.compare_programs([program])
@@ -300,14 +301,8 @@ def begin_training(world: World) -> None:
 
 def take_warnings() -> None:
     """Let SIGUSR1 end the program from now on, as its own handler of SIGTERM or Ctrl-C does, or by an exception."""
-    signal.signal(signal.SIGUSR1, _end_program)
-    os.register_at_fork(after_in_child=_ignore_warning)
-
-
-def _ignore_warning() -> None:
-    """Let a forked child, such as a data loader, live on: SLURM sends SIGUSR1 to it, too, and its rank needs it."""
-    if signal.getsignal(signal.SIGUSR1) in (_end_program, _exit_at_once):
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    take_signal(signal.SIGUSR1, _end_program)
+    raise_kept()
 
 
 def _end_program(number: int, frame: FrameType | None) -> None:

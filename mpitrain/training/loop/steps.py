@@ -8,13 +8,14 @@ import json
 import math
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.base.files import parsing
+from mpitrain.base.process.children import ParentStack
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, first_rank
 from mpitrain.engines.cores import blas_threads
@@ -209,14 +210,17 @@ class TrainingLoop(Run):
         trainer = self.trainer
         self._begin(signals, every, keep)
         self._profile = StepProfile(trainer) if profile else None
-        with self._life.running(), closing(self._timeline):
+        with ParentStack() as at_the_end:
+            at_the_end.enter_context(self._life.running())
+            at_the_end.callback(self._timeline.close)
             self._call("on_start", lambda: (self,), agreeing=True)
             self._carried.start()
             restore_settings(trainer, self._description, self._last_settings)
             is_virtual = self._opened.network is not None
             batches = trainer.batches
             self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
-            with closing(self._screen), signals.seen_to():
+            at_the_end.callback(self._screen.close)
+            with signals.seen_to():
                 self._checks.check_at_start()
                 self._life.start()
                 try:

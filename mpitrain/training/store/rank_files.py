@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from mpitrain.base.files.tensor_files import mapped, tensors_in
+from mpitrain.base.process.children import fork_safe
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Piece
@@ -36,7 +37,7 @@ AHEAD, AHEAD_IN_ALL = 1 << 20, 256 << 20
 EXPECTED = "expected a part of the checkpoint"
 
 _recent: list["weakref.ref[RankFile]"] = []
-_lock = threading.Lock()
+_lock = fork_safe(threading.Lock())
 
 
 def file_name(rank: int, checksum: int) -> str:
