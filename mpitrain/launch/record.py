@@ -8,6 +8,7 @@ Only a job of SLURM has a history: a file with one line of JSON for each entry. 
     [START, "options", RUN, PATH, HASH, OPTIONS]    the command with this --folder has taken these options for a file
     [START, "program", PATH, HASH]
     [START, "began"]                                the ranks of a command have started
+    [START, "made", KEY, FOLDER]                    a command without --folder, with these options, trains there
     [START, "opened", FOLDER, STEP]                 a training begins, or goes on from a step
     [START, "left", FOLDER, STEP, RESULT]           RESULT is "" if it can go on; else it tells this end from others
 """
@@ -15,6 +16,7 @@ Only a job of SLURM has a history: a file with one line of JSON for each entry. 
 import json
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
@@ -33,6 +35,7 @@ FIELDS: dict[str, list[type]] = {
     "options": [str, str, str, dict],
     "program": [str, str],
     "began": [],
+    "made": [str, str],
     "opened": [str, int],
     "left": [str, int, str],
 }
@@ -136,6 +139,18 @@ class JobRecord:
         found = [entry for entry in own if entry[4] == digest] or [entry for entry in own[-1:] if entry[0] < self.start]
         found = found or [entry for entry in entries if entry[0] == self.start and entry[4] == digest]
         return dict(found[-1][5]) if found else None
+
+    def earlier_run(self, key: str) -> str:
+        """Return the folder that an earlier start has made for this command, whose options have a `key`; or "".
+
+        Of several commands with the same options, the second one gets the second folder.
+        """
+        made = defaultdict[int, list[str]](list)
+        for start, _, other, folder in self.entries("made"):
+            if other == key:
+                made[start].append(folder)
+        turn = len(made.pop(self.start, []))
+        return next((made[start][turn] for start in sorted(made, reverse=True) if turn < len(made[start])), "")
 
     def keep_options(self, path: Path) -> None:
         """Take the options that the job itself has just stored in a file."""

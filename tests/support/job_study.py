@@ -26,7 +26,9 @@ EDITED = OPTIONS.replace("epochs = 1", "steps = 1\nlr = 0.5")
 
 
 class Places(Callback):
-    """Sends a signal at a place."""
+    """Sends a signal at a place of this start."""
+
+    not_stored = ("_place",)
 
     def __init__(self, interruption):
         self._place, self._signal = interruption

@@ -373,7 +373,7 @@ def test_a_job_of_an_array_of_files_has_their_options_of_that_moment(tmp_path, h
     assert re.findall(r'"steps": (\d+)', script) == ["11", "12"]
 
 
-def test_a_requeued_job_says_if_it_begins_anew_and_passes_its_finished_stages(here, monkeypatch):
+def test_a_requeued_job_passes_its_finished_stages(here, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     small = "--hidden", 2, "--global-batch", 2500
     stages = [(*small, "--folder", "run", "--steps", steps, "--lr", lr) for steps, lr in ((1, 0.1), (3, 0.01))]
@@ -381,7 +381,20 @@ def test_a_requeued_job_says_if_it_begins_anew_and_passes_its_finished_stages(he
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert [here(*stage)[0] for stage in stages] == [0, 0]
     assert here(*small, "--folder", "run", "--steps", 2, "--lr", 0.5)[0] == 2  # which this job has never trained
-    assert "the job was requeued, and begins a new run" in here(*small, "--steps", 1)[2]
+
+
+def test_a_requeued_job_finds_the_runs_that_it_has_not_named(here, monkeypatch, tmp_path):
+    def runs_after(*rates):
+        codes = [here("--hidden", 2, "--global-batch", 2500, "--steps", 2, "--lr", lr)[0] for lr in rates]
+        assert not any(codes)
+        return len(list(tmp_path.glob("runs/*-mlp*")))
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert runs_after(0.1, 0.1, 0.2) == 3
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert runs_after(0.2, 0.1) == 3
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    assert runs_after(0.1, 0.1, 0.2) == 3 and runs_after(0.1, 0.3) == 5
 
 
 @pytest.mark.jobs

@@ -4,6 +4,7 @@ import os
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Literal
 
@@ -14,7 +15,7 @@ from mpitrain.data.editions import EDITION
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.launch.record import JobRecord
+from mpitrain.launch.record import JobRecord, shown_path
 from mpitrain.models.published import is_pretrained
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.build import build
@@ -26,7 +27,7 @@ from mpitrain.training.description.options import ARRANGED
 from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.signals import Signals, is_requeued
+from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.start import OpenFolder, open_folder
 from mpitrain.training.loop.summary import ranks_as
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
@@ -59,7 +60,11 @@ def run_training(
     with ExitStack() as at_the_end:
         world, device = at_the_end.enter_context(on_device(world, config.device))
         began = world.now()
-        folder = None
+        folder, key = None, ""
+        if into is None and resumed is None:
+            key = blake2b(config.toml().encode(), digest_size=8).hexdigest()
+            earlier = from_rank_0(world, partial(_run_of_job, key))
+            into = Path(earlier) if earlier else None
         if into is not None or resumed is not None:
             folder = open_folder(world, partial(_lock_folder, resumed, into), into and resumed)
             at_the_end.callback(folder.files.close)
@@ -74,13 +79,10 @@ def run_training(
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(RunFolder.create, config))
-            if world.rank == 0 and is_requeued():
-                logger.warning(
-                    "the job was requeued, and begins a new run in %s: to continue one, give its script --folder",
-                    folder.files.path,
-                )
         elif saved is None or folder.is_branching:
             from_rank_0(world, folder.files.keep_given_config)
+        if key and world.rank == 0:
+            JobRecord.current().note("made", key, os.path.abspath(folder.files.path))
         folder.options = replace(config, **{name: getattr(trainer.options, name) for name in ARRANGED})
         folder.signals = signals
         folder.began = began
@@ -116,6 +118,12 @@ def check_start(world: World, config: Config, signals: Signals, into: Path | Non
         _, trainer = _build_trainer(reaching, device, config, into, None, signals)
         trainer.close()
         trainer.mesh.close()
+
+
+def _run_of_job(key: str) -> str:
+    """Return the folder in which a requeued job has saved the training whose options have this `key`; or ""."""
+    path = JobRecord.current().earlier_run(key)
+    return shown_path(path) if path and RunFolder(Path(path)).saved else ""
 
 
 def _lock_folder(resumed: Path | None, into: Path | None) -> RunFolder:

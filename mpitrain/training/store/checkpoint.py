@@ -34,6 +34,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from mpitrain.base.files import FAULTS, parsing
+from mpitrain.base.files.access import note_source
 from mpitrain.base.files.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
@@ -144,7 +145,7 @@ class FrozenFiles:
         table = np.empty((0, 4), np.int64)
         if saved is not None and saved.path.parent == run.checkpoints and isinstance(saved.states, RankFiles):
             table = saved.states.table[saved.states.table[:, 0] == 1] * (0, 1, 1, 1)
-        self.files = RankFiles([run.frozen], table)
+        self.files = RankFiles([run.frozen.absolute()], table)
         self._kinds: list[tuple[str, int]] = []
         if names and not self.files:
             self.write()
@@ -260,7 +261,7 @@ class Writer:
         schema: Schema | None = None,
         frozen: FrozenFiles | None = None,
     ):
-        self.world, self.folder, self.keep = world, folder, keep
+        self.world, self.folder, self.keep = world, folder.absolute(), keep
         self._frozen = frozen if frozen is not None and frozen.names else None
         text = schema.to_json() if schema is not None and world.rank == 0 else ""
         self.manifests = Manifests(text.encode(), self._frozen)
@@ -649,6 +650,7 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
             continue
         if faults and world.rank == 0:
             logger.warning("%s; step %s is taken instead", "; ".join(faults), step)
+        note_source(found.path / MANIFEST)
         return found
     if faults:
         raise UsageError(

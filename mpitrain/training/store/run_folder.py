@@ -130,23 +130,41 @@ def _run_around(path: Path) -> tuple[Path, int | None]:
     return path, None
 
 
+class _Inside:
+    """An attribute of a `RunFolder`: the path of the file or folder with this `name` in it."""
+
+    def __init__(self, name: str):
+        self._name = name
+
+    def __get__(self, run: "RunFolder", kind: object = None) -> Path:
+        return run.path / self._name
+
+
 class RunFolder:
     """The files of the run in a `path`. If that names one of its checkpoints, only that `step` counts as saved."""
 
+    config, experiment, summary = map(_Inside, ("config.toml", "mpitrain.json", "summary.json"))
+    metrics, timeline, calls = map(_Inside, ("metrics.jsonl", "timeline.json", "calls"))
+    weights, best, pretrained = map(_Inside, ("weights.safetensors", "best.safetensors", "pretrained"))
+    checkpoints, format1, frozen = map(_Inside, ("checkpoints", FORMAT1_FOLDER, FROZEN_FOLDER))
+
     def __init__(self, path: Path):
-        path, self.step = _run_around(path)
-        self.path, self.experiment = path, path / "mpitrain.json"
-        self.config, self.metrics, self.summary = path / "config.toml", path / "metrics.jsonl", path / "summary.json"
-        self.timeline, self.calls = path / "timeline.json", path / "calls"
-        self.checkpoints, self.weights = path / "checkpoints", path / "weights.safetensors"
-        self.best, self.pretrained = path / "best.safetensors", path / "pretrained"
-        self.format1, self.frozen = path / FORMAT1_FOLDER, path / FROZEN_FOLDER
+        self._given, self.step = _run_around(path)
+        self._whole = self._given.absolute()
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
         self._has_tensorboard = False
         self._lock: FolderLock | None = None
         self.backlog: Backlog | None = None  # on rank 0 of a run that outlives a failing disk
         self.is_interrupted = False  # by a signal
+
+    @property
+    def path(self) -> Path:
+        """The folder as it was given; its whole path while the program has another working directory."""
+        with suppress(OSError):
+            if self._given.absolute() == self._whole:
+                return self._given
+        return self._whole
 
     @classmethod
     def create(cls, config: Options) -> "RunFolder":
