@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mpitrain.base.process.signal_handlers import keep, raise_kept
 from mpitrain.launch.environment import NO_INPUT, input_has_ended
 from mpitrain.launch.hosts import Host
 from mpitrain.launch.launcher import Launch, Machine, plan
@@ -121,5 +122,7 @@ class AskedJob:
         environment |= {NO_INPUT: "1"} if self.reads and input_has_ended(Path("/proc/self")) else {}
         launch = self.launch(environment)  # which hands the variables to other hosts
         sys.stdout.flush()
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+        if signal.getsignal(signal.SIGUSR1) is keep:
+            signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+            raise_kept()
         return supervise(launch, environment | dict(launch.environment), board, self.relay, self.reads, self.saves)

@@ -40,6 +40,7 @@ from mpitrain.base.files import FAULTS, parsing, private_name, read, write_at_on
 from mpitrain.base.files.access import NOTED, restrict
 from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.base.messages.log import logger
+from mpitrain.base.process.children import disable, in_children
 from mpitrain.engines.perfetto import HEAD as TIMELINE_BEGIN
 from mpitrain.errors import UsageError
 from mpitrain.launch.machine_faults import is_failure
@@ -443,6 +444,12 @@ class RunFolder:
             if self.backlog is not None:
                 self.begin_backlog()
 
+    def _leave_to_parent(self) -> None:
+        """Keep a forked child from writing the run's files, and from removing its locks."""
+        disable(self, ["log", "write_or_keep"], ["_close_metrics"])
+        if self._lock is not None:
+            disable(self._lock, skipped=["release"])
+
     def lock(self) -> None:
         """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""
         self.check_is_run()
@@ -450,6 +457,7 @@ class RunFolder:
             raise UsageError(f"--resume: {link} is a link: expected a folder inside the run's own")
         try:
             self._lock = FolderLock(self.path)
+            in_children(self, RunFolder._leave_to_parent)
         except BlockingIOError:
             lock = JOB_LOCK if is_restarting(self.path) else LOCK
             raise UsageError(
