@@ -111,6 +111,14 @@ def test_the_whole_script(told):
         (("--array", "seed=5-9%2"), ["--array=0-4%2\n", "values=({5..9})"]),
         (("--resume=old", "--epochs", "9"), ["run=${1:-old}\n", '--resume "$run" --epochs 9 --preflight &']),
         (("--folder", "x", "--array", "seed=1,2"), ["run=${1:-x-$SLURM_ARRAY_TASK_ID}\n"]),
+        (
+            ("--array", "folder=a,b"),
+            ['values=(a b)\nrun=${1:-"${values[$SLURM_ARRAY_TASK_ID]}"}\n', ' run --folder "$run" --preflight &'],
+        ),
+        (("--array", "folder=a,b", "--folder", "c"), ["expected another folder for each run, and no --folder"]),
+        (("--array", "folder=a,./a"), ["expected another folder for each run"]),
+        (("--array", "run-dir=a,b"), ["or folder= with each run's"]),
+        (("--folder=~/x",), ["run=${1:-/", "/x}\n"]),
         (("--folder", "my run"), ["run=${1:-'my run'}\n", '--folder "$run" --preflight &']),
     ],
 )

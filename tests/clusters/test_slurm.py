@@ -263,7 +263,7 @@ while not heard:
 """
 
 
-def test_a_program_that_ends_well_in_a_grace_time_keeps_its_code_and_gets_a_warning(cluster, site, tmp_path):
+def test_a_program_that_leaves_its_work_in_a_grace_time_has_failed(cluster, site, tmp_path):
     site("requeue = true")
     (tmp_path / "own.py").write_text(FINISHES_IN_GRACE)
     cluster("scontrol", "create", "PartitionName=brief", "Nodes=ALL", "GraceTime=120", "PreemptMode=REQUEUE")
@@ -274,8 +274,8 @@ def test_a_program_that_ends_well_in_a_grace_time_keeps_its_code_and_gets_a_warn
     cluster.wait(lambda: not cluster("squeue", "-h"), tmp_path / log)
     cluster("scontrol", "delete", "PartitionName=brief")
     text = (tmp_path / log).read_text()
-    assert "the job was preempted: despite its exit code 0" in text, text
-    assert "ExitCode=0:0" in cluster("scontrol", "show", "job", job)
+    assert "exit code 0 does not say that its work is finished" in text, text
+    assert "ExitCode=143:0" in cluster("scontrol", "show", "job", job)
 
 
 def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained):

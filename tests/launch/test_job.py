@@ -302,42 +302,15 @@ while True:
     [(signal.SIGTERM, "SIGTERM"), (signal.SIGINT, "SIGTERM"), (signal.SIGINT, "SIGINT"), (signal.SIGUSR1, "SIGTERM")],
 )
 def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, ending, own):
-    """Before a time limit nobody has asked it to end, so that is no success."""
     if not by_open_mpi():
         pytest.skip("other launchers pass signals on")
     (tmp_path / "saves.py").write_text(SAVES)
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "saves.py", own)
     assert wait_until(lambda: len([*tmp_path.glob("ready*")]) == 2)
     process.send_signal(ending)
-    out, err = process.communicate(timeout=LIMIT)
-    assert process.returncode == 143 * (ending == signal.SIGUSR1) == 143 * ("is no success" in err), out + err
+    _, err = process.communicate(timeout=LIMIT)
+    assert process.returncode == (130 if ending == signal.SIGINT else 143) and "exit code 0 does not say" in err, err
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
-
-
-GOES_ON = """
-import os, signal, sys, time
-from mpi4py import MPI
-
-if sys.argv[1] == "handler":
-    signal.signal(signal.SIGTERM, lambda number, frame: print("noted"))
-try:
-    os.kill(os.getpid(), signal.SIGUSR1)  # as before a time limit
-    time.sleep(0.2)
-    print("finished")
-except KeyboardInterrupt:
-    print("left early")
-"""
-
-
-@pytest.mark.parametrize(
-    ("how", "code", "printed", "line"),
-    [("handler", 0, "finished", "check that its work is finished"), ("except", 143, "left early", "cut it short")],
-)
-def test_a_warned_program_fails_only_if_its_work_was_broken_off(launch, tmp_path, how, code, printed, line):
-    (tmp_path / "goes_on.py").write_text(GOES_ON)
-    process = launch(0, "-m", "mpitrain", "run", "-n", "2", "goes_on.py", how)
-    out, err = process.communicate(timeout=LIMIT)
-    assert (process.returncode, out.count(printed), err.count(line)) == (code, 2, 1), out + err
 
 
 ASYNCIO = """
