@@ -18,6 +18,7 @@ from typing import Any
 
 from torch.utils.data._utils import signal_handling, worker
 
+from mpitrain.base.process.children import only_here
 from mpitrain.base.process.signal_handlers import keep, take_signal
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1
@@ -46,7 +47,7 @@ def shield_workers() -> None:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
         if ends is not None:
-            process._popen.terminate = lambda: ends[1].send_bytes(b"")
+            process._popen.terminate = only_here(lambda: ends[1].send_bytes(b""))
 
     BaseProcess.start = start  # type: ignore[method-assign, assignment]
     resource_tracker._IGNORED_SIGNALS = SIGNALS  # type: ignore[attr-defined]
