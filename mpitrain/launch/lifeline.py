@@ -8,8 +8,8 @@ handshake (handshake.py) come lines:
     rank      hello RANK HOST DAEMON         DAEMON: the number of the process that started it for the launcher
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
-              forwarded                      SIGUSR1 has reached the program as SIGTERM or Ctrl-C
-              handled                        its handler of that has returned, so it may yet finish its work
+              signalled                      a handler of the program has got a signal that asks it to end
+              needs SECONDS                  after such a signal, its training may take so much longer to save
               finalized                      all ranks have come to the end of MPI
               failed                         the program has an error, and is about to end the job
               exit CODE                      the program has ended
@@ -60,6 +60,8 @@ cannot reach it."""
 IN_JOURNAL = ("fit", "opened", "trains", "closed", "progress", "snapshot", "broken", "doubtful", "failed")
 """The words that go into the journal."""
 
+NEEDED = [0]
+"""The seconds that this process has asked for."""
 
 _connections: list[socket.socket] = []  # the one of this process, if it has one
 _journals: list[str] = []  # the path of the job's, if this rank has no connection
@@ -90,6 +92,13 @@ def tell(line: str) -> bool:
     except (IndexError, OSError):
         return False
     return True
+
+
+def ask_for_time(seconds: float) -> None:
+    """Put off the deadline after a signal: a training needs at least so many `seconds` to save."""
+    if seconds > max(1, NEEDED[0]):
+        NEEDED[0] = int(2 * seconds)  # so that few lines are sent
+        tell(f"needs {NEEDED[0]}")
 
 
 def is_unwatched() -> bool:

@@ -23,9 +23,9 @@ from mpitrain.base.messages.tracebacks import format_error, format_refusal
 from mpitrain.base.process.signal_handlers import take_signal, take_wakeup
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
-from mpitrain.launch.lifeline import tell
+from mpitrain.launch.lifeline import NEEDED, tell
 from mpitrain.launch.machine_faults import is_failure, report_error
-from mpitrain.launch.times import TIMES
+from mpitrain.launch.times import KILL_AFTER, TIMES, seconds_to_end
 
 if TYPE_CHECKING:
     from mpitrain.world import World
@@ -184,6 +184,23 @@ def interrupt(number: int, frame: object) -> None:
         _answered[0] = time.monotonic()
     if number not in _listeners or not _listeners[number](number):
         raise KeyboardInterrupt
+    _set_deadline(number)
+
+
+def _set_deadline(number: int) -> None:
+    """End this process if the training that has put off SIGTERM does not end in time."""
+
+    def wait(hear: object) -> None:
+        waited = 0  # in steps, since the process may be suspended
+        while _listeners.get(number) is hear:
+            if waited > seconds_to_end(NEEDED[0]) + TIMES.rank_exit:  # `run` comes first
+                say(f"mpitrain: the run has not ended within {waited} s of SIGTERM; {KILL_AFTER} sets another time")
+                os._exit(128 + number)
+            time.sleep(1)
+            waited += 1
+
+    if number == signal.SIGTERM and (hear := _listeners.get(number)):
+        threading.Thread(target=wait, args=(hear,), name="mpitrain deadline", daemon=True).start()
 
 
 @contextmanager
@@ -223,11 +240,14 @@ def _hear(heard: int, world: "World") -> None:
     main, first = threading.main_thread().ident or 0, math.inf
     while True:
         (number,) = os.read(heard, 1)
+        if number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
+            tell("signalled")
         if signal.getsignal(number) is not interrupt or number in GENTLE:
             continue
         came = time.monotonic()
         if number in _listeners and came < first + (TIMES.echo if number == signal.SIGTERM else 0):
             first = min(first, came)  # a run may wait for a slow rank before it can save itself; the next is an order
+            _set_deadline(number)
             continue
         while _answered[0] < came - LATELY and time.monotonic() < came + HANDLING:
             time.sleep(0.05)

@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any
 
 from mpitrain.base import native
+from mpitrain.base.files.access import create
 from mpitrain.base.process.children import in_children
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
@@ -75,7 +76,7 @@ def _create(path: Path, rings: int) -> None:
     with _recording_in(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.unlink(missing_ok=True)
-        with path.open("xb", buffering=0) as file:
+        with create(path) as file:
             file.write(HEAD.pack(MAGIC, rings))
             os.posix_fallocate(
                 file.fileno(), HEAD.size, rings * RING

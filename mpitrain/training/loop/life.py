@@ -24,6 +24,7 @@ from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import ask_for_time
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
 from mpitrain.training.description.options import Every, Options
@@ -123,7 +124,7 @@ class RunLife:
         self.saved = run.step if is_there else -1
         self.saves_epochs = steps_an_epoch > 1 or keep != Options.keep
         self._save_seconds = min(every.seconds, math.inf if self.saves_epochs else FULL_BATCH)
-        self._saved_at = world.now()
+        self._saved_at = self._asked_at = world.now()
         self._written = 0.0  # by so many ranks
         self._waiting = False  # for the save that this rank has asked for
         self.attempt = current_attempt() if folder.network is None else None
@@ -174,7 +175,8 @@ class RunLife:
     def ask(self) -> Asked:
         """Return what this rank asks of all others."""
         asked = self._signals.take()._replace(done=float(self.writer.just_written()))
-        late = self.world.now() - self._saved_at > self._save_seconds
+        self._asked_at = self.world.now()
+        late = self._asked_at - self._saved_at > self._save_seconds
         late = late or (self._recovery is not None and self._recovery.outage.asks_to_save())
         if asked.to_save or (self.world.rank == 0 and late and not self._waiting):
             asked, self._waiting = asked._replace(to_save=1), True
@@ -182,9 +184,15 @@ class RunLife:
             asked = asked._replace(to_save=1)
         return asked
 
+    def note_step_time(self, seconds: float) -> None:
+        """Let a signal wait for two steps of this length: in the second one, all ranks hear of it."""
+        if self._folder.network is None:  # else the time is simulated
+            ask_for_time(2 * seconds)
+
     def hear(self, asked: Asked) -> bool:
         """Take in what all ranks have `asked`. Return whether a checkpoint is due after this step. Collective."""
         STEP[0] = self._run.step
+        self.note_step_time(self.world.now() - self._asked_at)
         self._written += asked.done
         if self._written >= self.world.size:
             self.writer.finish()
@@ -232,6 +240,7 @@ class RunLife:
     def save_for_signal(self) -> str:
         """Save, unless time is short and that was just done. Return the answer to the signal. Collective."""
         world = self.world
+        ask_for_time(TIMES.disk / 2)  # all ranks have come, so none is stuck
         will_do = self._signals.in_a_hurry and self.saved > self.first and world.now() - self._saved_at < JUST_NOW
         if self.saved < self._run.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
             self.save(compares_cores=False)  # there may be no time for it

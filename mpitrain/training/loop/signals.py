@@ -307,13 +307,11 @@ def take_warnings() -> None:
 
 def _end_program(number: int, frame: FrameType | None) -> None:
     PROCESS.unanswered = number if PROCESS.has_trained else 0
-    tell("forwarded")
+    tell("signalled")
     for asked in (signal.SIGTERM, signal.SIGINT):
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):
-            signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
-            tell("handled")
-            return
+            return signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
     if not PROCESS.has_trained:
         return interrupt(number, frame)
     raise TimeLimit(_answer_between_trainings())

@@ -30,6 +30,7 @@ from mpitrain.launch import slurm
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.machine_faults import FOLDER_GONE
+from mpitrain.launch.record import shown_path
 from mpitrain.training.store.damage import FILE_SYSTEM, MISSING, REMEDIES
 
 LOCK, JOB_LOCK, SLURM_LOCK = ".lock", ".lock-job", ".lock-slurm"
@@ -51,9 +52,13 @@ _WATCHED: dict[Path, os.stat_result] = {}
 
 _HELD: set[int] = set()
 
+_FOLDERS: dict[Path, int] = {}
+"""The descriptor of each folder that this process has locked."""
+
 
 def _leave_locks() -> None:
     """Let go of the locks in a new child, such as a loader's worker, which may outlive a run that is killed."""
+    _FOLDERS.clear()
     while _HELD:
         with open(os.devnull) as nothing:
             os.dup2(nothing.fileno(), _HELD.pop(), inheritable=False)
@@ -127,6 +132,8 @@ class FolderLock:
             _HELD.add(descriptor)
             held.callback(os.close, descriptor)
             held.callback(_HELD.discard, descriptor)
+            _FOLDERS[folder] = descriptor
+            held.callback(_FOLDERS.pop, folder, None)
         if attempt is not None and (holder := _attempt_in(folder / LOCK)) and holder != attempt.number:
             _end_if(holder > attempt.number)
             (folder / LOCK).unlink(missing_ok=True)
@@ -177,10 +184,12 @@ def unwatch_lock(folder: Path) -> None:
 
 
 def check_attempt() -> None:
-    """Kill this process if its attempt no longer has the folders that it trains in. Without --survive, do nothing.
+    """Kill this process if its attempt of --survive no longer has the folders that it trains in.
 
     Raise `UsageError` if a folder is gone, or another one is in its place, as below the mount point of an absent disk.
     """
+    for path, descriptor in list(_FOLDERS.items()):
+        _check_place(path, descriptor)
     for path, folder in list(_WATCHED.items()):
         attempt = current_attempt()
         with suppress(OSError):  # the write that follows meets the same fault, and reports it
@@ -189,6 +198,23 @@ def check_attempt() -> None:
                     _end_if(os.path.samestat(path.parent.stat(), folder) and _attempt_in(path) != attempt.number)
                 text = f"cannot write {path.parent}: {FOLDER_GONE}; check the file system"
                 raise UsageError(text)._because(FILE_SYSTEM, FOLDER_GONE)
+
+
+def _check_place(folder: Path, descriptor: int) -> None:
+    """Raise `UsageError` if the folder that has a `descriptor` was moved or removed."""
+    with suppress(OSError):  # the write that follows meets the same fault, and reports it
+        held = os.fstat(descriptor)
+        with suppress(*MISSING):
+            if os.path.samestat(held, folder.stat()):
+                return
+        now = os.readlink(f"/proc/self/fd/{descriptor}")
+        what = "removed" if not held.st_nlink else "moved"
+        remedy = "start a new run" if not held.st_nlink else "continue it in its new place"
+        if os.path.exists(now) and os.path.samestat(held, os.stat(now)):
+            what = f"moved to {shown_path(now)}"
+        elif current_attempt() is not None:  # it may be a disk that comes back
+            return
+        raise UsageError(f"cannot write {shown_path(str(folder))}: the folder was {what} during the run; {remedy}")
 
 
 def _words_in(path: Path) -> list[str]:
