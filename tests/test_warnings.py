@@ -16,7 +16,6 @@ KINDS = {"speed", "memory", "advice", "report", "open"}
 
 STILL_OPEN = (
     "data/",
-    "torch/",
     "training/command/train.py",
     "training/loop/carried_state.py",
     "nn/layers/recurrent.py",

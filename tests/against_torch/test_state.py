@@ -325,12 +325,6 @@ def test_workers_see_the_data_set_of_each_epoch():
     loop(body=body, data=(data := [0] * 7), epochs=3, workers=1)
 
 
-def test_a_parameter_outside_the_state_gets_a_warning(caplog):
-    other = nn.Linear(2, 7, bias=False)
-    loop(body=lambda step, model, *rest: usual(step, nn.Sequential(model, other), *rest))
-    assert caplog.text.count("a parameter of shape (7, 2) that State does not have") == 1
-
-
 # The state
 
 
@@ -485,8 +479,8 @@ def test_a_resume_says_what_has_changed(caplog):
     loop(reproducible=True, threads=2)
     loop(reproducible=True, epochs=2)
     assert json.loads(Path("run/summary.json").read_text())["instruction_set"].endswith("2 threads")
-    loop(reproducible=True, epochs=3, threads=1, data=-POINTS, kind=lambda some, lr: torch.optim.Adam(some, 0.1))
-    for line in ("with 1 thread: its bits will differ", "the data have changed", "has changed from 0.05 to 0.1"):
+    loop(reproducible=True, epochs=3, threads=1, kind=lambda some, lr: torch.optim.Adam(some, 0.1))
+    for line in ("with 1 thread: its bits will differ", "['lr']=0.05 has changed to 0.1"):
         assert caplog.text.count(line) == 1
 
 
@@ -567,21 +561,6 @@ def test_the_workers_of_a_programs_loader_outlive_a_signal_and_hold_no_lock():
         assert next(batches) == step.number - 1
         assert os.system(f"kill {batches._workers[0].pid}") == 0
     assert State("run", model=linear()).step == 9
-
-
-def test_what_a_resume_would_lose_gets_a_warning(caplog):
-    def make():
-        model = linear()
-        model.features = torch.randn(3)
-        return model
-
-    on(
-        2,
-        loop,
-        make=make,
-        body=lambda step, model, _, state: usual(step, model, torch.optim.SGD(model.parameters()), state),
-    )
-    assert "does not have the SGD that steps" in caplog.text and "features=(a tensor that is not saved" in caplog.text
 
 
 class Counting(nn.Linear):

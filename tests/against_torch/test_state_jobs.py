@@ -271,7 +271,7 @@ exec(sys.argv[2])
 @pytest.mark.parametrize(
     ("ranks", "then", "code", "line"),
     [
-        ("01", "state.world.barrier()", 0, "has left the loop in step 3, which is not saved"),
+        ("01", "state.world.barrier()", 1, "has left the loop in step 3, which is not saved"),
         ("1", "time.sleep(999)", 1, "rank 1 of 2 has left the loop in step 3"),
         ("1", "1 / 0", 1, "ZeroDivisionError"),
         ("0", "pass", 1, "has left the loop in step 3"),
@@ -281,6 +281,46 @@ def test_leaving_the_loop_saves_no_half_step_and_does_not_hang(ranks, then, code
     Path("leaving.py").write_text(LEAVING)
     assert line in run(2, "leaving.py", ranks, then, codes=(code,)).stderr
     assert not [*Path("run").rglob("manifest.json")]
+
+
+ENDINGS = """
+import pathlib, torch, tqdm, mpitrain.torch
+
+def loop(action, wrap=iter):
+    state = mpitrain.torch.State("run", model=torch.nn.Linear(2, 1))
+    for step in wrap(state.steps(5)):
+        try:
+            if step.number == 3 and eval(action):
+                return
+        finally:
+            pass
+
+def caught(*given):
+    try:
+        loop(*given)
+    except ZeroDivisionError:
+        pass
+
+{}
+unclosed = open("after", "w")
+unclosed.write("written")
+"""
+
+
+@pytest.mark.parametrize(
+    ("ranks", "line", "code"),
+    [
+        ((0,), "loop('True', tqdm.tqdm)", 1),
+        ((0,), "next(held := iter(mpitrain.torch.State('run', model=torch.nn.Linear(2, 1)).steps(5)))", 1),
+        ((2, "--survive"), "loop('True')", 1),
+        ((0,), "loop('True'); loop('state.stop()')", 0),
+        ((0,), "caught('1 / 0', tqdm.tqdm)", 0),
+    ],
+)
+def test_a_program_that_has_left_its_loop_without_an_exception_does_not_end_with_0(ranks, line, code):
+    Path("endings.py").write_text(ENDINGS.format(line))
+    said = run(*ranks, "endings.py", codes=(code,)).stderr
+    assert said.count("run has not ended") == bool(code) and Path("after").read_text() == "written", said
 
 
 def test_a_rank_that_leaves_while_the_others_wait_in_gloo_ends_the_job(monkeypatch):

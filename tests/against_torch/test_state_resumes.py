@@ -165,6 +165,8 @@ SCHEDULES = {
     "cosine": (rates.CosineAnnealingLR, 0.1),
     "chained": (lambda one, steps: rates.ChainedScheduler([rates.PolynomialLR(one, steps), rates.StepLR(one, 4)]), 0.1),
     "cycle": (lambda one, steps: rates.OneCycleLR(one, 0.1, steps + 1), 0.1),
+    "function": (lambda one, steps: rates.LambdaLR(one, lambda step: 1 - step / steps), 0.1),
+    "restarts": (lambda one, steps: rates.CosineAnnealingWarmRestarts(one, steps // 3, 2, 0.001), 0.3),
     "rate": (lambda one, steps: rates.StepLR(one, 2), 0.001),
 }
 
@@ -185,60 +187,75 @@ def scheduled(folder, schedule, rate, steps, before="", after="", until=None):
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_the_lines_of_the_warning_follow_a_new_schedule(name, caplog):
+def test_a_resume_follows_a_new_schedule_from_its_first_step(name, caplog):
     schedule, rate = SCHEDULES[name]
     scheduled("run", schedule, 0.1, 6, until=4)
     scheduled("run", schedule, 0.1, 6, until=5)
     assert not warnings(caplog)
-    scheduled("run", schedule, rate, 12, until=6)
-    (line,) = warnings(caplog)
-    if name != "cycle":  # whose old schedule has no further step
-        scheduled("run", schedule, rate, 12, until=7)
-        assert warnings(caplog)[0] == line
-    lines = re.search(r"before State: (.*)\n  and after State: (.*)", line).groups()
-    found = scheduled("run", schedule, rate, 12, *lines, until=9)
-    found += scheduled("run", schedule, rate, 12, *lines, until=10)
-    found += scheduled("run", schedule, rate, 12)
-    assert found == scheduled("new", schedule, rate, 12)[-len(found) :] and not warnings(caplog)
+    with pytest.raises(UsageError, match=r"run has ended at step 5, and .* has changed to"):
+        scheduled("run", schedule, rate, 12, until=5)
+    found = scheduled("run", schedule, rate, 12, until=7) + scheduled("run", schedule, rate, 12)
+    assert found == scheduled("new", schedule, rate, 12)[10:] and len(warnings(caplog)) == 1 + (name == "function")
+
+
+def test_the_lines_that_followed_a_new_schedule_by_hand_may_stay():
+    before = "new = scheduler.state_dict(), [dict(group) for group in optimiser.param_groups]"
+    after = (
+        "done = scheduler.last_epoch; scheduler.load_state_dict(new[0]); "
+        "[group.update(lr=own['lr']) for group, own in zip(optimiser.param_groups, new[1])]; "
+        "[scheduler.step() for _ in range(done)]"
+    )
+    run = partial(scheduled, schedule=rates.CosineAnnealingLR, rate=0.1)
+    run("run", steps=4)
+    assert run("run", steps=9, before=before, after=after) == run("new", steps=9)[8:]
+
+
+def with_plateaus(steps, decay=0.1, betas=(0.9, 0.99), patience=0, rate=0.1, interval=9, amsgrad=False, mode="min"):
+    """Return the settings after some steps, of which the second halves the rates."""
+    model = nn.Linear(4, 1)
+    groups = [{"params": [model.weight], "lr": rate}, {"params": [model.bias], "weight_decay": decay}]
+    optimiser = torch.optim.AdamW(groups, betas=betas, amsgrad=amsgrad)
+    plateau = rates.ReduceLROnPlateau(optimiser, mode, 0.5, patience)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=interval)
+    for step in State("run", model=model, optimiser=optimiser, plateau=plateau, scaler=scaler).steps(steps):
+        plateau.step(1.0 if step.number < 3 else 1 / step.number)
+    first, second = optimiser.param_groups
+    found = {"decay": second["weight_decay"], "betas": first["betas"], "rate": 2 * first["lr"]}
+    return found | {"patience": plateau.patience, "interval": scaler.get_growth_interval()}
 
 
 @pytest.mark.parametrize(
-    ("changed", "line"),
-    [
-        ({"decay": 0.2}, ": optimiser.param_groups[1]['weight_decay'] = 0.2"),
-        ({"betas": (0.8, 0.9)}, "[0]['betas'] = (0.8, 0.9); optimiser.param_groups[1]['betas'] = (0.8, 0.9)"),
-        ({"patience": 4}, ": plateau.patience = 4"),
-        ({"rate": np.float64(0.5)}, " for one start: optimiser.param_groups[0]['lr'] = 0.5"),
-        ({"interval": 7}, ": scaler._growth_interval = 7"),
-    ],
+    "changed",
+    [{"decay": 0.2}, {"betas": (0.8, 0.9)}, {"patience": 4}, {"rate": np.float64(0.5)}, {"interval": 7}],
+    ids=str,
 )
-def test_the_line_of_the_warning_applies_a_new_setting(changed, line, caplog):
-    def start(steps, after="", decay=0.1, betas=(0.9, 0.99), patience=0, rate=0.1, interval=9):
-        model = nn.Linear(4, 1)
-        groups = [{"params": [model.weight], "lr": rate}, {"params": [model.bias], "weight_decay": decay}]
-        optimiser = torch.optim.AdamW(groups, betas=betas)
-        names = {"optimiser": optimiser, "plateau": rates.ReduceLROnPlateau(optimiser, patience=patience)}
-        names["scaler"] = torch.amp.GradScaler("cpu", growth_interval=interval)
-        state = State("run", model=model, **names)
-        exec(after, dict(names))
-        for _ in state.steps(steps):
-            names["plateau"].step(1.0)
-
-    start(2)
-    start(3, **changed)
-    (found,) = warnings(caplog)
-    assert found.endswith(line)
-    start(4, found.rpartition(": ")[2], **changed)
-    start(5, **changed)
-    assert not warnings(caplog)
+def test_a_new_setting_is_applied_once(changed):
+    first = with_plateaus(2)
+    assert with_plateaus(3, **changed) == with_plateaus(4, **changed) == first | changed
+    assert with_plateaus(5) == first
 
 
-def test_a_schedule_that_is_a_function_is_followed_without_a_warning(caplog):
-    def schedule(optimiser, steps):
-        return rates.LambdaLR(optimiser, lambda step: (step + 1) / steps)
+@pytest.mark.parametrize("changed", [{"amsgrad": True}, {"mode": "max"}], ids=str)
+def test_a_setting_that_does_not_fit_the_stored_state_is_refused(changed):
+    first = with_plateaus(2)
+    with pytest.raises(UsageError, match="but the stored state replaces that"):
+        with_plateaus(3, **changed)
+    assert with_plateaus(3) == first
 
-    scheduled("run", schedule, 0.1, 4)
-    assert scheduled("run", schedule, 0.1, 8)[2:] == scheduled("new", schedule, 0.1, 8)[10:] and not warnings(caplog)
+
+@pytest.mark.parametrize("ends", [[8], [3, 8], [4, 8], [6, 8]], ids=str)
+def test_two_stages_with_one_optimiser_have_their_rates_wherever_the_job_was_cut(ends):
+    seen = []
+    for end in ends:
+        optimiser = torch.optim.SGD((model := nn.Linear(4, 1)).parameters(), 8.0)
+        scheduler = rates.StepLR(optimiser, 2, 0.5)
+        for last in (4, 8)[: 1 + (end > 4)]:
+            for _ in State("run", model=model, optimiser=optimiser, scheduler=scheduler).steps(min(end, last)):
+                seen.append(optimiser.param_groups[0]["lr"])
+                optimiser.step()
+                scheduler.step()
+            optimiser.param_groups[0]["lr"] = 6.0
+    assert seen == [8, 8, 4, 4, 6, 6, 3, 3]
 
 
 class Table:
@@ -261,33 +278,25 @@ class Table:
         vars(self).update(state)
 
 
-def test_a_schedule_in_an_array_gets_a_warning_and_its_lines(caplog):
+def test_a_new_schedule_of_another_class_is_refused_unless_the_program_sets_it():
     scheduled("run", Table, 0.1, 4)
-    scheduled("run", Table, 0.1, 9, until=5)
-    lines = re.search(r"before State: (.*)\n  and after State: (.*)", *warnings(caplog)).groups()
-    assert scheduled("run", Table, 0.1, 9, *lines)[2:] == scheduled("new", Table, 0.1, 9)[12:] and not warnings(caplog)
+    with pytest.raises(UsageError, match=r"scheduler\.rates has changed .* that the program sets it after State"):
+        scheduled("run", Table, 0.1, 9)
+    found = scheduled("run", Table, 0.1, 9, "new = scheduler.rates", "scheduler.rates = new")
+    assert found[2:] == scheduled("new", Table, 0.1, 9)[10:]
 
 
-def test_a_new_key_of_a_group_and_a_rate_of_0_get_warnings(caplog):
-    def schedule(optimiser, steps):
-        return rates.LambdaLR(optimiser, lambda step: 1 - step / steps)
-
-    scheduled("run", schedule, 0.1, 4)
-    assert scheduled("run", schedule, 0.1, 8, "optimiser.param_groups[1]['scale'] = 0.5")[0] == 0
-    lost, idle = warnings(caplog)
-    assert lost.endswith("after State: optimiser.param_groups[1]['scale'] = 0.5") and "has the rate 0" in idle
-
-
-def test_the_lines_for_a_schedule_keep_what_an_optimiser_counts_in_its_groups(caplog):
+def test_a_new_schedule_keeps_what_an_optimiser_counts_in_its_groups_and_a_new_key():
     def schedule(optimiser, steps):
         optimiser.param_groups[0]["k"] = 0
         optimiser.register_step_post_hook(lambda one, *_: one.param_groups[0].update(k=one.param_groups[0]["k"] + 1))
         return rates.CosineAnnealingLR(optimiser, steps)
 
     scheduled("run", schedule, 0.1, 6, until=2)
-    scheduled("run", schedule, 0.1, 9, until=3)
-    before, after = re.search(r"before State: (.*)\n  and after State: (.*)", *warnings(caplog)).groups()
-    scheduled("run", schedule, 0.1, 9, before, f"{after}; assert optimiser.param_groups[0]['k'] == 3")
+    before = "optimiser.param_groups[0]['scale'] = 0.5"
+    scheduled(
+        "run", schedule, 0.1, 9, before, "assert [optimiser.param_groups[0][key] for key in ('k', 'scale')] == [2, 0.5]"
+    )
 
 
 class Lazy:
@@ -309,17 +318,18 @@ BATCHES = {
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_other_data_get_a_warning_whatever_holds_them(name, caplog):
-    for epochs, data in enumerate((POINTS, POINTS, -POINTS), 1):
-        state = State("run", model=nn.Linear(1, 1))
+def test_other_data_are_refused_whatever_holds_them_and_a_branch_takes_them(name):
+    def start(data, epochs, folder="run", **options):
+        state = State(folder, model=nn.Linear(1, 1), **options)
         for step in state.steps(data, global_batch=6, epochs=epochs, collate=lambda x: BATCHES[name](torch.stack(x))):
             list(step)
-        assert ["the data have changed" in line for line in warnings(caplog)] == [True] * (epochs == 3)
+        return state.step
 
-
-def test_a_batch_without_a_fingerprint_gets_a_warning(caplog):
-    State("run", model=nn.Linear(1, 1)).steps(POINTS, global_batch=6, collate=lambda some: object())
-    assert "a resume on other data will get no warning" in caplog.text
+    start(POINTS, 1)
+    start(POINTS * (1 + 1e-6), 2)  # as another processor may round them
+    with pytest.raises(UsageError, match=r"run has trained on other samples.*start='.*run'"):
+        start(POINTS.flip(0), 3)
+    assert start(POINTS.flip(0), 3, "branch", start="run") == 6
 
 
 @pytest.mark.parametrize(
@@ -383,7 +393,21 @@ def test_a_clamp_is_refused_only_when_it_changes_a_parameter(caplog):
         train(model := Tempered(0.92), microbatches=2)
     assert model.calls == 6  # in step 3, which compares only what has been written to
     train(Tempered(0.1, first=4), folder="late", microbatches=2, epochs=3)
-    assert sum("model.temperature was written to in a microbatch" in line for line in warnings(caplog)) == 1
+    with pytest.raises(UsageError, match=r"model\.temperature has changed in a microbatch"):
+        train(model := Tempered(2.0, first=4), folder="once", microbatches=2)
+    assert model.calls == 6
+
+
+@pytest.mark.parametrize("name", ["table", "bias"])
+def test_the_first_write_into_a_tensor_is_refused_in_any_step(name):
+    def write(*_):
+        model.table.clamp_(max=9)
+        getattr(model, name).detach().add_(1)
+
+    model = nn.Linear(4, 2)
+    model.register_buffer("table", torch.ones(3))
+    with pytest.raises(UsageError, match=rf"model\.{name} has (changed|been written to) in a microbatch"):
+        train(model, microbatches=2, after=lambda step: step.number == 2 and model.register_forward_pre_hook(write))
 
 
 def test_copies_of_an_unseeded_model_follow_it_and_other_tensors_do_not():
@@ -492,7 +516,7 @@ def test_a_stored_run_with_wrappers_resumes_with_and_without_them(release, wrapp
     assert_same(found, load_file(RELEASED / release / "torch_wrapped.safetensors"), 1e-5)
     assert not [line for line in warnings(caplog) if "its bits" not in line]
     program["train"]("longer", WRAPPERS[wrappers], epochs=5)
-    assert "scheduler._schedulers[1].total_iters has changed from 7 to 13" in caplog.text
+    assert "scheduler._schedulers[1].total_iters=7 has changed to 13" in caplog.text
 
 
 class Described(nn.Linear):
@@ -611,26 +635,20 @@ def test_replicas_with_their_own_models_share_the_frozen_files():
     assert bytes_in("run/checkpoints/6/*") < 1e5 and bytes_in("run/frozen/*") < 1.5e6
 
 
-def test_the_line_for_a_scheduler_that_is_added_gives_its_rates(caplog):
-    def start(steps, has_scheduler, line=""):
+def test_a_scheduler_may_be_added_and_removed():
+    def start(steps, has_scheduler):
         model, seen = nn.Linear(4, 1), []
         optimiser = torch.optim.AdamW(model.parameters(), 0.5)
-        scheduler = rates.LinearLR(optimiser, 0.25, total_iters=3) if has_scheduler else None
-        state = State("run", model=model, optimiser=optimiser, scheduler=scheduler)
-        exec(line, {"optimiser": optimiser})
-        for step in state.steps(steps):
-            if has_scheduler and not line and step.number == 3:
-                break
+        scheduler = rates.LinearLR(optimiser, 0.25, total_iters=6) if has_scheduler else None
+        for _ in State("run", model=model, optimiser=optimiser, scheduler=scheduler).steps(steps):
             seen.append(optimiser.param_groups[0]["lr"])
             optimiser.step()
             if has_scheduler:
                 scheduler.step()
         return seen
 
-    start(2, False)
-    start(4, True)
-    line = re.search("after State for one start: (.*)", "\n".join(warnings(caplog)))[1]
-    assert start(4, True, line) + start(7, True) == pytest.approx([0.125, 0.25, 0.375, 0.5, 0.5])
+    found = start(1, False) + start(3, True) + start(4, True) + start(5, False) + start(6, False)
+    assert found == pytest.approx([0.5, 0.125, 0.1875, 0.25, 0.5, 0.5])
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -3,19 +3,22 @@
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import compress
 from numbers import Integral
 from typing import Any
 
+import numpy as np
 import torch
 
 from mpitrain.collectives.catalogue import full_name
-from mpitrain.engines.agreement import agreed, different_texts, differs, first_rank, from_rank_0
+from mpitrain.engines.agreement import agreed, different_texts, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy, strategy_named
 from mpitrain.parallel.strategies.catalogue import full_strategy_name
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.batches import DatasetBatches, PartReader
 from mpitrain.torch.loop.exchange import Allreduce
+from mpitrain.torch.loop.fingerprint import Fingerprint, differ
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
@@ -72,7 +75,9 @@ def assemble(
     if options.reproducible:
         _check_arithmetic(run, threads)
     reader = PartReader(dataset, collate, options.seed)
-    run.warn(*_doubts(run, reader, options, workers))
+    _check_data(run, reader, options, workers)
+    if options.reproducible and options.microbatches != 1:
+        run.warn(f"microbatches= is not used: each of the {options.parts} reproducible_parts is a microbatch")
     deal = partial(DatasetBatches, reader, global_batch, int(options.epochs or 1), drop_last, workers)
     passes = TorchPasses(world, run.objects, options, making, deal, set(run.notes.get("exchanged", ())))
     if name := drifting_algorithm(passes.exchange.strategy):
@@ -134,23 +139,30 @@ def _check_objects(objects: Objects, options: Options) -> None:
             raise UsageError(f"compress=: expected none with {name}, whose overflows would stay in the error feedback")
 
 
-def _doubts(run: TorchRun, reader: PartReader, options: Options, workers: int) -> Iterator[str]:
-    """Note the data's fingerprint, and yield warnings about them and the options. Collective."""
+def _check_data(run: TorchRun, reader: PartReader, options: Options, workers: int) -> None:
+    """Give the run the data's fingerprint. Raise `UsageError` if the ranks have different data sets. Collective."""
     world = run.world
-    found, again = reader.fingerprints(workers)
-    if first_rank(world, found != again) is not None:
-        yield (
-            "the data set gives other samples each time, though the global generators are seeded: a resume will have "
-            "other bits; draw from torch, random or np.random, and not from a generator of your own"
+    hashes, found, again = reader.fingerprints(workers)
+    first = from_rank_0(world, lambda: found)
+    flags = [
+        (differ(found.get(field, one), again.get(field, one)), differ(one, found.get(field, one)))
+        for field, one in first.items()
+    ]
+    is_random, is_other = world.allreduce(np.array(flags, int), "max").T
+    if (is_other > is_random).any():
+        raise UsageError(
+            "state.steps: the ranks have different data sets, so one may train on what another holds out; expected the "
+            "same on all: seed what splits or makes it. If they are meant to differ, give range(len(dataset)), and "
+            "look up the samples of these indices in the loop",
+            agreed=True,
         )
-    elif differs(world, int(found.whole or "0", 16)):
-        yield "the ranks have different data sets, expected the whole one on each; seed what splits or makes it"
-    elif found.whole:
-        run.data = found
-    else:
-        yield "a batch has no tensors, arrays, numbers or texts, so a resume on other data will get no warning"
-    if options.reproducible and options.microbatches != 1:
-        yield f"microbatches= is not used: each of the {options.parts} reproducible_parts is a microbatch"
+    if is_random.any():
+        line = "the data set gives other samples each time, though the global generators are seeded"
+        remedy = "draw from torch, random or np.random, and not from a generator of your own"
+        if options.reproducible:
+            raise UsageError(f"reproducible=True: {line}, expected the same; {remedy}", agreed=True)
+        run.warn(f"{line}: a resume will have other bits; {remedy}")
+    run.take_data(Fingerprint() if is_random.any() else hashes, dict(compress(first.items(), is_random == 0)))
 
 
 def _doubts_of_model(objects: Objects, options: Options, ranks: int, has_one_model: bool) -> Iterator[str]:

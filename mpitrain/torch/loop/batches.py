@@ -5,15 +5,20 @@ number alone. So there is no position to save, and neither workers nor a resume 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
 
 from mpitrain.data import epoch_order, share
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop import randomness
-from mpitrain.torch.loop.fingerprint import Fingerprint
+from mpitrain.torch.loop.fingerprint import INDICES, Fingerprint, Sketches, sketches_of
+from mpitrain.torch.loop.values import crc_of
+
+SPREAD = 15
+"""A data set is known by the samples at the borders of so many equal parts."""
 
 
 class BatchPart(NamedTuple):
@@ -44,15 +49,25 @@ class PartReader:
         several = getattr(self.dataset, "__getitems__", None)
         return self._collate(several(part.samples) if several else [self.dataset[index] for index in part.samples])
 
-    def fingerprints(self, workers: int) -> tuple[Fingerprint, Fingerprint]:
-        """Read and hash the first and the last sample twice; in a worker, if there are to be `workers`.
+    def fingerprints(self, workers: int) -> tuple[Fingerprint, Sketches, Sketches]:
+        """Return the hashes of the first and the last sample, and the sketches of two readings of some from all over.
 
-        Each sample is collated with itself, since their sizes may differ. A data set that opens a file at its first
-        read must not do so here: forked workers would share its position.
+        They are read in a worker, if there are to be `workers`: a data set that opens a file at its first read must not
+        do so here, since forked workers would share its position. Each sample is collated with itself, since their
+        sizes may differ.
         """
-        parts = [BatchPart(-1, 0, [index] * 2) for index in (0, len(self.dataset) - 1)] * 2
+        last = len(self.dataset) - 1
+        ends = [BatchPart(-1, 0, [index] * 2) for index in (0, last)]
+        spread = [BatchPart(-1, 0, [index] * 2) for index in sorted({last * at // SPREAD for at in range(SPREAD + 1)})]
+        parts = ends + spread * 2
+        randomness.seed(self.seed, "workers")
         batches = iter(_loader(self, parts, 1) if workers else map(self.__getitem__, parts))
-        return Fingerprint.of([next(batches), next(batches)]), Fingerprint.of(list(batches))
+        hashes, first = Fingerprint.of([next(batches), next(batches)]), sketches_of(islice(batches, len(spread)))
+        subset, indices = self.dataset, Sketches()
+        while isinstance(subset, Subset):
+            indices.setdefault(INDICES, []).append(float(crc_of(np.fromiter(subset.indices, np.int64))))
+            subset = subset.dataset
+        return hashes, first | indices, sketches_of(batches) | indices
 
 
 def _loader(reader: PartReader, parts: Iterable[BatchPart], workers: int, **options: Any) -> DataLoader[Any]:

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpitrain.base.messages.log import logger
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import Section, array_of, crc_of
@@ -26,7 +25,7 @@ class ForwardChanges:
     def __init__(self, objects: Objects, is_cut: bool):
         # A tensor is known by its layer's table and its name there, since a forward may assign to it.
         self._averaged: dict[tuple[torch.device, torch.dtype], list[tuple[Any, str]]] = {}
-        self._written: set[str] = set()
+        self._known: dict[str, tuple[tuple[int, int], int]] = {}  # the latest hash of each, with its version
         self._constant: dict[str, tuple[Any, str]] = {}
         layers = {layer: path for path, layer in objects.layers() if is_cut}
         for layer, path in layers.items():
@@ -44,6 +43,8 @@ class ForwardChanges:
         self._extra = {
             f"{path}._extra_state": one for one, path in layers.items() if type(one).get_extra_state is not plain
         }
+        tensors = {path: table[name] for path, (table, name) in self._constant.items()}
+        self._watched = {path for path, one in tensors.items() if one.requires_grad and one.is_cpu and one.numel() == 1}
         self._passes = 0
 
     def begin(self, world: World) -> int:
@@ -57,6 +58,7 @@ class ForwardChanges:
                 self._start = first
                 self._write(first)
         self._versions, self._hashes = self._version_constants(), self._hash_constants()
+        self._known |= {path: (self._versions[path], self._hashes[path]) for path in self._hashes.keys() - self._extra}
         return len(self._start)
 
     def take_move(self) -> np.ndarray:
@@ -69,23 +71,21 @@ class ForwardChanges:
         """Raise `UsageError` if the microbatches have changed anything else.
 
         A write may change nothing, as a `clamp_` within its bounds. So only the content decides. That of all tensors
-        is compared now and then, since a write to `.data` changes no version; that of written ones in each pass.
+        is compared now and then, since a write to `.data` changes no version; that of written ones and of trainable
+        scalars in each pass. A first write to a tensor whose former content is not known counts as a change.
         """
+        for path, version in self._version_constants().items():
+            if version != self._versions[path]:
+                self._watched.add(path)
+                if self._known[path][0] == self._versions[path]:
+                    self._hashes[path] = self._known[path][1]
         for path, now in self._hash_constants().items():
-            if self._hashes[path] != now:
+            if self._hashes.get(path) != now:
                 raise UsageError(
-                    f"state.steps: {path} has changed in a microbatch, expected that only of running statistics; "
-                    f"change it after `for batch in step`, or compute with a copy; register a cache with "
-                    f"persistent=False"
+                    f"state.steps: {path} has {'changed' if path in self._hashes else 'been written to'} in a "
+                    f"microbatch, expected that only of running statistics; change it after `for batch in step`, or "
+                    f"compute with a copy; register a cache with persistent=False"
                 )
-        written = [path for path, now in self._version_constants().items() if self._versions[path] != now]
-        for path in [path for path in written if path not in self._hashes][:1]:
-            logger.warning(
-                "%s was written to in a microbatch; if that has changed it, the step depends on how the batch is cut. "
-                "From now on, a change is refused",
-                path,
-            )
-        self._written.update(written)
 
     def end(self, move: np.ndarray) -> None:
         """Move the statistics by the mean `move` of all microbatches."""
@@ -95,7 +95,7 @@ class ForwardChanges:
         return {path: (table[name]._version, table[name].data_ptr()) for path, (table, name) in self._constant.items()}
 
     def _hash_constants(self) -> dict[str, Any]:
-        paths = self._constant if self._passes.bit_count() == 1 else sorted(self._written)
+        paths = self._constant if self._passes.bit_count() == 1 else sorted(self._watched)
         places = {path: self._constant[path] for path in paths}
         found: dict[str, Any] = {path: Section("", one.get_extra_state()).hashes() for path, one in self._extra.items()}
         return found | {path: crc_of(array_of(table[name])) for path, (table, name) in places.items()}

@@ -1,6 +1,10 @@
-"""Know a data set by two of its samples, so that a resume on another split gets a warning."""
+"""Know a data set by some of its samples, so that another split is refused: on another rank, and at a resume.
 
-from collections.abc import Iterator, Mapping
+Each field of a sample, such as the image or the label, is known by itself, since only some may be augmented.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -8,8 +12,52 @@ import numpy as np
 import torch
 
 from mpitrain.torch.loop.contents import contents
-from mpitrain.torch.loop.values import array_of
+from mpitrain.torch.loop.values import array_of, crc_of
 from mpitrain.training.trainer.hardware import hash_of
+
+FIELDS, LONGEST = 8, 1 << 14
+"""Further fields of a sample count as part of the last one. Of a larger array only so many numbers count."""
+
+INDICES = "indices"
+"""The field for the indices of a `Subset`."""
+
+Sketches = dict[str, list[float]]
+"""For each field of a data set, the sketches of its values in some samples."""
+
+
+def sketch_of(array: np.ndarray) -> list[float]:
+    """Return two weighted sums of an array. Unlike a hash, they hardly depend on how a processor has rounded it."""
+    if array.dtype.kind in "SUMmc":
+        return [float(crc_of(np.ascontiguousarray(array))), 0.0]
+    numbers = array.reshape(-1)[:: array.size // LONGEST + 1].astype(np.float64)
+    numbers = np.where(abs(numbers) < 1e30, numbers, 0.0)  # not the infinities of a mask
+    return [float((numbers * np.cos(np.arange(numbers.size) ** 2)).sum()), math.sqrt(np.square(numbers).sum())]
+
+
+def differ(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether two sketches differ by more than rounding."""
+    return len(first) != len(second) or not np.allclose(first, second, rtol=0, atol=1e-4 * max(map(abs, first)))
+
+
+def sketches_of(batches: Iterable[Any]) -> Sketches:
+    """Return a number for each field of each batch."""
+    rows = []
+    for batch in batches:
+        rows.append(row := np.zeros(FIELDS))
+        for field, value in enumerate(_values_in(batch)):
+            for array in _arrays_inside(value) if (plain := _plain_array(value)) is None else [plain]:
+                row[min(field, FIELDS - 1)] += sum(sketch_of(array))
+    return {str(field): column for field, column in enumerate(np.transpose(rows).tolist())}
+
+
+def is_other_split(old: Sketches, new: Sketches) -> bool:
+    """Return whether the samples of a data set have changed places, or given way to others.
+
+    They have not if one field is as before, such as the labels beside a new augmentation; unless that is sorted.
+    """
+    changed = {field: differ(old[field], new[field]) for field in old.keys() & new.keys()}
+    unsorted = (field for field in changed if sorted(new[field]) not in (new[field], new[field][::-1]))
+    return changed.get(INDICES, False) or (any(changed.values()) and all(changed[field] for field in unsorted))
 
 
 class Fingerprint(NamedTuple):

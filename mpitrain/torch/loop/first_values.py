@@ -8,8 +8,7 @@ from collections.abc import Mapping
 import numpy as np
 import torch
 
-from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import agreed, first_text, from_rank_0
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.objects import Objects
@@ -35,24 +34,24 @@ def follow_rank_0(world: World, objects: Objects, settings: Settings) -> None:
 
 
 def _compare(world: World, objects: Objects, settings: Settings) -> None:
-    """Raise `UsageError` if a rank has other objects than rank 0. Warn of other settings. Collective."""
+    """Raise `UsageError` if a rank has other objects or settings than rank 0. Collective."""
     updating = tuple(f"{name}." for name in (*objects.optimisers, *objects.schedulers))
     own = {path: text for path, text in settings.items() if path.startswith(updating)}
     first, groups, first_settings = from_rank_0(world, lambda: (objects.description, objects.groups(), own))
 
-    def compare() -> list[Change]:
+    def compare() -> None:
         is_same = list(first) == list(objects.by_name)
         found = (
             list(objects.changes(first, groups)) if is_same else [Change.of(map(", ".join, (first, objects.by_name)))]
         )
-        for was, now, _ in (one for one in found if not one.allowed):
-            raise UsageError(f"State: rank 0 has {was}, found {now}, expected the same on all ranks")
         others = (path for path, text in first_settings.items() if own.get(path, text) != text)
-        return found + [Change(f"{path}={first_settings[path]}", own[path]) for path in others]
+        for was, now, _ in found + [Change(f"{path}={first_settings[path]}", own[path]) for path in others]:
+            raise UsageError(
+                f"State: rank 0 has {was}, found {now}, expected the same on all ranks; make it with one seed, or set "
+                f"after State what is meant to differ"
+            )
 
-    noted = (f"{was}, and rank {world.rank} has {now}" for was, now, _ in agreed(world, compare))
-    if (line := first_text(world, next(noted, ""))) and world.rank == 0:
-        logger.warning("State: rank 0 has %s; make them the same, as by one seed", line)
+    agreed(world, compare)
 
 
 def _copies_on_all_ranks(

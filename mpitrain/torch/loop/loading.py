@@ -65,15 +65,13 @@ class StoredObjects:
         found = agreed(world, lambda: folder.allowed(objects.changes(old, self.notes["groups"])))
         names = [name for name in objects.by_name if name in old]
         for name in names if ranks != world.size else ():
-            if name in self.notes["per_rank"]:
+            if name in self.notes["per_rank"] or is_loader(objects.by_name[name]):
                 remedy = "" if old[name]["is_needed"] else f", or give it another keyword than {name}= to begin it anew"
                 raise UsageError(
                     f"{saved.folder}: {name} has a state for each of {ranks} ranks, found {world.size} ranks; continue "
                     f"on {ranks}{remedy}",
                     agreed=True,
                 )
-            if is_loader(objects.by_name[name]):
-                found.append(f"{name} has the state of {ranks} ranks, and may skip or repeat samples on {world.size}")
         self.load(sorted(names, key=lambda name: (name not in objects.modules, name in objects.optimisers)))
         return found
 

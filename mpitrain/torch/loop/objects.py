@@ -10,10 +10,10 @@ from torch.utils.data import DataLoader
 from mpitrain.errors import UsageError
 from mpitrain.launch.machine_faults import cause_of
 from mpitrain.torch.loop.contents import contents, is_loader
+from mpitrain.torch.loop.fingerprint import differ, sketch_of
 from mpitrain.torch.loop.values import Section, array_of, crc_of, is_dense, local_part
 from mpitrain.torch.loop.wrappers import layers_of, plain_path, plain_state, unwrapped
 from mpitrain.training.description.changes import Change, component_changes
-from mpitrain.training.trainer.hardware import hash_of
 
 
 class Objects:
@@ -24,6 +24,7 @@ class Objects:
         modules: Those that are modules.
         optimisers: Those that have groups of parameters.
         schedulers: Those that have `step`, and hold an optimiser.
+        first_parameters: The parameters that the modules had at the start.
         device: That of the first parameter that is not on the CPU, if there is one.
         description: What they were before any step, by which a stored run knows them.
     """
@@ -32,6 +33,11 @@ class Objects:
         if not given:
             raise UsageError("State: nothing to keep, expected keywords such as model=model, optimiser=optimiser")
         for name, one in given.items():
+            if isinstance(one, DataLoader) and not is_loader(one):
+                raise UsageError(
+                    f"State: {name}= is a plain DataLoader, which would begin again at a resume; expected torchdata's "
+                    f"StatefulDataLoader, or give the data set to state.steps"
+                )
             if not all(callable(getattr(one, method, None)) for method in ("state_dict", "load_state_dict")):
                 raise UsageError(
                     f"State: {name}= is of type {type(one).__name__}, expected an object with state_dict and "
@@ -42,6 +48,7 @@ class Objects:
         self.modules = {name: one for name, one in self.by_name.items() if isinstance(one, torch.nn.Module)}
         self.optimisers = {name: one for name, one in self.by_name.items() if hasattr(one, "param_groups")}
         self.schedulers = {name: one for name, one in self.by_name.items() if self._is_scheduler(one)}
+        self.first_parameters = set(self.parameters().values())
         self.device = next((one.device for one in self.parameters().values() if not one.is_cpu), None)
         for name, layer in self.layers():
             if type(layer).__name__ == "FullyShardedDataParallel":
@@ -53,22 +60,13 @@ class Objects:
     def _is_scheduler(self, one: Any) -> bool:
         if isinstance(one, torch.nn.Module) or hasattr(one, "param_groups") or is_loader(one):
             return False
-        optimisers = set(map(id, self.optimisers.values()))
-        held = contents(one, stop=lambda part: id(part) in optimisers or isinstance(part, torch.nn.Module))
-        return isinstance(one, LRScheduler) or (
-            hasattr(one, "step") and any(id(part) in optimisers for _, part in held)
-        )
+        return isinstance(one, LRScheduler) or (hasattr(one, "step") and bool(self.optimisers_of(one)))
 
-    def schedules(self) -> dict[str, str]:
-        """Return the names of the optimisers that follow one of PyTorch's schedules, and of their schedulers."""
-        schedulers = {name: one for name, one in self.schedulers.items() if isinstance(one, LRScheduler)}
-        found = {}
-        for name, one in self.optimisers.items():
-            held = {key: getattr(scheduler, "optimizer", None) for key, scheduler in schedulers.items()}
-            own = [key for key, other in held.items() if getattr(other, "param_groups", None) is one.param_groups]
-            if len(own) == 1 and "initial_lr" in one.param_groups[0]:
-                found[name] = own[0]
-        return found
+    def optimisers_of(self, scheduler: Any) -> list[str]:
+        """Return the names of the optimisers that a scheduler holds."""
+        held = contents(scheduler, stop=lambda part: isinstance(part, torch.nn.Module) or hasattr(part, "param_groups"))
+        groups = {id(part.param_groups) for _, part in held if hasattr(part, "param_groups")}
+        return [name for name, one in self.optimisers.items() if id(one.param_groups) in groups]
 
     def layers(self) -> Iterator[tuple[str, torch.nn.Module]]:
         """Yield all modules and their parts, with their paths."""
@@ -112,19 +110,9 @@ class Objects:
         groups = {name: one.param_groups for name, one in self.optimisers.items()}
         return {name: [[paths[one] for one in group["params"]] for group in some] for name, some in groups.items()}
 
-    def omission(self, optimiser: Any) -> str:
-        """Return a warning if an optimiser of these modules, or its scheduler, seems not to be here; else ""."""
-        known = torch.nn.Module, torch.amp.GradScaler, DataLoader
-        others = [one for name, one in self.by_name.items() if not (isinstance(one, known) or name in self.optimisers)]
-        if set(self.parameters().values()).isdisjoint(parameters_of(optimiser)):
-            return ""
-        if not any(one.param_groups is optimiser.param_groups for one in self.optimisers.values()):
-            is_held = any(one is optimiser for kept in others for one in getattr(kept, "__dict__", {}).values())
-            name = type(optimiser).__name__
-            return "" if is_held else f"State does not have the {name} that steps, so a resume loses its state; add it"
-        if "initial_lr" in optimiser.param_groups[0] and not any(hasattr(one, "step") for one in others):
-            return "State has no scheduler, so a resume would begin the optimiser's schedule again; add scheduler="
-        return ""
+    def has_optimiser(self, optimiser: Any) -> bool:
+        """Return whether an optimiser is among the objects, perhaps in a wrapper."""
+        return any(one.param_groups is optimiser.param_groups for one in self.optimisers.values())
 
     def hashes(self, paths: Iterable[str] | None = None) -> dict[str, int]:
         """Return a hash of this rank's part of each parameter, or of those with some `paths`."""
@@ -161,6 +149,15 @@ class Objects:
                     f"had at first; change the module before State"
                 )
 
+    def lasting_description(self) -> dict[str, Any]:
+        """Return the `description` without the unsaved tensors that have changed since, as caches do."""
+        found = dict(self.description)
+        for name, module in self.modules.items():
+            first, now = found[name]["unsaved"], dict(_unsaved(module))
+            lasting = {key: one for key, one in first.items() if now.get(key) == one}
+            found[name] = found[name] | {"unsaved": lasting}
+        return found
+
     def changes(self, old: Mapping[str, Any], groups: Mapping[str, Any]) -> Iterator[Change]:
         """Yield what differs from another `description` and its `groups`."""
         new = self.description
@@ -172,6 +169,8 @@ class Objects:
             for key, was in old[name]["noted"].items():
                 if (now := new[name]["noted"].get(key, was)) != was:
                     yield Change(f"{key}={was} in {name}", now, allowed=True)
+            for key in _changed(old[name].get("unsaved", {}), new[name].get("unsaved", {})):
+                yield Change(f"a tensor {name}.{key} that no state_dict has", "other values in it, as without a seed")
         for name, own in self.groups().items():
             if own != groups.get(name, own)[: len(own)]:
                 yield Change(f"one list of parameters in {name}", "other parameters, or another order, as from a set")
@@ -204,13 +203,13 @@ def _describe(one: Any) -> dict[str, Any]:
     return found | {
         "shapes": {key: list(tensor.shape) for key, tensor in tensors.items()},
         "settings": types | {path: _kind_of(layer) for path, layer in layers.items()},
-        "noted": {path: f"({layer.extra_repr()})" for path, layer in layers.items() if layer.extra_repr()}
-        | dict(_unsaved(one)),
+        "noted": {path: f"({layer.extra_repr()})" for path, layer in layers.items() if layer.extra_repr()},
+        "unsaved": dict(_unsaved(one)),
     }
 
 
-def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, str]]:
-    """Yield the path and a hash of each constant tensor that no `state_dict` has. It may be random."""
+def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield the path, the shape and the sketch of each tensor that no `state_dict` has. It may be random."""
     for path, layer in layers_of(module).items():
         for name in (*vars(layer), *layer._non_persistent_buffers_set):
             tensor = getattr(layer, name, None)
@@ -219,7 +218,14 @@ def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, str]]:
                 and is_dense(tensor)
                 and not (tensor.requires_grad or tensor.is_meta or hasattr(layer, f"{name}_orig"))
             ):
-                yield f"{path}.{name}".lstrip("."), f"(a tensor that is not saved, {hash_of([array_of(tensor)]):x})"
+                yield f"{path}.{name}".lstrip("."), (list(tensor.shape), sketch_of(array_of(tensor)))
+
+
+def _changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    """Return the paths of the unsaved tensors that have their old shape, and other values."""
+    return [
+        key for key, (shape, was) in old.items() if key in new and shape == new[key][0] and differ(was, new[key][1])
+    ]
 
 
 def _kind_of(one: object) -> str:

@@ -19,9 +19,9 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.weak import WeakTensorKeyDictionary
 
-from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import first_rank
+from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy
@@ -32,17 +32,19 @@ from mpitrain.torch.loop.batches import DatasetBatches
 from mpitrain.torch.loop.buffers import ForwardChanges
 from mpitrain.torch.loop.device_sum import DeviceExchange, backend_for
 from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors
+from mpitrain.torch.loop.graphs import are_out_of_proportion, divisor_of, leaves_of, moments_of
 from mpitrain.torch.loop.objects import Objects, parameters_of
 from mpitrain.torch.loop.overlap import OverlappedExchange
 from mpitrain.torch.loop.sections import SavedSections
 from mpitrain.torch.loop.tree import GradientTree
-from mpitrain.torch.loop.values import Section, as_real
+from mpitrain.torch.loop.values import Section, as_real, is_dense
 from mpitrain.torch.loop.wrappers import hidden_wrappers, sums_gradients
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
 
-LOSS_SUM, COUNT, SAMPLES, STALE, USES = range(5)
+LOSS_SUM, COUNT, SAMPLES, STALE, OUTSIDE, MOMENTS = range(6)
+USES = MOMENTS + 5
 """Places in the row of a microbatch. From the last on it has a flag for each parameter, then the statistics' moves."""
 
 
@@ -73,6 +75,8 @@ class TorchPasses:
         lr: The learning rate at which an optimiser has stepped since the step began.
         times: The exchanges of the present step.
         counts: For each pass of a step, the latest sum of its counts; only with a `GradScaler`.
+        age: The steps since the start, or since another optimiser has joined in. At powers of two, the losses are
+            searched for tensors that learn outside `State`.
         data_waits: From when to when it has waited for its batches.
     """
 
@@ -113,11 +117,13 @@ class TorchPasses:
         self._is_cut = (parts if self.has_one_model else microbatches) > 1
         self._changes = ForwardChanges(objects, self._is_cut)
         self.counts: dict[int, float] = {}
+        self.age = 0
         self._scales = [1.0 for _ in self._scalers]  # in the latest pass
         self._open: OpenPass | None = None
         self._given: set[int] = set()  # the identities of the last pass's gradients
         self._stepped: list[Any] = []  # the optimisers, since then
-        self._searched = 0  # the passes of a step whose graphs have been searched for other parameters
+        self._others = WeakTensorKeyDictionary()  # the step in which each leaf outside was found, and its values then
+        self._changed_other = ""  # the shape of one that has changed since
         for scaler in self._scalers:  # it begins at its first loss, and a rank may have none
             scaler.scale(torch.zeros((), device=next(iter(self._parameters.values())).device))
         if self.exchange.strategy.of_own_samples:
@@ -162,6 +168,7 @@ class TorchPasses:
         if step % self.batches.steps_an_epoch == 0:
             self.batches.close()
         self._step = step
+        self.age += 1
         self.done = 0
         self.data_waits: list[tuple[float, float]] = []
         self.lr: float | None = None
@@ -251,9 +258,10 @@ class TorchPasses:
             own.unit = unit
         for name, gradient in own.gradients.items():
             self._parameters[name].grad = gradient
-        if self._searched == self.done and self._world.rank == 0:
-            self._searched += 1
-            _warn_of_others(loss, set(self._parameters.values()))
+        if self.age.bit_count() == 1:
+            self._search_others(loss)
+        row[OUTSIDE] = bool(self._changed_other)
+        divisor = divisor_of(loss, bool(self._scalers)) if self._is_cut else 0
         storages = set[int]()
         early = self.exchange if own.is_last and isinstance(self.exchange, OverlappedExchange) else None
         with nullcontext() if early is None else early.sending(unit / self._samples):
@@ -270,6 +278,34 @@ class TorchPasses:
         _multiply(own.gradients, unit / own.unit)
         row[LOSS_SUM] = loss.item() * count / (self._scales[0] if self._scales else 1)
         row[COUNT] = count
+        row[MOMENTS:USES] = moments_of(float(divisor), count)
+
+    def _search_others(self, loss: torch.Tensor) -> None:
+        """Note the leaves of a loss that `State` does not have. Inputs are new in each step, or stay as they are."""
+        known = set(self._parameters.values())
+        for leaf in (leaf for leaf in leaves_of(loss) if leaf not in known and is_dense(leaf)):
+            now = leaf._version, repr(leaf.detach().norm().item())  # a write to `.data` changes no version
+            step, first = self._others.setdefault(leaf, (self._step, now))
+            if step < self._step and first != now:
+                self._changed_other = str(tuple(leaf.shape))
+
+    def _check_losses(self, total: np.ndarray) -> None:
+        """Raise `UsageError` if the `total` of all rows shows that the gradient would be wrong. Collective."""
+        if total[OUTSIDE]:
+            shape = first_text(self._together, self._changed_other)
+            raise UsageError(
+                f"step {self._step + 1}: the loss depends on a tensor of shape {shape} that changes, and that State "
+                f"does not have; expected it in a module of State, such as a torch.nn.ParameterList. If it is an "
+                f"input, make it anew each time",
+                agreed=self.has_one_model,
+            )
+        if are_out_of_proportion(total[MOMENTS:USES]):
+            raise UsageError(
+                f"step {self._step + 1}: the losses of the microbatches have divided by numbers that are not in "
+                f"proportion to their counts, by default their samples; expected step.backward(loss, count=...) with "
+                f"what the mean divides by, such as (labels != -100).sum()",
+                agreed=self.has_one_model,
+            )
 
     def _expected_count(self, count: float, samples: float) -> float:
         """Return about how large the unit should be for a microbatch with this `count` and so many `samples`.
@@ -294,6 +330,7 @@ class TorchPasses:
             total = world.allreduce(local.copy()) if world.size > 1 else local
         else:
             total = self._tree_of_rows.allreduce(rows, width)
+        self._check_losses(total)
         used = list(compress(self._parameters, total[USES:].tolist()))
         self._include(used)
         exchange, loss_sum, gradients = self.exchange, total[LOSS_SUM], own.gradients
@@ -412,22 +449,6 @@ class TorchPasses:
 def _multiply(gradients: Tensors, factor: float) -> None:
     if factor != 1 and gradients:
         torch._foreach_mul_(list(gradients.values()), factor)
-
-
-def _warn_of_others(loss: torch.Tensor, known: Collection[torch.Tensor]) -> None:
-    """Warn if a loss depends on a parameter that is not `known`."""
-    waiting, seen = [loss.grad_fn], {None}
-    while waiting:
-        if (node := waiting.pop()) in seen:
-            continue
-        seen.add(node)
-        waiting += [earlier for earlier, _ in node.next_functions]
-        if isinstance(leaf := getattr(node, "variable", None), torch.nn.Parameter) and leaf not in known:
-            return logger.warning(
-                "the loss depends on a parameter of shape %s that State does not have, so its gradient is wrong, and "
-                "it is not saved; give its module to State, or freeze it",
-                tuple(leaf.shape),
-            )
 
 
 def checked_count(loss: Any, count: Any) -> float:

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader
 
 from mpitrain.base.messages.log import logger, notes_hidden
 from mpitrain.engines.agreement import agreed, first_rank, first_text, from_rank_0
@@ -27,12 +26,14 @@ from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.checks import StateChecks
 from mpitrain.torch.loop.contents import is_loader
-from mpitrain.torch.loop.fingerprint import Fingerprint
+from mpitrain.torch.loop.fingerprint import Fingerprint, Sketches, differ, is_other_split
 from mpitrain.torch.loop.first_values import follow_rank_0
 from mpitrain.torch.loop.frozen import FrozenWeights
+from mpitrain.torch.loop.leaving import fail_at_exit, forget_leaving
 from mpitrain.torch.loop.loading import StoredObjects
 from mpitrain.torch.loop.metrics import LoopMetrics
 from mpitrain.torch.loop.objects import Objects
+from mpitrain.torch.loop.omissions import Omissions
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.sections import SavedSections, share_of
 from mpitrain.torch.loop.settings import RunSettings
@@ -48,9 +49,6 @@ from mpitrain.training.store.run_folder import RunFolder, write_whole
 from mpitrain.training.store.torch_state import TorchWeights
 from mpitrain.world import World
 
-IDLE = 1e-15
-"""A smaller learning rate is 0, but for the rounding of a schedule."""
-
 
 class TorchRun:
     """The run of some `objects` in the folder `path`, whose state it loads. Collective to make.
@@ -59,7 +57,6 @@ class TorchRun:
         step: The number of steps that are done.
         notes: The plain values that the stored run has saved.
         stored_options: The arguments that `state.steps` had there.
-        data: A fingerprint of the data set, if it has one.
         wish: Why this rank wants to stop, if it does.
     """
 
@@ -79,26 +76,27 @@ class TorchRun:
         self.close = weakref.finalize(self, folder.files.close)
         self._saved: SavedSections | None = None
         self._changes: list[str] = []
-        self._settings = RunSettings(objects)
+        forget_leaving(self.files.path)
         with ExitStack() as if_refused:
             if_refused.callback(self.close)
             self._load()
             self._changes += folder.take_settings(world, settings)
             if_refused.pop_all()
+        self._settings.leave()
         self.step = 0 if self._saved is None else self._saved.origin.step
         self.notes: Mapping[str, Any] = {} if self._saved is None else self._stored.notes
         self.stored_options: Mapping[str, Any] = (
             {} if self._saved is None else self._saved.origin.description["options"]
         )
         self.metrics = LoopMetrics(world, self.files, self.notes)
-        self.data = Fingerprint()
+        self._data = Fingerprint()
+        self._sketches: Sketches = {}
         self.wish = ""
         self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
-        self._optimisers = weakref.WeakSet[Any]()  # that have stepped
         self._per_rank: list[str] = []
-        self._may_be_idle = set(objects.optimisers if self.step else ())
 
     def _load(self) -> None:
+        self._settings = RunSettings(self.objects, self.files.path, resumes=self._folder.saved is not None)
         if self.world.size > 1:
             follow_rank_0(self.world, self.objects, self._settings.made)
         if (saved := self._folder.saved) is not None:
@@ -107,7 +105,7 @@ class TorchRun:
             self._saved = SavedSections(self.world, saved, self.files.path)
             self._stored = StoredObjects(self.objects, self._saved)
             self._changes = self._stored.resume(self._folder)
-            self._settings.note_loaded(saved.origin.description)
+            self._allow(agreed(self.world, lambda: self._settings.apply(saved.origin.description)))
 
     def _allow(self, changes: list[Change]) -> None:
         self._changes += agreed(self.world, lambda: self._folder.allowed(changes))
@@ -130,6 +128,26 @@ class TorchRun:
             raise UsageError(f"state.steps: found {line}, expected the same as on rank 0", agreed=True)
         pairs = [(key, self.stored_options.get(key, one), one) for key, one in fixed.items()]
         self._allow([Change(f"{key}={was!r}", f"{key}={now!r}") for key, was, now in pairs if was != now])
+
+    def take_data(self, hashes: Fingerprint, sketches: Sketches) -> None:
+        """Note what the data set is known by. Raise `UsageError` if the stored run had another split. Collective."""
+        self._data, self._sketches, saved = hashes, sketches, self._saved
+        if saved is None:
+            return
+        old = self.notes.get("samples", {})
+        if is_other_split(old, sketches) and not self._folder.is_branching:
+            raise UsageError(
+                f"{saved.folder} has trained on other samples, which may now be held out; expected the same data set: "
+                f"seed what splits or makes it, and change it only within the loop. To train on with other data, "
+                f"write State(NEW_FOLDER, start={str(saved.folder)!r}, ...)",
+                agreed=True,
+            )
+        is_new = any(differ(one, sketches.get(field, one)) for field, one in old.items())
+        if (
+            first_rank(self.world, is_new or bool(not old and hashes.whole and saved.origin.data not in ("", *hashes)))
+            is not None
+        ):
+            self._changes.append("the data have changed since")
 
     @property
     def epoch(self) -> int:
@@ -158,8 +176,10 @@ class TorchRun:
         signals = self._signals
         with ExitStack() as at_the_end:
             at_the_end.callback(self.close)
+            at_the_end.callback(self._settings.leave, is_beyond=self.step > last)
             at_the_end.enter_context(listening_to(self.world, signals))
             self._resume()
+            self._check_ended()
             if self.has_steps_left or stored_summary(self.world, self.files) is None:
                 self._begin(signals, at_the_end)
                 with self._life.running(), closing(self.metrics), signals.seen_to():
@@ -197,17 +217,26 @@ class TorchRun:
         reordered = first_text(world, self._stored.follow_memory_format())
         if self.passes is not None:
             self.passes.load(saved, reordered)
-        if self.data.whole and saved.origin.data not in ("", *self.data):
-            self._changes.append("the data have changed since")
-        self.warn(*(f"{saved.folder}: {line}" for line in self._settings.warnings()))
+        self._allow(agreed(world, self._settings.finish))
         was, now = saved.origin.instruction_set, self._arithmetic
         if self.has_steps_left and (verb := Arithmetic.parse(now).differs_from(Arithmetic.parse(was))):
             self.warn(f"{saved.folder}: computed by {was}, and continues by {now}: its bits {verb} differ")
 
+    def _check_ended(self) -> None:
+        """Raise `UsageError` if a stored result would pass for that of other settings or data. Collective."""
+        if self._saved is None or self.has_steps_left:
+            return
+        changes = from_rank_0(self.world, lambda: self._changes)
+        if changes and not self._folder.has_ended_in_job(self.world, self._last):  # else a later stage has made them
+            raise UsageError(
+                f"{self.files.path} has ended at step {self.step}, and {' and '.join(changes)}: expected the same run; "
+                f"choose another folder, or train for longer",
+                agreed=True,
+            )
+
     def _note_ended_before(self) -> None:
         how = f"was stopped at step {self.step}: {self._stopped}" if self._stopped else f"has ended at step {self.step}"
-        since = "".join(f"; {change}" for change in self._changes)
-        self.warn(f"{self.files.path} {how}, and its state is loaded{since}; to go on, give it more steps or epochs")
+        self.warn(f"{self.files.path} {how}, and its state is loaded; to go on, give it more steps or epochs")
 
     def _begin(self, signals: Signals, at_the_end: ExitStack) -> None:
         world, output, passes = self.world, self._output, self.passes
@@ -223,6 +252,7 @@ class TorchRun:
             if output.tensorboard:
                 self.files.show_in_tensorboard()
 
+        self._omissions = Omissions(self.objects, sees_losses=passes is not None)
         at_the_end.enter_context(register_optimizer_step_pre_hook(self._note_optimiser_step))
         agreed(world, lambda: prepare() if world.rank == 0 else None)
         if self._options.get("threads"):
@@ -304,20 +334,10 @@ class TorchRun:
 
     def _note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
         """Look at any optimiser of this process that is about to step. It may be another virtual rank's."""
-        if optimiser not in self._optimisers:
-            self._optimisers.add(optimiser)
-            self.warn(*filter(None, [self.objects.omission(optimiser)]))
-        is_kept = any(one.param_groups is optimiser.param_groups for one in self.objects.optimisers.values())
-        for name in [name for name in self._may_be_idle if self.objects.optimisers[name] is optimiser]:
-            if all(
-                isinstance(rate := group.get("lr"), int | float) and abs(rate) < IDLE
-                for group in optimiser.param_groups
-            ):
-                self._may_be_idle.remove(name)
-                self.warn(
-                    f"step {self.step + 1}: {name} has the rate 0 after a resume; if its schedule is now longer, it "
-                    f"still has the rate of the old end: set that after State"
-                )
+        is_kept = self.objects.has_optimiser(optimiser)
+        if self.passes is not None and not is_kept and optimiser not in self._omissions.first_steps:
+            self.passes.age = 1
+        self._omissions.check(optimiser, self.step)
         if is_kept and self.passes is not None:
             self.passes.note_optimiser_step(optimiser)
 
@@ -330,6 +350,7 @@ class TorchRun:
         self._folder.note_given_up(
             self.world, self.step, self.files.path if self.passes is None else self.passes.sums[0]
         )
+        fail_at_exit(self.files.path, self.world.rank == 0)
         if self.world.size == 1:
             self._life.writer.finish()
         if self.world.rank == 0:
@@ -397,7 +418,7 @@ class TorchRun:
         per_rank = [
             name
             for name, one in objects.by_name.items()
-            if isinstance(one, DataLoader) or (f"state.{name}" in apart and name not in joinable)
+            if is_loader(one) or (f"state.{name}" in apart and name not in joinable)
         ]
         for name in (name for name in per_rank if name not in self._per_rank):
             self._per_rank.append(name)
@@ -411,6 +432,7 @@ class TorchRun:
             "modules": list(objects.modules),
             "groups": groups,
             "frozen": self._frozen.keys,
+            "samples": self._sketches,
             "per_rank": per_rank,
             "averages": self._averages,
             "exchanged": [] if passes is None else list(passes.exchange.parameters),
@@ -419,7 +441,9 @@ class TorchRun:
         state = share_of(world, sections, apart)
         if world.rank == 0:
             state["run"] = np.frombuffer(json.dumps(notes).encode(), np.uint8)
-        description = {"caller": "torch", "options": self._options, "objects": objects.description}
-        description["settings"] = self._settings.first
-        origin = Origin(self.step, world.size, blas_threads(), description, None, self.data.whole, "", self._arithmetic)
+        description = {"caller": "torch", "options": self._options, "objects": objects.lasting_description()}
+        description["settings"] = self._settings.stored
+        origin = Origin(
+            self.step, world.size, blas_threads(), description, None, self._data.whole, "", self._arithmetic
+        )
         return origin, state

@@ -1,41 +1,54 @@
-"""Tell the user of each new setting that a stored state has replaced, and of the line that applies it.
+"""Apply the new settings of a program that resumes, which the stored state has replaced; or refuse them.
 
-A setting has four values at a resume:
+A setting has three values at a resume:
 
-    first      as the program made it when the run began
+    first      as the program made it when the run began, or when it last applied a new one
     made       as the program has made it now
     loaded     after `State` has loaded the checkpoint
-    present    when the loop begins
 
-It is lost if it was made otherwise than at first, has no longer that value, and the program has not set it since.
+It is new if it was made otherwise than at first. It is a constant if it was loaded as it was at first.
+
+A program may also give the optimiser of one `State` to the next. Then only what it has set between them is new.
 """
 
 import math
+import re
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from hashlib import blake2b
+from inspect import isroutine
+from numbers import Real
+from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from mpitrain.base.process.assignments import constructor_parameters
+from mpitrain.errors import UsageError
 from mpitrain.torch.loop.contents import contents, is_loader
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.values import array_of, crc_of, is_storable
+from mpitrain.training.description.changes import Change
 
 LONGEST_TEXT = 1000
 """Characters. A longer value is known by a hash."""
 
 ABSENT = "nothing"
 
+SCHEDULED, CYCLED = ("lr']", "_momentum']"), ("['momentum']", "['betas']")
+"""How the paths end of what PyTorch's schedulers keep in an optimiser's groups, and of what only cyclic ones set."""
+
 Settings = dict[str, str]
 """Values as Python writes them, by their expressions, such as {"scheduler.T_max": "100"}."""
 
 
-def settings_in(objects: Objects) -> Settings:
-    """Return all plain values of the optimisers and schedulers; of other objects, their constructors' arguments."""
+def _values_in(objects: Objects) -> dict[str, Any]:
+    """Return all plain values of the optimisers and schedulers; of other objects, their numeric arguments."""
     found: dict[str, Any] = {}
     for name, one in objects.by_name.items():
         if name in objects.modules or is_loader(one):
@@ -49,8 +62,22 @@ def settings_in(objects: Objects) -> Settings:
                 path: array_of(it) if is_storable(it) else it for path, it in held if not path.endswith("._last_lr")
             }
         else:
-            found |= _arguments_of(one, name)
-    return {path: text for path, value in found.items() if (text := _text_of(value))}
+            arguments = _arguments_of(one, name).items()
+            found |= {path: it for path, it in arguments if name in objects.optimisers or isinstance(it, Real)}
+    return {path: value for path, value in found.items() if _text_of(value)}
+
+
+def _settings_in(objects: Objects) -> Settings:
+    return {path: _text_of(value) for path, value in _values_in(objects).items()}
+
+
+def _places_in(objects: Objects, values: Mapping[str, Any]) -> dict[str, tuple[dict[str, Any], str]]:
+    """Return the dict and the key of those `values` that belong into an optimiser's group or an object's attribute."""
+    tables = {f"{name}.": getattr(one, "__dict__", {}) for name, one in objects.by_name.items()}
+    for name, one in objects.optimisers.items():
+        tables |= {f"{name}.param_groups[{number}]['": group for number, group in enumerate(one.param_groups)}
+    parts = (re.fullmatch(r"(.*?)(\w+)('\])?", path) for path in values)
+    return {found[0]: (tables[found[1]], found[2]) for found in parts if found and found[1] in tables}
 
 
 def _arguments_of(one: Any, path: str) -> dict[str, Any]:
@@ -86,26 +113,78 @@ def _plain(value: Any) -> Any:
     raise TypeError
 
 
+_EARLIER = WeakKeyDictionary[Any, tuple[Path, Settings, Settings | None]]()
+"""By optimiser: the folder of its last `State`, the first settings, and those that it has left.
+
+These are None if the stored run was beyond the end of that loop: then it already has what the program sets next.
+"""
+
+
 class RunSettings:
-    """The settings of some `objects`. Make it before they are loaded.
+    """The settings of some `objects` of the run in a `folder`. Make it before they are loaded.
 
     Attributes:
-        first: What a checkpoint stores: the values at the run's start, or later ones that the program has applied.
+        made: The settings as the program has made them.
+        stored: What a checkpoint keeps as the first values. New ones are applied or refused before a step.
     """
 
-    def __init__(self, objects: Objects):
+    def __init__(self, objects: Objects, folder: Path, resumes: bool):
+        self._folder = folder.absolute()
         self._objects = objects
-        self.made = settings_in(objects)
-        self.first = dict(self.made)
-        self._loaded = self.made
+        self.made = self.stored = _settings_in(objects)
+        self._values = deepcopy(_values_in(objects)) if resumes else {}
+        schedulers = {name: one for name, one in objects.schedulers.items() if resumes and isinstance(one, LRScheduler)}
+        self._schedules = {name: deepcopy(one.state_dict()) for name, one in schedulers.items()}
+        self._lost: list[str] = []
 
-    def note_loaded(self, description: Mapping[str, Any]) -> None:
-        """Take note that the objects have got the state of a run with this `description`."""
-        self._loaded = settings_in(self._objects)
+    def apply(self, description: Mapping[str, Any]) -> list[Change]:
+        """Give the new settings to the objects, which have the state of a run with this `description`. Return them."""
+        objects, self._loaded = self._objects, _settings_in(self._objects)
+        earlier = next((_EARLIER[one] for one in objects.optimisers.values() if one in _EARLIER), None)
+        if earlier is not None and earlier[0] == self._folder:
+            return self._apply_between(*earlier[1:])
         stored = description["settings"] if "settings" in description else self._before_format_15(description)
-        self.first = {
+        self._first = {
             path: stored.get(path, made if path in self._loaded else ABSENT) for path, made in self.made.items()
         }
+        for path in (path.replace("['initial_lr']", "['lr']") for path in stored.keys() - self.made.keys()):
+            if path in self.made:  # its scheduler is gone
+                self._first[path] = self._loaded[path]
+        new = [path for path, made in self.made.items() if made != self._first[path]]
+        changes = [Change(f"{path}={self._first[path]}", self.made[path], allowed=True) for path in new[:1]]
+        for name in objects.optimisers:
+            schedulers = [key for key, one in objects.schedulers.items() if name in objects.optimisers_of(one)]
+            timed = tuple(f"{key}." for key in schedulers if not isinstance(objects.by_name[key], ReduceLROnPlateau))
+            rates = [path for path in self.made if path.startswith(f"{name}.") and path.endswith(SCHEDULED)]
+            if own := [path for path in new if timed and (path.startswith(timed) or path in rates)]:
+                new = [path for path in new if path not in own]
+                if len(schedulers) == 1 and schedulers[0] in self._schedules:
+                    cycled = (path for path in self.made if path.startswith(f"{name}.") and path.endswith(CYCLED))
+                    rates += list(cycled) if any(path.endswith("_momentum']") for path in rates) else []
+                    new = [path for path in new if path not in rates]
+                    self._replay(schedulers[0], rates)
+                else:
+                    self._lost += [path for path in own if self._is_constant(path)] or own
+        places = _places_in(objects, self._values)
+        self._lost += [path for path in new if not (path in places and self._assign(path, *places[path]))]
+        return changes
+
+    def _apply_between(self, first: Settings, left: Settings | None) -> list[Change]:
+        """Give the objects what the program has set since an earlier `State` has `left` them. Return that."""
+        new = [path for path, made in self.made.items() if left is not None and made != left.get(path)]
+        places = _places_in(self._objects, self._values)
+        for path in places.keys() & new:
+            table, key = places[path]
+            table[key] = self._values[path]
+        self._first, self._lost = self._loaded, [path for path in new if path not in places and path in self._loaded]
+        self.stored = first
+        return [Change(f"{path}={self._loaded.get(path, ABSENT)}", self.made[path], allowed=True) for path in new[:1]]
+
+    def leave(self, is_beyond: bool = False) -> None:
+        """Note the present settings for a later `State`, unless the stored run `is_beyond` the end of this loop."""
+        left = None if is_beyond else _settings_in(self._objects)
+        for one in self._objects.optimisers.values():
+            _EARLIER[one] = self._folder, self.stored, left
 
     def _before_format_15(self, description: Mapping[str, Any]) -> Settings:
         """Return what is known of the first settings of a run that has stored only some, by their names."""
@@ -125,70 +204,71 @@ class RunSettings:
                         found[path] = text
         return found
 
-    def warnings(self) -> Iterator[str]:
-        """Yield a warning for each object with lost settings. Call it when the loop begins."""
-        present, lost = settings_in(self._objects), []
-        for path in (path for path, made in self.made.items() if made != self.first[path]):
-            if present.get(path) == self.made[path] or present.get(path) != self._loaded.get(path):
-                self.first[path] = self.made[path]
-            else:
-                lost.append(path)
-        # A scheduler computes these rates. As the program has made them, they are those of its first step.
-        scheduled = self.made.keys() & self._loaded.keys()
-        lost = [path for path in lost if path.replace("['lr']", "['initial_lr']") not in scheduled - {path}]
-        for optimiser, scheduler in self._objects.schedules().items():
-            own = [path for path in lost if path.startswith((f"{optimiser}.", f"{scheduler}."))]
-            lost = [path for path in lost if path not in own]
-            constants = [path for path in own if self._is_constant(path)]
-            if any(path.startswith(f"{scheduler}.") or "lr']" in path for path in constants):
-                yield self._warning(constants, self._replay(optimiser, scheduler, constants))
-            else:  # what the scheduler computes follows from its constants and its functions
-                lost += [path for path in own if path.startswith(f"{optimiser}.")]
-        for name in self._objects.by_name:
-            if own := [path for path in lost if path.startswith(f"{name}.")]:
-                yield self._warning(own, self._assignments(name, own))
-
     def _is_constant(self, path: str) -> bool:
-        return self._loaded.get(path, ABSENT) == self.first[path]
+        return self._loaded.get(path, ABSENT) == self._first[path]
 
-    def _is_newly_scheduled(self, paths: list[str]) -> bool:
-        """Return whether these settings show a scheduler that the stored run did not have."""
-        return any(path.endswith("['initial_lr']") and path not in self._loaded for path in paths)
+    def _assign(self, path: str, table: dict[str, Any], key: str) -> bool:
+        """Give a new setting its value in a `table`. Return False if it is not known what that should be."""
+        name, value = path.partition(".")[0], self._values[path]
+        if self._loaded.get(path) == self.made[path] and key != "lr":
+            return True
+        if name in self._objects.optimisers:
+            if key == "lr" and not self._is_constant(path):  # it stays lowered by as much, as after plateaus
+                with suppress(ValueError, ZeroDivisionError):
+                    value = value * (float(table[key]) / float(self._first[path]))
+            elif value is True or not self._is_constant(path):  # a switch such as amsgrad needs more state
+                return False
+        elif not self._is_constant(path):  # only the first value of a state, unless a scheduler's settings imply it
+            return name not in self._objects.schedulers
+        elif type(value) is int and not type(self._objects.by_name[name]).__module__.startswith("torch."):
+            return False  # it may be a seed, which is meant to come back
+        table[key] = value
+        return True
 
-    def _assignments(self, name: str, paths: list[str]) -> str:
-        """Return the lines that give some settings of the object with a `name` their new values."""
-        long = [path for path in paths if self.made[path].startswith("<")]
-        before = f"write before State: {name}_new = [{', '.join(long)}]\n  and " if long else "write "
-        values = {path: f"{name}_new[{long.index(path)}]" if path in long else self.made[path] for path in paths}
-        once = "" if all(map(self._is_constant, paths)) and not self._is_newly_scheduled(paths) else " for one start"
-        lines = f"{before}after State{once}: " + "; ".join(f"{path} = {value}" for path, value in values.items())
-        if name in self._objects.schedulers and not isinstance(self._objects.by_name[name], ReduceLROnPlateau):
-            lines += "\n  Then set the rates of the optimiser, too: they are those of the old schedule"
-        return lines
+    def _replay(self, name: str, rates: list[str]) -> None:
+        """Begin a schedule and its `rates` anew, and step it as often as before: a rate may follow from the last."""
+        scheduler, places = self._objects.schedulers[name], _places_in(self._objects, self._values)
+        for path in rates:
+            table, key = places[path]
+            table[key] = self._values[path]
+        counters = (path for path in self.made if path.startswith(f"{name}.") and path.endswith(".last_epoch"))
+        try:
+            counter = min(counters, key=len)
+            scheduler.load_state_dict(self._schedules[name])
+            with warnings.catch_warnings(action="ignore"):  # of steps before the optimiser's
+                for _ in range(int(self._loaded[counter]) - int(self.made[counter])):
+                    scheduler.step()
+        except (ValueError, TypeError, LookupError) as error:
+            raise UsageError(
+                f"State: {name} has new settings, and cannot be stepped to where the run is: {error}; undo that "
+                f"change, or choose another folder"
+            ) from error
 
-    def _warning(self, paths: list[str], remedy: str) -> str:
-        more = f", as have {len(paths) - 1} more settings" if len(paths) > 1 else ""
-        now = "" if self._is_constant(paths[0]) else f" by {self._loaded.get(paths[0], ABSENT)}"
-        goes_on = "the run continues as it was"
-        if self._is_newly_scheduled(paths):
-            goes_on = "the new scheduler computes its rates from the stored one"
-        return (
-            f"{paths[0]} has changed from {self.first[paths[0]]} to {self.made[paths[0]]}{more}, but the stored state "
-            f"replaces that{now}, and {goes_on}; to apply the change, {remedy}"
-        )
+    def finish(self) -> list[Change]:
+        """Raise `UsageError` for a new setting that the program has not applied either, when its loop begins.
 
-    def _replay(self, optimiser: str, scheduler: str, lost: list[str]) -> str:
-        """Return the lines that follow a new schedule. PyTorch's compute each rate from the last, so they replay it."""
-        counters = (path for path in self.made if path.startswith(f"{scheduler}.") and path.endswith(".last_epoch"))
-        groups = self._objects.optimisers[optimiser].param_groups
-        own = (key for group in groups for key in group)  # an optimiser may keep its state there, too
-        keys = {key for key in own if key.endswith(("lr", "_momentum"))}
-        keys |= {path.rpartition("['")[2][:-2] for path in lost if path.startswith(f"{optimiser}.param_groups")}
-        return (
-            f"write before State: new = {scheduler}.state_dict(), [dict(group) for group in {optimiser}.param_groups]\n"
-            f"  and after State: done = {min(counters, key=len, default='state.step')}; "
-            f"{scheduler}.load_state_dict(new[0]); "
-            f"[group.update({{key: own[key] for key in {sorted(keys)} if key in own}}) "
-            f"for group, own in zip({optimiser}.param_groups, new[1])]; "
-            f"[{scheduler}.step() for _ in range(done)]"
-        )
+        Compute the rates of each `LambdaLR` again, whose function may be new. Return the change, if they differ.
+        """
+        present = _settings_in(self._objects)
+        for path in (path for path in self._lost if present.get(path) == self._loaded.get(path) != self.made[path]):
+            raise UsageError(
+                f"State: {path} has changed from {self._first[path]} to {self.made[path]}, but the stored state "
+                f"replaces that; expected the old value, another folder, or that the program sets it after State"
+            )
+        return [change for one in self._objects.schedulers.values() for change in _follow_functions(one)]
+
+
+def _follow_functions(scheduler: Any) -> Iterator[Change]:
+    """Set the rates that a `LambdaLR` has set last, also as a phase, to those of its present functions."""
+    for phase in getattr(scheduler, "_schedulers", ()):
+        yield from _follow_functions(phase)
+    if isinstance(scheduler, LambdaLR) and scheduler.last_epoch >= 0:
+        groups, stored = scheduler.optimizer.param_groups, scheduler.get_last_lr()
+        has_state = any(getattr(one, "__dict__", None) and not isroutine(one) for one in scheduler.lr_lambdas)
+        if not has_state and [group["lr"] for group in groups] == stored:
+            with warnings.catch_warnings(action="ignore"):
+                rates = scheduler.get_lr()
+            for number, (group, was, now) in enumerate(zip(groups, list(stored), rates, strict=True)):
+                if not math.isclose(was, now, rel_tol=1e-6):
+                    group["lr"] = stored[number] = now
+                    yield Change(f"the scheduled rate {float(was):g}", f"{float(now):g}", allowed=True)

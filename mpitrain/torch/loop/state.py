@@ -1,5 +1,6 @@
 """`State` and `Step`: what a user's PyTorch loop sees of its run."""
 
+import atexit
 import math
 import os
 import weakref
@@ -103,8 +104,8 @@ class _Steps:
 class State:
     """Keep a PyTorch training in a folder, and continue it from there on any number of ranks. Collective.
 
-    If the folder has a checkpoint, the objects get its state at once. Else all ranks get rank 0's modules. The global
-    random generators are kept, too.
+    If the folder has a checkpoint, the objects get its state at once, and keep their new settings, such as a rate. Else
+    all ranks get rank 0's modules. The global random generators are kept, too.
 
     Args:
         path: The folder of the run. All ranks must see it.
@@ -197,7 +198,8 @@ class State:
             compress: As --compress, such as "powersgd(rank=2)".
 
         Raises:
-            UsageError: An argument is wrong, or differs from the stored run's.
+            UsageError: An argument is wrong, or differs from another rank's or the stored run's. In the loop, if a
+                resume would lack something that takes part in the training.
             Diverged: In the loop, if a parameter is no longer finite.
         """
         run = self._run
@@ -232,7 +234,7 @@ class State:
             raise UsageError(USED_UP)
         loop = self._steps(last, passes)
         self._loop = weakref.ref(loop)
-        weakref.finalize(loop, _close_loop, self._loop)  # at the exit, if a variable still has it
+        atexit.register(_close_loop, self._loop)  # if a variable still has it
         return loop
 
     def _steps(self, last: int, passes: TorchPasses | None) -> Generator[Step, None, None]:

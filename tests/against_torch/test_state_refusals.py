@@ -1,0 +1,305 @@
+"""A loop under `mpitrain.torch.State` is right, or refused on all ranks in its first steps; its healthy twin is not."""
+
+import os
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+with patch.dict(os.environ, TORCHELASTIC_RUN_ID="tests"):  # so that MPI stays off in this process
+    from mpitrain.torch import State
+
+from torch import nn, optim  # noqa: E402
+from torch.nn.functional import cross_entropy, mse_loss  # noqa: E402
+from torch.optim import lr_scheduler as rates  # noqa: E402
+from torch.utils.data import DataLoader, Subset, TensorDataset  # noqa: E402
+
+from mpitrain import virtual  # noqa: E402
+from mpitrain.errors import UsageError  # noqa: E402
+
+pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:.*(lr_scheduler.step|optimizer.step)")]
+
+POINTS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+LABELS = (POINTS[:, 0] > 0).long()
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
+def train(world, prepare, folder, epochs, **options):
+    """Return the weights after 4 steps an epoch, or the refusal and its step. `prepare` may change the program."""
+    torch.manual_seed(0)
+    model = nn.Linear(4, 4).double()
+    own = SimpleNamespace(model=model, optimiser=optim.SGD(model.parameters(), 0.1), rank=world.rank, kept={})
+    own.data, own.loss = TensorDataset(POINTS, LABELS), lambda x, y: [cross_entropy(model(x), y)]
+    own.update, own.after, number = lambda: own.optimiser.step(), lambda step: None, 0
+    prepare(own)
+    try:
+        state = State(folder, world=world, progress="none", model=model, optimiser=own.optimiser, **own.kept)
+        for step in state.steps(own.data, global_batch=10, epochs=epochs, seed=0, **options):
+            number = step.number
+            model.zero_grad()
+            for batch in step:
+                step.backward(*own.loss(*(own.look_up(batch) if hasattr(own, "look_up") else batch)))
+            own.update()
+            own.after(step)
+    except UsageError as error:
+        return f"{error} in step {number}"
+    return model.weight.tolist()
+
+
+def on(ranks, prepare, folder="run", epochs=2, **options):
+    first, *others = virtual.run(
+        partial(train, prepare=prepare, folder=folder, epochs=epochs, **options), ranks
+    ).results
+    assert all(one == first for one in others)
+    return first
+
+
+def assert_resumes(prepare):
+    on(2, prepare, "parts", 1)
+    np.testing.assert_allclose(on(3, prepare, "parts"), on(1, prepare, "whole"), atol=1e-12)
+
+
+# What State lacks
+
+
+class Noam:
+    def __init__(self, optimiser):
+        self.optimiser, self.done = optimiser, 0
+
+    def step(self):
+        self.done += 1
+        self.optimiser.param_groups[0]["lr"] = 0.1 / self.done
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def each_epoch(own):
+    scheduler = rates.StepLR(own.optimiser, 1)
+    own.after = lambda step: step.ends_epoch and scheduler.step()
+    return scheduler
+
+
+def plateau_beside_a_warm_up(own):
+    own.kept["warm_up"] = rates.LinearLR(own.optimiser, total_iters=2)
+    plateau = rates.ReduceLROnPlateau(own.optimiser, patience=2)
+    own.after = lambda step: (own.kept["warm_up"].step(), plateau.step(1.0))
+    return plateau
+
+
+def custom(own):
+    scheduler = Noam(own.optimiser)
+    own.after = lambda step: scheduler.step()
+    return scheduler
+
+
+def scaled(own):
+    scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=3)
+    own.loss = lambda x, y: [scaler.scale(cross_entropy(own.model(x), y))]
+    own.update = lambda: (scaler.step(own.optimiser), scaler.update())
+    return scaler
+
+
+def second_optimiser(own):
+    second = optim.Adam([own.model.bias])
+    own.after = lambda step: second.step()
+    return second
+
+
+def temperature(own):
+    tensors = nn.ParameterList([nn.Parameter(torch.ones((), dtype=torch.float64))])
+    own.loss = lambda x, y: [cross_entropy(own.model(x) * tensors[0], y)]
+    own.after = lambda step: (tensors[0].data.sub_(0.1 * tensors[0].grad), tensors.zero_grad())
+    return tensors
+
+
+@pytest.mark.parametrize("make", [each_epoch, plateau_beside_a_warm_up, custom, scaled, second_optimiser, temperature])
+def test_what_state_lacks_is_refused_at_once(make):
+    found = on(3, make)
+    assert "State does not have" in found and found.endswith(("in step 1", "in step 2"))
+    if make is not temperature:  # which no optimiser has
+        assert_resumes(lambda own: own.kept.update(more=make(own)))
+
+
+def test_a_tensor_that_joins_late_is_refused_also_on_ranks_without_samples():
+    def prepare(own):
+        scale = torch.ones(1, requires_grad=True)
+        second, plain = optim.SGD([scale], 0.1), own.loss
+
+        def after(step):
+            if step.number >= 8:
+                second.step()
+                own.loss = lambda x, y: [scale * plain(x, y)[0]]
+
+        own.after = after
+
+    assert on(8, prepare, epochs=9).endswith("make it anew each time in step 11")
+
+
+def test_with_its_own_loader_a_loop_must_give_all_that_it_optimises():
+    first, second = nn.Linear(1, 1), nn.Linear(1, 1)
+    optimiser = optim.SGD(second.parameters())
+    with pytest.raises(UsageError, match="the SGD that steps, nor its module"):
+        for _ in State("run", first=first).steps(3):
+            optimiser.step()
+    for _ in State("both", first=first, second=second).steps(3):
+        optimiser.step()
+    with pytest.raises(UsageError, match="loader= is a plain DataLoader"):
+        State("loader", first=first, loader=DataLoader(POINTS))
+
+
+def by_hand(own):
+    group = own.optimiser.param_groups[0]
+    group["initial_lr"] = 0.1
+    own.after = lambda step: own.optimiser.param_groups[0].update(lr=0.1 / step.number)
+
+
+def inputs_and_a_teacher(own):
+    teacher, offset = nn.Linear(4, 4).double(), torch.ones(4, requires_grad=True)
+    own.loss = lambda x, y: [mse_loss(own.model(x.requires_grad_() + offset), teacher(x))]
+
+
+def optimisers_without_a_past(own):
+    plain = optim.SGD([own.model.bias], 0.1)
+    own.after = lambda step: (plain.step(), optim.Adam([own.model.weight]).step())
+
+
+def phases(own):
+    parts = [rates.LinearLR(own.optimiser, total_iters=2), rates.LambdaLR(own.optimiser, lambda step: 0.9**step)]
+    own.kept["scheduler"] = rates.SequentialLR(own.optimiser, parts, [2])
+    own.after = lambda step: own.kept["scheduler"].step()
+
+
+@pytest.mark.parametrize("prepare", [by_hand, inputs_and_a_teacher, optimisers_without_a_past, phases])
+def test_a_loop_that_lacks_nothing_resumes(prepare):
+    assert_resumes(prepare)
+
+
+# First values
+
+
+def random_features(own, seed=None):
+    own.model.features = torch.from_numpy(np.random.default_rng(seed).normal(size=4))
+
+
+@pytest.mark.parametrize("prepare", [random_features, lambda own: own.optimiser.param_groups[0].update(lr=own.rank)])
+def test_ranks_that_begin_differently_are_refused(prepare):
+    assert "expected the same on all ranks; make it with one seed" in on(3, prepare)
+
+
+def test_a_tensor_that_is_not_saved_must_be_made_again_unless_it_changes():
+    on(1, random_features, epochs=1)
+    assert "a tensor model.features that no state_dict has" in on(1, random_features)
+    assert_resumes(partial(random_features, seed=0))
+
+    def cache(own):
+        random_features(own)
+        own.after = lambda step: own.model.features.add_(1)
+
+    on(1, cache, "cache", 1)
+    assert on(1, cache, "cache") == on(1, lambda own: None, "plain")
+
+
+# Data
+
+
+class Augmented:
+    def __init__(self, data, draw):
+        self.data, self.draw = data, draw
+
+    def __len__(self):
+        return len(self.data)
+
+    def __getitem__(self, index):
+        x, y = self.data[index]
+        return x + self.draw(), y
+
+
+def chosen(seed):
+    return np.random.default_rng(seed).permutation(40)[:36]
+
+
+def with_the_same_ends(seed):
+    indices = [0, *np.sort(1 + np.random.default_rng(seed).permutation(38)[:34]), 39]
+    return TensorDataset(POINTS[indices], LABELS[indices])
+
+
+SPLITS = {
+    "subset": lambda seed: Subset(TensorDataset(POINTS, LABELS), chosen(seed)),
+    "sorted": with_the_same_ends,
+    "seeded_noise": lambda seed: Augmented(SPLITS["subset"](seed), partial(torch.rand, ())),
+    "custom_noise": lambda seed: Augmented(SPLITS["subset"](seed), np.random.default_rng().random),
+    "noise_alone": lambda seed: Subset(
+        Augmented(TensorDataset(POINTS, 0 * LABELS), np.random.default_rng().random), chosen(seed)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SPLITS)
+def test_another_split_is_refused_on_another_rank_and_at_a_resume(name):
+    def split(seed):
+        return lambda own: setattr(own, "data", SPLITS[name](seed + (seed == 0 and own.rank == 4)))
+
+    assert "the ranks have different data sets" in on(5, split(0))
+    assert isinstance(on(5, split(2), epochs=1), list)
+    assert "has trained on other samples" in on(1, split(3))
+    assert isinstance(on(2, split(2)), list)
+
+
+def test_data_may_differ_on_purpose_behind_their_indices():
+    def prepare(own):
+        own.data, own.look_up = range(40), TensorDataset(POINTS + own.rank, LABELS).__getitem__
+
+    assert isinstance(on(3, prepare), list)
+
+
+def test_new_inputs_with_the_old_labels_need_steps_that_are_left():
+    def doubled(own):
+        own.data = TensorDataset(2 * POINTS, LABELS)
+
+    expected = on(2, lambda own: None)
+    assert "has ended at step 8, and the data have changed" in on(2, doubled)
+    assert on(3, lambda own: None) == expected
+    assert isinstance(on(2, doubled, epochs=3), list)
+
+
+def test_a_reproducible_run_refuses_a_generator_that_it_cannot_seed():
+    found = on(2, lambda own: setattr(own, "data", SPLITS["custom_noise"](0)), reproducible=True)
+    assert found.startswith("reproducible=True: the data set gives other samples each time")
+
+
+# Counts
+
+WEIGHTS = torch.tensor([1.0, 5, 1, 1], dtype=torch.float64)
+MEANS = {
+    "ignored": lambda x, z, y: (cross_entropy(z, y.where(x[:, 1] > -1, -100)), (x[:, 1] > -1).sum()),
+    "weighted": lambda x, z, y: (cross_entropy(z, y, WEIGHTS), WEIGHTS[y].sum()),
+    "masked": lambda x, z, y: ((z.square() * (x > 0)).sum() / (x > 0).sum(), (x > 0).sum()),
+    "chosen": lambda x, z, y: (z[x > 0].square().mean(), (x > 0).sum()),
+    "squares": lambda x, z, y: (mse_loss(z[x > 0], x[x > 0]), (x > 0).sum() / 4),
+}
+
+
+@pytest.mark.parametrize("name", MEANS)
+def test_a_wrong_count_is_refused_where_the_batch_is_cut(name):
+    def counting(parts):
+        return lambda own: setattr(own, "loss", lambda x, y: MEANS[name](x, own.model(x), y)[:parts])
+
+    for ranks, options in (2, {}), (1, {"microbatches": 2}), (3, {"reproducible": True}):
+        assert "not in proportion to their counts" in on(ranks, counting(1), f"wrong{ranks}", **options)
+    np.testing.assert_allclose(on(3, counting(2)), on(1, counting(1), "whole"), atol=1e-12)
