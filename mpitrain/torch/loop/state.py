@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from mpitrain.base.process.children import ParentStack
 from mpitrain.base.scalars import native
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
@@ -239,8 +240,8 @@ class State:
 
     def _steps(self, last: int, passes: TorchPasses | None) -> Generator[Step, None, None]:
         self._has_begun = True
-        with closing(self._run.steps(last, passes)) as turns:
-            for _ in turns:
+        with ParentStack() as at_the_end:
+            for _ in at_the_end.enter_context(closing(self._run.steps(last, passes))):
                 yield Step(self._run)
 
     def log(self, **values: Any) -> None:
