@@ -315,6 +315,7 @@ class TorchRun:
         lr = lr if passes is None or passes.lr is None else passes.lr
         ends_epoch = self.step % self.steps_an_epoch == 0
         asked, arrived = life.ask(), world.now()
+        life.note_step_time(arrived - begun)
         asked = asked._replace(to_end=1) if self.wish else asked
         if self._averages:
             asked = self._questions.ask(asked, arrived - begun)
