@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.futures import Future
 
 import mpitrain
+from mpitrain.base.process.children import disable, fork_safe, in_children
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.engines.mpi.world import MPIWorld
@@ -178,7 +179,7 @@ class Engine:
     on."""
 
     def __init__(self, patience: float) -> None:
-        self.lock, self._patience = threading.Lock(), patience
+        self.lock, self._patience = fork_safe(threading.Lock()), patience
         self.under_way: list[Operation] = []
         self.unused: list[MPIWorld] = []  # of groups that are gone; any thread may append
         self.stopped: str | None = None  # why all operations fail for now
@@ -188,6 +189,8 @@ class Engine:
         self._thread = threading.Thread(target=self._run, name="mpitrain torch engine", daemon=True)
         self._thread.start()
         before_finalize(self.end)
+        if WORLD.size > 1:
+            in_children(self, lambda engine: disable(engine, ["ask"]))
 
     def end(self) -> None:
         """No thread may be in MPI when that ends."""

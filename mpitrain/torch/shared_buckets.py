@@ -9,9 +9,11 @@ import os
 from types import FrameType
 from typing import Any
 
+import numpy as np
 import torch
 
 from mpitrain.engines.shared.arena import ForeignSegment
+from mpitrain.engines.shared.forks import copied_at_fork, stop_copying
 from mpitrain.torch.engine import WORLD
 
 SHARED_BYTES = 1 << 18
@@ -20,7 +22,7 @@ SHARED_BYTES = 1 << 18
 MOST_SHARED = 64
 """Tensors: each costs a file descriptor, for ever."""
 
-_shared: dict[Any, ForeignSegment] = {}  # by storage
+_shared: dict[Any, tuple[ForeignSegment, np.ndarray]] = {}  # by storage
 
 
 def share(tensor: torch.Tensor) -> None:
@@ -34,10 +36,13 @@ def share(tensor: torch.Tensor) -> None:
     if free.f_bavail * free.f_frsize < 2 * WORLD.node_size * storage.nbytes():  # others take of it at the same time
         return
     for unused in [one for one in _shared if torch._C._storage_Use_Count(one._cdata) == 1]:
-        _shared.pop(unused).leave()
+        segment, memory = _shared.pop(unused)
+        stop_copying(memory)
+        segment.leave()
     file, size = storage._share_fd_cpu_()[:2]
     tensor.data.view(torch.uint8).numpy()  # makes a resize an error: it would crash, and other ranks know this memory
-    _shared[storage] = ForeignSegment(file, storage.data_ptr(), size)
+    segment = ForeignSegment(file, storage.data_ptr(), size)
+    _shared[storage] = segment, copied_at_fork(np.frombuffer(segment.memory, np.uint8))
 
 
 def asked_by_autograd(frame: FrameType) -> bool:
