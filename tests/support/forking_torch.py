@@ -55,7 +55,7 @@ if __name__ == "__main__":
         optimiser.zero_grad()
         for x in step:
             step.backward(plain(x).square().mean())
-            visit("microbatch", [plain.weight.grad.numpy()])
+        visit("step", [plain.weight.detach().numpy(), plain.weight.grad.numpy()])
         optimiser.step()
     if dist.get_rank() == 0:
         print(model.module.weight.sum().item(), plain.weight.sum().item())

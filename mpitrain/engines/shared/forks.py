@@ -95,10 +95,11 @@ class Snapshots:
             parts = {(max(at, mapping.start), min(at + one.nbytes, mapping.stop)) for one, at in arrays}
             if parts := {(start, stop) for start, stop in parts if start < stop}:
                 current.append(mapping)
+                is_new = mapping not in self._addresses
                 shift = self._address_of(mapping) - mapping.start
                 for part in parts:
                     for span in _written(*part):
-                        _copy_changes(span, shift)
+                        _copy_changes(span, shift, is_new)
         self._current = current
 
     def _address_of(self, mapping: range) -> int:
@@ -106,6 +107,7 @@ class Snapshots:
             access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
             if (address := _LIBC.mmap(None, c_size_t(len(mapping)), access, flags, -1, c_size_t(0))) == -1:
                 raise MemoryError(f"no address space for a copy of {len(mapping)} bytes of shared memory")
+            _LIBC.madvise(c_size_t(address), c_size_t(len(mapping)), mmap.MADV_HUGEPAGE)
             self._addresses[mapping] = address
         return self._addresses[mapping]
 
@@ -141,11 +143,11 @@ class Snapshots:
         return bool(_LIBC.mremap(address, size, size, MREMAP_TO, c_size_t(mapping.start)) == mapping.start)
 
 
-def _copy_changes(span: range, shift: int) -> None:
+def _copy_changes(span: range, shift: int, is_new: bool) -> None:
     """Make the memory `shift` bytes further on equal to that of `span`. Equal pages stay shared with children."""
     for start in span[::PIECE]:
         operands = c_size_t(start + shift), c_size_t(start), c_size_t(min(PIECE, span.stop - start))
-        if _LIBC.memcmp(*operands):
+        if is_new or _LIBC.memcmp(*operands):
             _LIBC.memcpy(*operands)
 
 
