@@ -57,15 +57,16 @@ def wait_for_reading() -> None:
         wait()
 
 
-def reachable(*roots: Any, through_all: bool = False) -> list[Any]:
+def reachable(*roots: Any, through_all: bool = False, through_code: bool = True) -> list[Any]:
     """Return the objects that the program's code in some layers, functions or other `roots` can reach.
 
     With `through_all`, follow the attributes of our own objects and those of libraries, too, as a data set needs it.
+    Without `through_code`, leave out classes and functions, and so all globals and closures.
     """
     found: dict[int, Any] = {}
-    waiting = deque(roots)
+    waiting, omitted = deque(roots), PLAIN if through_code else (*PLAIN, type, FunctionType)
     while waiting and len(found) < MOST_OBJECTS:
-        if id(thing := waiting.popleft()) not in found and not isinstance(thing, PLAIN):
+        if id(thing := waiting.popleft()) not in found and not isinstance(thing, omitted):
             found[id(thing)] = thing
             waiting += _parts_of(thing, through_all)
     return list(found.values())
@@ -169,8 +170,8 @@ class ProgramState:
         generators: The states of the random generators; of none, unless it was made `with_generators`.
     """
 
-    def __init__(self, *roots: Any, with_generators: bool = True):
-        self.objects = reachable(*roots)
+    def __init__(self, *roots: Any, with_generators: bool = True, through_code: bool = True):
+        self.objects = reachable(*roots, through_code=through_code)
         self.generators = Generators(self.objects if with_generators else None)
         self._undo = [undo for thing in self.objects for undo in _undoing(thing)]
 

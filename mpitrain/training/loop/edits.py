@@ -14,6 +14,7 @@ import numpy as np
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Stream
 from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
+from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable, wait_for_reading
 from mpitrain.ops.changes import checksum
 from mpitrain.training.store.summary_file import without_added
@@ -31,6 +32,11 @@ Notes = Mapping[str, Any]
 """What a checkpoint stores of the trials, by learner."""
 
 OTHER_LOSS = "the task gives other losses or scores for the same outputs"
+
+STATE_OUTSIDE = (
+    "changes a global variable, a closure or an attribute of its class, on which its outputs depend, and which no "
+    "checkpoint stores: expected such state on self; move it there"
+)
 
 LOSS_ROUNDING, SCORE_ROUNDING = 1e-3, 0.02
 """By how much two evaluations of the same weights may differ. One sample may turn a score, and 16 bits do so, too."""
@@ -58,6 +64,8 @@ class ProgramTrials:
         trial, own = self._trials[name], Readings()
         if has_custom_code(self._trainer._learners[name].model):
             with trial.without_zeros():
+                if trial.has_state_outside():
+                    raise UsageError(f"{_model(name)} {STATE_OUTSIDE}", agreed=True)
                 own = {"outputs": trial.outputs(), "training": trial.training()}
         return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates(), "samples": trial.samples()})
 

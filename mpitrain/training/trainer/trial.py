@@ -15,7 +15,7 @@ import json
 import pickle
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -197,6 +197,36 @@ class Trial:
             return None
         conditions = f"{self._cut} {self._learner.mesh.sides['pipeline']}"
         return self._read("training", [self._model], partial(self._outputs, training=True), conditions)
+
+    def has_state_outside(self) -> bool:
+        """Return whether the model's outputs depend on what its forward leaves in a global, a closure or a class."""
+        learner, found = self._learner, list[Any]()
+        if self._example is not None:
+            return False
+        roots = [self._model, *learner.attributes.workers().values()]
+        for _ in range(2):  # the repeat shows that nothing else lets the outputs vary
+            with apart_from_programs(self._world, *roots) as state, np.errstate(all="ignore"):
+                on_self = ProgramState(*roots, with_generators=False, through_code=False)
+                for _ in range(2):
+                    with learner.statistics_kept():
+                        found.append([self._one_output(training) for training in (False, True)])
+                    on_self.put_back()
+                    state.generators.put_back()
+        first, second, again, _ = found
+        is_steady, is_kept = (Reading.of(first, one, learner.precision).is_steady for one in (again, second))
+        return first_rank(self._world, is_steady and not is_kept) is not None
+
+    def _one_output(self, training: bool) -> list[Any]:
+        """Return the output for the seeded inputs in a list, which is empty if this rank has none."""
+        (inputs, mask), found = seeded_inputs(self.form), list[Any]()
+        self._errors.clear()
+
+        def keep(output: Any, batch: Batch, call: Call) -> None:
+            found.append(mapped(widened_copy, self._learner.replica.whole_outputs(output, call.positions)))
+
+        with suppress(Exception):  # the steps will meet it, or it is about these inputs
+            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), Call(training, 0), keep, has_targets=False)
+        return found
 
     def loss(self, targets: InputForm | None = None) -> Reading | None:
         """Return the reading of the loss and the score. If none are held out, give the form of the `targets`."""
