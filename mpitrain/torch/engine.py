@@ -67,7 +67,7 @@ class Operation(dist.Work):
         self._earlier, self._order = earlier, order
         self._error: Exception | None = None
         self._over: Any = Future()
-        self.future = self._over.then(lambda _: self._outcome())  # DDP knows no error but one that a callback raises
+        self._future: Any = None
 
     @property
     def begun(self) -> bool:
@@ -133,9 +133,11 @@ class Operation(dist.Work):
         return True
 
     def get_future(self) -> Any:
-        if self._order is not None:
-            ORDERS[self.future] = self._order
-        return self.future
+        if self._future is None:  # most operations need none
+            self._future = self._over.then(lambda _: self._outcome())  # DDP knows no error but one of a callback
+            if self._order is not None:
+                ORDERS[self._future] = self._order
+        return self._future
 
     def is_completed(self) -> bool:
         return self._over.done()

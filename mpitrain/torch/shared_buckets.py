@@ -15,6 +15,7 @@ import torch
 from mpitrain.engines.shared.arena import ForeignSegment
 from mpitrain.engines.shared.forks import copied_at_fork, stop_copying
 from mpitrain.torch.engine import WORLD
+from mpitrain.torch.tensors import empty
 
 SHARED_BYTES = 1 << 18
 """What is smaller is copied."""
@@ -40,7 +41,7 @@ def share(tensor: torch.Tensor) -> None:
         stop_copying(memory)
         segment.leave()
     file, size = storage._share_fd_cpu_()[:2]
-    tensor.data.view(torch.uint8).numpy()  # makes a resize an error: it would crash, and other ranks know this memory
+    empty(0, torch.uint8).set_(storage).numpy()  # makes a resize an error: PyTorch would crash in it
     segment = ForeignSegment(file, storage.data_ptr(), size)
     _shared[storage] = segment, copied_at_fork(np.frombuffer(segment.memory, np.uint8))
 

@@ -53,7 +53,7 @@ ALONE = 5.0
 """Seconds for which a script that has asked for its rank may still turn out to be a parent."""
 
 
-def run_script(script: Callable[[], Any], path: str = "") -> None:
+def run_script(script: Callable[[], Any]) -> None:
     """Run the script, with the job's ranks in the place of the processes that it spawns."""
     spawner = Spawner()
     replace_spawn(spawner.start_processes)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from mpitrain.base.process.children import disable, in_children
 from mpitrain.engines.mpi.mailbox import Mailbox
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.watchdog import SERVICES
@@ -42,6 +43,7 @@ class JobStore(dist.Store):
         self._waiting: dict[str, list[tuple[int, StoreCall]]] = {}  # by the key that is missing
         self._busy_until = 0.0
         SERVICES.append(lambda waited: self._serve())
+        in_children(self, lambda store: disable(store, ["_call"]))
 
     def set(self, key: str, value: bytes | str) -> None:
         self._call("set", key, value)
@@ -50,7 +52,7 @@ class JobStore(dist.Store):
         self._call("append", key, value)
 
     def get(self, key: str) -> Any:
-        return self._call("get", key)
+        return self._call("get", key, timeout=self.timeout)
 
     def add(self, key: str, value: int) -> Any:
         return self._call("add", key, value)
@@ -74,17 +76,17 @@ class JobStore(dist.Store):
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         for key in keys:
-            if not self.check([key]):  # a key that is there counts, however short the time
-                self._call("get", key, timeout=timeout)
+            self._call("get", key, timeout=self.timeout if timeout is None else timeout)
 
-    def _call(self, method: str, *arguments: Any, timeout: timedelta | None = None) -> Any:
+    def _call(self, method: str, *arguments: Any, timeout: timedelta = dist.default_pg_timeout) -> Any:
         """Let rank 0 make a call, and return its result. A timeout of 0 means none, as in PyTorch."""
         number, began = next(self._numbers), time.monotonic()
-        limit = (self.timeout if timeout is None else timeout).total_seconds()
+        limit = timeout.total_seconds()
         self._mailbox.post(StoreCall(number, method, arguments), 0)
         while number not in self._answers:
             waited = time.monotonic() - began
-            if ENGINE.stopped or (method == "get" and 0 < limit < waited):
+            is_late = 0 < limit < waited and not (method == "get" and self.check([*arguments]))  # else it is on its way
+            if is_late or ENGINE.stopped:
                 why = ENGINE.stopped or f"wait timeout after {limit:g} seconds"
                 raise dist.DistStoreError(f"store.{method}{list(arguments[:1])}: {why}")
             time.sleep(min(PAUSE + waited / 10, 100 * PAUSE))
