@@ -69,8 +69,8 @@ class ParentStack(ExitStack):
         super().__init__()
         self._process = os.getpid()
 
-    def __exit__(self, *details: Any) -> bool:
+    def __exit__(self, *details: Any) -> bool | None:
         if os.getpid() == self._process:
-            return bool(super().__exit__(*details))
+            return super().__exit__(*details)
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # for ever: to free a generator would run its `finally`
         return False
