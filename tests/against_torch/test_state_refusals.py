@@ -289,6 +289,10 @@ WEIGHTS = torch.tensor([1.0, 5, 1, 1], dtype=torch.float64)
 MEANS = {
     "ignored": lambda x, z, y: (cross_entropy(z, y.where(x[:, 1] > -1, -100)), (x[:, 1] > -1).sum()),
     "weighted": lambda x, z, y: (cross_entropy(z, y, WEIGHTS), WEIGHTS[y].sum()),
+    "smoothed": lambda x, z, y: (
+        cross_entropy(z, y.where(x[:, 1] > -1, -100), label_smoothing=0.1),
+        (x[:, 1] > -1).sum(),
+    ),
     "masked": lambda x, z, y: ((z.square() * (x > 0)).sum() / (x > 0).sum(), (x > 0).sum()),
     "chosen": lambda x, z, y: (z[x > 0].square().mean(), (x > 0).sum()),
     "squares": lambda x, z, y: (mse_loss(z[x > 0], x[x > 0]), (x > 0).sum() / 4),

@@ -27,7 +27,7 @@ Sketches = dict[str, list[float]]
 
 def sketch_of(array: np.ndarray) -> list[float]:
     """Return two weighted sums of an array. Unlike a hash, they hardly depend on how a processor has rounded it."""
-    if array.dtype.kind in "SUMmc":
+    if array.dtype.kind in "SUMmc" or array.dtype.names:
         return [float(crc_of(np.ascontiguousarray(array))), 0.0]
     numbers = array.reshape(-1)[:: array.size // LONGEST + 1].astype(np.float64)
     numbers = np.where(abs(numbers) < 1e30, numbers, 0.0)  # not the infinities of a mask

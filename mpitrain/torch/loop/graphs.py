@@ -28,11 +28,13 @@ def leaves_of(loss: torch.Tensor) -> Iterator[torch.Tensor]:
 def divisor_of(loss: torch.Tensor, is_scaled: bool) -> Any:
     """Return by what a loss has divided, if its last operation is a mean or the division of a sum; else 0.
 
+    Of a cross entropy plus another term, as with label smoothing or a penalty, the first counts.
     Call it before the backward. If a `GradScaler` has multiplied the loss, it `is_scaled`.
     """
-    node: Any = loss.grad_fn
-    if is_scaled and node is not None and node.name() == "MulBackward0":
-        node = node.next_functions[0][0]
+    node: Any = _without_factor(loss.grad_fn) if is_scaled else loss.grad_fn
+    if node is not None and node.name() == "AddBackward0":
+        terms = (_without_factor(term) for term, _ in node.next_functions)
+        node = next((term for term in terms if hasattr(term, "_raw_saved_total_weight")), None)
     saved = (getattr(node, f"_raw_saved_{name}", None) for name in ("self", "other"))
     if node is None or any(getattr(one, "unpack_hook", None) for one in saved):  # to read them might recompute them
         return 0
@@ -42,6 +44,10 @@ def divisor_of(loss: torch.Tensor, is_scaled: bool) -> Any:
         (above, _), (below, _) = node.next_functions
         return node._saved_other if below is None and above.name() == "SumBackward0" else 0
     return getattr(node, "_saved_self_sym_numel", 0)
+
+
+def _without_factor(node: Any) -> Any:
+    return node.next_functions[0][0] if node is not None and node.name() == "MulBackward0" else node
 
 
 def moments_of(divisor: float, count: float) -> tuple[float, ...]:

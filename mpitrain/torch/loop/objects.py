@@ -154,7 +154,7 @@ class Objects:
         found = dict(self.description)
         for name, module in self.modules.items():
             first, now = found[name]["unsaved"], dict(_unsaved(module))
-            lasting = {key: one for key, one in first.items() if now.get(key) == one}
+            lasting = {key: one for key, one in first.items() if key in now and _sketched(now[key]) == one}
             found[name] = found[name] | {"unsaved": lasting}
         return found
 
@@ -204,12 +204,12 @@ def _describe(one: Any) -> dict[str, Any]:
         "shapes": {key: list(tensor.shape) for key, tensor in tensors.items()},
         "settings": types | {path: _kind_of(layer) for path, layer in layers.items()},
         "noted": {path: f"({layer.extra_repr()})" for path, layer in layers.items() if layer.extra_repr()},
-        "unsaved": dict(_unsaved(one)),
+        "unsaved": {path: _sketched(tensor) for path, tensor in _unsaved(one)},
     }
 
 
-def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, Any]]:
-    """Yield the path, the shape and the sketch of each tensor that no `state_dict` has. It may be random."""
+def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield each tensor that no `state_dict` has, with its path. It may be random."""
     for path, layer in layers_of(module).items():
         for name in (*vars(layer), *layer._non_persistent_buffers_set):
             tensor = getattr(layer, name, None)
@@ -218,7 +218,11 @@ def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, Any]]:
                 and is_dense(tensor)
                 and not (tensor.requires_grad or tensor.is_meta or hasattr(layer, f"{name}_orig"))
             ):
-                yield f"{path}.{name}".lstrip("."), (list(tensor.shape), sketch_of(array_of(tensor)))
+                yield f"{path}.{name}".lstrip("."), tensor
+
+
+def _sketched(tensor: torch.Tensor) -> tuple[list[int], list[float]]:
+    return list(tensor.shape), sketch_of(array_of(tensor))
 
 
 def _changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

@@ -144,7 +144,7 @@ class State:
         self._loop: weakref.ref[Generator[Step, None, None]] | None = None
         output = Options(save_every=str(save_every), keep=keep, progress=progress, tensorboard=tensorboard)
         shield_workers()
-        key = id(world), os.path.abspath(path)
+        key = id(world), os.path.abspath(os.path.expanduser(path))
         if (earlier := _LATEST.pop(key, None)) is not None:
             earlier._close()
         with randomness.put_back():
