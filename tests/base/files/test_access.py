@@ -6,6 +6,7 @@ import stat
 import struct
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -205,3 +206,31 @@ def test_a_job_at_work_has_opened_nothing_to_strangers():
     locks = [".lock", ".lock-job"]  # they have the name of the job
     assert found == {"open segments": [], "new ports": [], "ports of run": ["0100007F"], "open files": locks}
     assert not readable("runs")
+
+
+TEAM = """
+import os, sys
+from mpitrain.data import load
+
+load("open.csv", target="outcome")  # imports what other users may be unable to read
+os.environ["MPITRAIN_CACHE"] = "team"
+os.setgroups([int(sys.argv[2])])
+os.setgid(int(sys.argv[1]))
+os.setuid(int(sys.argv[1]))
+assert load("a.csv", target="outcome").count
+"""
+
+
+@as_root
+@pytest.mark.thorough
+@pytest.mark.parametrize(("mode", "entries"), [(0o644, 1), (0o640, 1), (0o600, 2)], ids=["all", "group", "owner"])
+def test_a_team_shares_a_cache(mode, entries, monkeypatch):
+    with tempfile.TemporaryDirectory() as folder:
+        monkeypatch.chdir(folder)
+        os.chmod(folder, 0o755), os.mkdir("team"), os.chmod("team", 0o777), table("open.csv"), table("a.csv", mode)
+        counts = []
+        for user in OTHER_USER, OTHER_USER + 1:
+            os.chown("a.csv", user, OTHER_GROUP)
+            subprocess.run([sys.executable, "-c", TEAM, str(user), str(OTHER_GROUP)], timeout=LIMIT, check=True)
+            counts.append(len(os.listdir("team")))
+        assert counts[1] == entries * counts[0] > 0
