@@ -8,12 +8,13 @@
         return jax.tree.map(lambda value, gradient: value - 0.1 * gradient, parameters, gradients)
 
 The names are those of `jax.lax`, with a World in the place of an axis's name. Each takes a tree of arrays. All ranks
-make the same calls in the same order; JAX keeps that order within a program. It computes while Python goes on: before
-another call of the world, wait for results with `jax.block_until_ready`.
+make the same calls in the same order; JAX keeps that order within a program. It computes while Python goes on, so
+the world's own methods first wait for these calls. Before a plan's `run` or `start`, call `jax.effects_barrier()`.
 """
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from inspect import isfunction
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import numpy as np
 from jax.experimental import io_callback
 
 from mpitrain.engines.watch.sites import LIBRARIES
+from mpitrain.engines.watch.whereabouts import NO_WAIT
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
@@ -82,7 +84,21 @@ def _exchanged(name: str, world: World, tree: Any) -> Any:
     if not isinstance(world, World):
         raise UsageError(f"mpitrain.jax.{name}: {world!r}: expected a World, which mpitrain.init() gives")
     arrays, form = jax.tree.flatten(_arrays(tree))
+    _wait_for_jax_first(world)
     return jax.tree.unflatten(form, _exchange(name, world, arrays))
+
+
+@cache
+def _wait_for_jax_first(world: World) -> None:
+    """Let no method of a world overtake the collectives that JAX has yet to make for the calling thread."""
+
+    def after_jax(method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        jax.effects_barrier()
+        return method(*arguments, **keywords)
+
+    for name, method in vars(World).items():
+        if isfunction(method) and not name.startswith("_") and name not in NO_WAIT:
+            setattr(world, name, partial(after_jax, getattr(world, name)))
 
 
 @partial(jax.jit, static_argnums=(0, 1))  # else a call outside `jit` would compile its new callback each time

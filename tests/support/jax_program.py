@@ -56,6 +56,17 @@ def compilations():
     assert not events, events
 
 
+def order():
+    """JAX computes in the background while its input is not ready, yet a call of the world comes after its sums."""
+    slow = jax.jit(lambda x: (x @ x @ x).mean(keepdims=True))
+    summed = jax.jit(lambda x: mpitrain.jax.psum(x, world))
+    for number in range(6):
+        side = 500 if number % world.size == world.rank else 1
+        first = summed(slow(jnp.zeros((side, side))) + 1)
+        second = world.allreduce(np.full(1, 10, np.float32))
+        assert (first.item(), second.item()) == (world.size, 10 * world.size)
+
+
 def learnt():
     random = np.random.default_rng(0)
     inputs, targets = random.normal(size=(10, 32, 8)), random.normal(size=(10, 32, 2))
@@ -79,6 +90,7 @@ def learnt():
 exchanges()
 types()
 compilations()
+order()
 found = learnt()
 if world.rank == 0:
     print(json.dumps(found))
