@@ -32,6 +32,10 @@ class ChildWorld(World):
         """Do nothing: the rank closes its world."""
 
     def _has_no(self, call: str) -> NoReturn:
+        self.refuse()
+
+    def refuse(self) -> NoReturn:
+        """Raise `UsageError`. During the import of the program, also let the rank end the job."""
         if _is_importing():
             os.kill(self._parent, CANNOT_IMPORT)
         refuse_child()
@@ -62,7 +66,7 @@ def expect_children(world: World) -> None:
 def _refuse_program(number: int, frame: object) -> None:
     signal.signal(number, signal.SIG_IGN)  # of the other children
     error = UsageError(
-        "a spawned child imports the program again, and communicates: expected the training, and all other calls of "
-        'the world, under `if __name__ == "__main__":`'
+        "a spawned child imports the program again, and needs MPI: expected the training, all calls of the world "
+        'and the import of Communicator under `if __name__ == "__main__":`'
     )
     sys.excepthook(UsageError, error, None)  # ours ends the job; a signal may come where errors are ignored

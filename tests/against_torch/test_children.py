@@ -14,7 +14,7 @@ def test_children_in_each_place_leave_the_training_as_it_is(launch, tmp_path, ra
     found = []
     for way in "plain", "children":
         process = launch(ranks, str(Path(forking.__file__).with_name("forking_torch.py")), way)
-        out, err = process.communicate(timeout=4 * LIMIT)
+        out, err = process.communicate(timeout=LIMIT)
         assert process.returncode == 0, err
         found.append(out)
     assert found[0] == found[1]

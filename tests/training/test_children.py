@@ -22,7 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork")
 
 
 def output_of(process):
-    out, err = process.communicate(timeout=4 * LIMIT)
+    out, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 0 and "Traceback" not in err, err
     return out
 
@@ -59,7 +59,7 @@ def test_children_of_virtual_ranks_have_no_blocked_signal(launch, tmp_path):
 UNGUARDED = """
 import multiprocessing, mpitrain
 
-mpitrain.init().barrier()
+{}
 if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         pool.apply(abs, [1])
@@ -67,8 +67,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.jobs
-def test_a_spawned_child_that_communicates_in_its_import_ends_the_job(launch, tmp_path):
-    (tmp_path / "program.py").write_text(UNGUARDED)
+@pytest.mark.parametrize("line", ["mpitrain.init().barrier()", "mpitrain.init(), mpitrain.Communicator"])
+def test_a_spawned_child_that_needs_mpi_in_its_import_ends_the_job(launch, tmp_path, line):
+    (tmp_path / "program.py").write_text(UNGUARDED.format(line))
     process = launch(2, "program.py")
     _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 2 and 'under `if __name__ == "__main__":`' in err, err
