@@ -47,7 +47,7 @@ def divisor_of(loss: torch.Tensor, is_scaled: bool) -> Any:
 
 
 def _without_factor(node: Any) -> Any:
-    return node.next_functions[0][0] if node is not None and node.name() == "MulBackward0" else node
+    return node.next_functions[0][0] if node is not None and node.name() in ("MulBackward0", "MulBackward1") else node
 
 
 def moments_of(divisor: float, count: float) -> tuple[float, ...]:
