@@ -224,7 +224,7 @@ class RankQuestions:
                 self._counts[name] += 1
             return self._read(environment, name)
 
-        self._kind.__getitem__ = read
+        self._kind.__getitem__ = read  # type: ignore[method-assign]
 
     def age(self) -> float:
         """Return the seconds since a call first found that it has; less than 0 if it has not."""
