@@ -160,7 +160,7 @@ def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):
 def test_a_signal_that_comes_while_python_starts_is_not_lost(launch):
     process = launch(0, "-m", "mpitrain", "--global-batch", "1", "--progress", "plain")
     status = Path(f"/proc/{process.pid}/status")
-    assert wait_until(lambda: int(re.search(r"SigBlk:\s*(\w+)", status.read_text())[1], 16) >> signal.SIGUSR1 - 1 & 1)
+    assert wait_until(lambda: int(re.search(r"SigCgt:\s*(\w+)", status.read_text())[1], 16) >> signal.SIGUSR1 - 1 & 1)
     process.send_signal(signal.SIGUSR1)
     _, err = process.communicate(timeout=LIMIT)
     assert process.returncode == 75
