@@ -33,6 +33,7 @@ from mpitrain.base.files.access import NO_GROUP, NOTED, Barrier, barriers_before
 from mpitrain.base.files.tensor_files import releasable
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.process.children import in_children
 from mpitrain.data.loading.folders import is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
@@ -246,6 +247,7 @@ class Cache:
         """
         if self.folder is None:
             self._temporary = tempfile.TemporaryDirectory(prefix="mpitrain-")
+            in_children(self._temporary, lambda one: vars(one)["_finalizer"].detach())  # the parent removes it
             self.folder = Path(self._temporary.name)
         folder, lasting = self.folder, self._temporary is None
 
