@@ -27,7 +27,7 @@ from mpitrain.launch.lifeline import for_launcher
 from mpitrain.launch.machine_faults import report_error
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
-from mpitrain.training.loop.signals import TRY_AGAIN, TimeLimit, code_of_time_limit, take_warnings
+from mpitrain.training.loop.signals import PROCESS, TRY_AGAIN, TimeLimit, code_of_time_limit, take_warnings
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""
@@ -188,15 +188,17 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     try:
         program()
     except (SystemExit, TimeLimit) as ending:
-        if (code := code_of_time_limit(ending)) is None and getattr(ending, "code", None) != TRY_AGAIN:
+        own = getattr(ending, "code", None)
+        if (code := code_of_time_limit(ending)) is not None or own == TRY_AGAIN:
+            return for_launcher(code or TRY_AGAIN)
+        if own or not PROCESS.is_cut_short:
             raise
-        return for_launcher(code or TRY_AGAIN)
     except Exception as error:
         check_environment(error, command)
         report_error(error)
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own
         return 1
-    return 0
+    return 128 + signal.SIGTERM if PROCESS.is_cut_short else 0
 
 
 def instead_of_gloo(program: Callable[[], Any], command: Sequence[str]) -> Callable[[], Any]:

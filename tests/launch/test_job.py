@@ -328,7 +328,8 @@ asyncio.run(main())
 
 def test_an_event_loop_hears_that_it_is_asked_to_end(launch, tmp_path):
     (tmp_path / "loop.py").write_text(ASYNCIO)
-    assert launch(1, "-m", "mpitrain", "exec", "loop.py").communicate(timeout=LIMIT) == ("saved\n", "")
+    process = launch(1, "-m", "mpitrain", "exec", "loop.py")
+    assert (process.communicate(timeout=LIMIT)[0], process.returncode) == ("saved\n", 143)
 
 
 SLOW = """

@@ -57,12 +57,14 @@ class _Process:
         unanswered: A signal that has asked to end, and that no training has seen to; else 0.
         reminder: Sends that again, if no training begins soon.
         is_stuck: What the job's record has last said of that.
+        is_cut_short: Whether SIGUSR1 has reached the program as another signal, and no `mpitrain run` has heard that.
     """
 
     has_trained: bool = False
     unanswered: int = 0
     reminder: threading.Timer | None = None
     is_stuck: bool | None = None
+    is_cut_short: bool = False
 
 
 PROCESS = _Process()
@@ -307,7 +309,7 @@ def take_warnings() -> None:
 
 def _end_program(number: int, frame: FrameType | None) -> None:
     PROCESS.unanswered = number if PROCESS.has_trained else 0
-    tell("signalled")
+    PROCESS.is_cut_short = not tell("signalled")
     for asked in (signal.SIGTERM, signal.SIGINT):
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):

@@ -58,7 +58,8 @@ class Experiment:
             for name, value in known.items():
                 if type(value) is not type(getattr(empty, name)):
                     raise ValueError(f"{name} is {value!r:.40}")
-            return cls(**known | {"settings": _without_secrets(known.get("settings", {}))})  # 0.7.0 has stored them
+            known["settings"] = _without_secrets(known.get("settings", {}))  # 0.7.0 has stored them
+            return cls(**known)
 
     def write(self, run: RunFolder) -> None:
         """Store it in a run's folder, on rank 0. A file of this name that no run has written is kept as a copy."""
