@@ -217,7 +217,7 @@ def instead_of_gloo(program: Callable[[], Any], command: Sequence[str]) -> Calla
         return partial(run_pytest, command[2:])
     from mpitrain.torch.spawn import run_script
 
-    return partial(run_script, program)
+    return partial(run_script, program, command)
 
 
 def check_environment(error: Exception, command: Sequence[str]) -> None:

@@ -4,13 +4,13 @@
     rank r    waits for rank 0's spawns; for each it imports the script anew, and calls function(r, *arguments)
 
 So the parent's code runs once. All ranks run the script after all if rank 0 turns out to be one of many: it makes a
-group or a `State`, uses MPI, ends without a spawn, or has asked for its rank and does not spawn soon. A later
-spawn then turns the other ranks into children. On one node the arguments travel as they would to child processes:
-queues and tensors stay shared.
+group or a `State`, uses MPI, or ends without a spawn. If the user's code names no spawn, they all begin at once. A
+later spawn, as inside a library, turns the other ranks into children. On one node the arguments travel as they would to
+child processes: queues and tensors stay shared.
 """
 
+import ast
 import io
-import math
 import multiprocessing
 import os
 import pickle
@@ -19,12 +19,12 @@ import signal
 import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
+from modulefinder import ModuleFinder
 from multiprocessing import context, reduction, resource_sharer
 from multiprocessing import spawn as child_start
 from pathlib import Path
@@ -35,10 +35,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from mpitrain.base.process.ownership import Owner, owner_of
+from mpitrain.engines.agreement import from_rank_0
 from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.engines.mpi.watchdog import LOOK, SERVICES
-from mpitrain.engines.watch.stacks import outwards
 from mpitrain.engines.watch.tally import stamp
 from mpitrain.errors import UsageError
 from mpitrain.launch.lifeline import for_launcher
@@ -49,23 +48,41 @@ from mpitrain.training.loop.signals import TRY_AGAIN
 PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""
 
-ALONE = 5.0
-"""Seconds for which a script that has asked for its rank may still turn out to be a parent."""
+SPAWNS = {"spawn", "start_processes"}
 
 
-def run_script(script: Callable[[], Any]) -> None:
-    """Run the script, with the job's ranks in the place of the processes that it spawns."""
-    spawner = Spawner()
+def run_script(script: Callable[[], Any], command: Sequence[str]) -> None:
+    """Run the `script` that a `command` names, with the job's ranks in the place of the processes that it spawns."""
+    spawner, may_be_parent = Spawner(), from_rank_0(WORLD, lambda: _names_spawn(command))
     replace_spawn(spawner.start_processes)
-    if WORLD.rank == 0:
+    if may_be_parent and WORLD.rank == 0:
         spawner.hold_others()
-    elif spawner.serve():
+    elif may_be_parent and spawner.serve():
         return
     try:
         script()
     finally:
         if sys.exc_info()[0] in (None, SystemExit):
             spawner.release_others()
+
+
+def _names_spawn(command: Sequence[str]) -> bool:
+    """Return whether a script, or a module that it imports from its own folder, names one of the `SPAWNS` in its code.
+
+    To hold the other ranks is right for any script, but they would import and prepare only after rank 0.
+    """
+    finder = ModuleFinder(sys.path[:1])
+    with suppress(ImportError, OSError, SyntaxError, ValueError):  # the script itself meets that, if it matters
+        if command[0] == "-m":
+            finder.import_hook(command[1], fromlist=["__main__"])
+        else:
+            finder.run_script(command[0])
+    for module in finder.modules.values():
+        with suppress(OSError, SyntaxError, TypeError, ValueError):  # it is compiled
+            nodes = ast.walk(ast.parse(Path(vars(module)["__file__"]).read_bytes()))
+            if any(getattr(node, field, None) in SPAWNS for node in nodes for field in ("id", "attr", "name")):
+                return True
+    return False
 
 
 def replace_spawn(start_processes: Callable[..., Any]) -> None:
@@ -116,25 +133,21 @@ class Spawner:
     def __init__(self) -> None:
         self._comm = MPI.Intracomm(MPI.COMM_WORLD).Dup()
         self._environment = dict(os.environ)
-        self._holding = self._spawned = self._is_late = False
+        self._holding = self._spawned = False
         self._lock = threading.RLock()  # the watch's thread releases the others, too
 
     def hold_others(self) -> None:
         """Note on rank 0 that the others have not begun the script; they do so before it needs them itself."""
         self._holding, self._process = True, os.getpid()
-        self._stamp, self._questions = stamp(), RankQuestions()
+        self._stamp = stamp()
         outside.BEFORE_MEETING.append(self.release_others)
         before_finalize(self.release_others)
         SERVICES.append(self._release_if_needed)
 
     def _release_if_needed(self, waited: float) -> None:
-        """Release the others if this rank has used MPI or `waited` in it, or has known its rank for long."""
-        with self._lock:
-            if self._holding and (waited > 3 * LOOK or stamp() != self._stamp):
-                self.release_others()
-            elif self._holding and self._questions.age() > ALONE:
-                self._is_late = True
-                self.release_others()
+        """Release the others if this rank has used MPI, or has `waited` in it."""
+        if self._holding and (waited > 3 * LOOK or stamp() != self._stamp):
+            self.release_others()
 
     def release_others(self) -> None:
         """Let the other ranks run the script, unless they do, or have become children."""
@@ -145,8 +158,6 @@ class Spawner:
         """Hold the others no more. Return whether they were held."""
         with self._lock:
             was_holding, self._holding = self._holding, False
-            if was_holding:
-                self._questions.close()
             return was_holding
 
     def start_processes(
@@ -167,11 +178,6 @@ class Spawner:
             self._release_if_needed(0.0)
             if start_method == "fork":  # its children have all that the script has made until here
                 self.release_others()
-            elif self._is_late:
-                raise UsageError(
-                    "mp.spawn: the script has read RANK or LOCAL_RANK, as one for torchrun does, so all ranks have run "
-                    "it up to here: expected only the parent to; read these variables in the spawned function"
-                )
             self._end_hold()
         main = sys.modules["__main__"]
         script = None if start_method == "fork" else (str(main.__file__), main.__package__)
@@ -208,33 +214,6 @@ class Spawner:
         while not self._comm.Iprobe(rank):
             time.sleep(PAUSE)
         return self._comm.recv(source=rank)
-
-
-class RankQuestions:
-    """Sees whether the user's code reads RANK or LOCAL_RANK, until it is closed."""
-
-    def __init__(self) -> None:
-        self._counts, self._since = Counter(dict.fromkeys(os.environ, 0)), math.inf
-        self._kind: Any = type(os.environ)
-        self._read = self._kind.__getitem__
-
-        def read(environment: Any, name: str) -> Any:
-            owners = (owner for owner in map(owner_of, outwards(sys._getframe(1))) if owner is not Owner.PYTHON)
-            if name in self._counts and next(owners, None) is Owner.USER:
-                self._counts[name] += 1
-            return self._read(environment, name)
-
-        self._kind.__getitem__ = read  # type: ignore[method-assign]
-
-    def age(self) -> float:
-        """Return the seconds since a call first found that it has; less than 0 if it has not."""
-        copies = min(self._counts.values())  # of all variables, which ask for none of them
-        has_asked = max(self._counts["RANK"], self._counts["LOCAL_RANK"]) > copies
-        self._since = min(self._since, time.monotonic()) if has_asked else math.inf
-        return time.monotonic() - self._since
-
-    def close(self) -> None:
-        self._kind.__getitem__ = self._read
 
 
 def check_processes(nprocs: int) -> None:

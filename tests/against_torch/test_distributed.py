@@ -207,16 +207,11 @@ start = mp.spawn
 SCRIPTS = {
     "a spawn by another name": ("note(); start(work, nprocs=2)", "0"),
     "a parent that reads its rank": ("os.getenv('RANK'); note(); start(work, nprocs=2)", "0"),
-    "a slow parent that copies all variables": ("{**os.environ}; time.sleep(6); note(); start(work, nprocs=2)", "0"),
     "a spawn that is never made": ("note(); False and mp.spawn(work)", "01"),
     "a message before a spawn": ("MPI.COMM_WORLD.bcast(1); note(); start(work, nprocs=2)", "01"),
     "a new communicator": ("MPI.COMM_WORLD.Split(); note()", "01"),
     "a world": ("import mpitrain; mpitrain.init().barrier(); note()", "01"),
     "a fork": ("note(); mp.start_processes(work, nprocs=2, start_method='fork')", "01"),
-    "ranks that meet in a file": (
-        "os.environ['RANK']; note()\n    while os.path.getsize(os.environ['TMPDIR'] + '/ran') < 2: time.sleep(0.1)",
-        "01",
-    ),
 }
 
 
@@ -233,6 +228,26 @@ def test_what_a_script_does_decides_which_ranks_run_it(name, tmp_path):
     assert "".join(sorted((tmp_path / "ran").read_text())) == ranks
 
 
-def test_a_spawn_is_refused_once_the_script_was_taken_for_one_of_torchrun(tmp_path):
-    done = run_main(tmp_path, "os.getenv('RANK'); time.sleep(6); start(work, nprocs=2)")
-    assert (done.returncode, done.stderr.count("read these variables in the spawned function")) == (2, 1), done.stderr
+MEET_IN_A_FILE = """
+# This needs no mp.spawn(work), and no mpi4py.
+import os, time
+method = "spawn"
+open(os.environ["TMPDIR"] + "/ran", "a").write("x")
+while os.path.getsize(os.environ["TMPDIR"] + "/ran") < 2:
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "ran"),
+    [
+        (MEET_IN_A_FILE, "xx"),
+        ("import own\nif __name__ == '__main__':\n    own.note(); own.start(own.work, nprocs=2)", "0"),
+    ],
+    ids=["no spawn", "a spawn in a module"],
+)
+def test_ranks_begin_at_once_unless_the_users_code_spawns(tmp_path, script, ran):
+    (tmp_path / "own.py").write_text(PARENT)
+    (tmp_path / "script.py").write_text(script)
+    done = run(tmp_path, BIN / "mpitrain", "run", "-n", "2", "exec", "--torch", tmp_path / "script.py")
+    assert (done.returncode, (tmp_path / "ran").read_text()) == (0, ran), done.stderr
