@@ -278,7 +278,9 @@ class Trial:
         found = first_samples(samples)
         inputs = found.batch.inputs
         arrays = arrays_of(inputs) if isinstance(inputs, Graph) else inputs, np.array([getattr(samples, "augment", 0)])
-        return Reading.of(arrays, None, "fp32", found.generators) if found.repeats else None
+        reading = Reading.of(arrays, None, "fp32", f"sums {found.generators}")
+        weights = np.cos(np.outer([1, 2], np.arange(len(reading.numbers)) ** 2))  # a checkpoint stores no sample
+        return reading._replace(numbers=(weights @ reading.numbers).tolist()) if found.repeats else None
 
     def rates(self) -> Reading | None:
         """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
