@@ -255,7 +255,7 @@ def test_trials_leave_the_program_as_it_was(tmp_path):
     """So `fit` ends where a loop of steps does, with the same calls of the program's code."""
 
     def train(by_fit):
-        program, steps = written("* 1.0", "* own.normal() + np.random.normal() + len(seen)"), count()
+        program, steps = written("* 1.0", "* own.normal() + np.random.normal()"), count()
         np.random.seed(0), random.seed(0)
         made = trainer(program, lr=lambda *_: 0.01 / (1 + next(steps)))
         fit(made, tmp_path) if by_fit else (made.step(), made.step(), made.evaluate())

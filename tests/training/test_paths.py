@@ -33,18 +33,18 @@ def home(tmp_path, monkeypatch):
     return tmp_path / "home"
 
 
-class InSecondEpoch(Callback):
-    def __init__(self, action):
-        self.action = action
+class AtStep(Callback):
+    def __init__(self, step, action):
+        self.step, self.action = step, action
 
     def after_step(self, run, results):
-        if run.step == 3:
+        if run.step == self.step:
             self.action()
 
 
-def train(folder, action=lambda: None, epochs=3, **options):
+def train(folder, action=lambda: None, epochs=3, at=3, **options):
     trainer = mpitrain.Trainer(SoloWorld(), nn.Linear(2, 2), CLASSES, SAMPLES, lr=0.1, global_batch=16, epochs=epochs)
-    return mpitrain.fit(trainer, folder, callbacks=[InSecondEpoch(action), KeepBest()], progress="none", **options)
+    return mpitrain.fit(trainer, folder, callbacks=[AtStep(at, action), KeepBest()], progress="none", **options)
 
 
 def test_a_tilde_is_the_home_in_a_program(home):
@@ -56,7 +56,7 @@ def test_a_tilde_is_the_home_in_a_program(home):
 
 @pytest.mark.thorough
 def test_a_tilde_is_the_home_in_all_paths_of_commands(home):
-    (home / "options.toml").write_text('hidden = [2]\n')
+    (home / "options.toml").write_text("hidden = [2]\n")
     for line in (
         "--config=~/options.toml --folder=~/a --steps 1",
         "--folder=~/a --steps 2",
@@ -83,12 +83,12 @@ def test_a_program_may_change_its_directory(home):
         (lambda: os.rename("runs/a", "runs/b"), "moved to runs/b during the run; continue it in its new place"),
         (lambda: os.rename("runs", "old"), "moved to old/a during the run"),
         (lambda: (os.rename("runs/a", "b"), os.mkdir("runs/a")), "moved to b during the run"),
-        (lambda: (os.rename("runs/a", "b"), shutil.rmtree("b")), "removed during the run; start a new run"),
+        (lambda: shutil.rmtree("runs/a"), "removed during the run; start a new run"),
     ],
 )
 def test_a_folder_that_is_moved_is_named_as_the_cause(action, words):
     with pytest.raises(UsageError, match=f"^cannot write runs/a: the folder was {words}"):
-        train("runs/a", action, save_every=1)
+        train("runs/a", action, at=1)
     assert not list(Path().glob("runs/a/*"))
 
 

@@ -507,11 +507,13 @@ def write_whole(path: Path, content: Iterable[bytes | memoryview]) -> None:
         path.parent.mkdir(exist_ok=True)
         write_at_once(path, content, check_attempt)
     except OSError as error:
+        check_attempt()  # which knows more if the folder was moved meanwhile
         raise cannot_write(path, error) from None
 
 
 def cannot_write(path: Path, error: OSError) -> UsageError:
-    remedy = REMEDIES[errno.EMFILE] if error.errno == errno.EMFILE else "free some space, or use another --run-dir"
+    remedies = {errno.EMFILE: REMEDIES[errno.EMFILE], errno.ENOENT: "the run's folder was moved or removed"}
+    remedy = remedies.get(error.errno or 0, "free some space, or use another --run-dir")
     return UsageError(f"cannot write {path}: {error.strerror or error}; {remedy}")._because(FILE_SYSTEM)
 
 
