@@ -16,10 +16,9 @@ import mpi4py
 
 from mpitrain.base.process.children import only_here
 from mpitrain.base.process.resource_limits import is_crowded
-from mpitrain.engines.child_world import child_world
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
-from mpitrain.launch.environment import environment_rank, ranks_on_host
+from mpitrain.launch.environment import environment_rank, rank_above, ranks_on_host
 from mpitrain.launch.library import MissingLibrary, loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
@@ -39,8 +38,11 @@ THREAD_LEVELS = {"single": MPI.THREAD_SINGLE, "funneled": MPI.THREAD_FUNNELED, "
 """By their names in `mpi4py.rc`. Any other name means MPI_THREAD_MULTIPLE; mpi4py warns of an unknown one."""
 
 if not MPI.Is_initialized():
-    if (of_child := child_world()) is not None:
-        of_child.refuse()
+    if rank_above(os.environ):
+        from mpitrain.engines.child_world import child_world  # late: ranks get the collectives' code from rank 0
+
+        if (of_child := child_world()) is not None:
+            of_child.refuse()
     trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
         raise WrongLauncher(trap, agreed=True)
