@@ -56,6 +56,6 @@ def test_a_program_that_asks_for_other_columns_is_not_given_those_of_the_run(tmp
     )
 
 
-@pytest.mark.parametrize("edition", [0, 4, "2"])
+@pytest.mark.parametrize("edition", [0, 5, "2"])
 def test_an_edition_that_there_never_was(edition):
-    assert refused(load, "fashion", edition=edition).startswith(f"edition={edition!r}: expected 1 to 3")
+    assert refused(load, "fashion", edition=edition).startswith(f"edition={edition!r}: expected 1 to 4")

@@ -2,19 +2,19 @@
 
     edition 1    releases 0.1.0 and 0.2.0: run formats 1 to 3
     edition 2    release 0.3.0: run formats 4 to 8
-    edition 3    today
+    edition 3    releases 0.4.0 to 0.7.0: run formats 9 to 15
+    edition 4    today
 
 A run's schema holds its edition. The readers that are chosen by name, as in `--data text`, keep the rules of the
 releases in every edition. A reader asks `request.rules` for the one rule that it needs, and knows no release.
 
-There will be no further edition. A reader now stores what it has decided in the schema, and later reads follow that;
-where a schema is silent, they do what 0.4.0 did. What was refused and is now read needs no rule, and neither does a
-note: no stored run depends on them.
+Where a schema stores what its reader has decided, later reads follow that. What was refused and is now read needs no
+rule, and neither does a note: no stored run depends on them.
 """
 
 from typing import Any, Literal, NamedTuple
 
-EDITION = 3
+EDITION = 4
 """Today's."""
 
 FIELD_RULES = 1
@@ -34,6 +34,7 @@ class Rules(NamedTuple):
     splits_at_any_level: bool = True  # also cat/train/1.png, and train/ beside eval/
     holds_out_every_tenth: Literal["never", "if fair", "always"] = "never"
     checks_task: bool = True  # data that are plainly something else, or can be meant in two ways, are refused
+    refuses_doubts: bool = True  # where a guess would decide what is learnt, the user is asked for an option
 
     # Samples.
     computes_order: bool = True  # of a long epoch, in place of a list; and NaN is missing in images
@@ -53,6 +54,7 @@ class Rules(NamedTuple):
     # Tables.
     leaves_out_rows: bool = True  # totals, notes and repeated headers, by their content
     judges_whole_columns: bool = True  # not a sample; with units, words among numbers and any spelling of dates
+    skips_comments: bool = True  # lines that begin with #, also between rows; and a title is never the header
     keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
     finds_rating_columns: bool = True  # by their names; not the first three
@@ -65,6 +67,10 @@ class Rules(NamedTuple):
 
 
 BEFORE_EDITION: dict[int, dict[str, Any]] = {
+    4: {
+        "refuses_doubts": False,
+        "skips_comments": False,
+    },
     3: {
         "splits_at_any_level": False,
         "checks_task": False,

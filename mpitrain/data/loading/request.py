@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from mpitrain.data.editions import EDITION, FIELD_RULES, Rules
+from mpitrain.data.editions import FIELD_RULES, Rules
 from mpitrain.data.loading.cache import Cache, Draft, Entry
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
@@ -86,7 +86,7 @@ class Request:
     @property
     def field_rules(self) -> int:
         """`FIELD_RULES`, or 0 for a run or an edition that is older."""
-        return FIELD_RULES * (self.rules.edition == EDITION) if self.schema is None else self.schema._field_rules
+        return FIELD_RULES * (self.rules.edition >= 3) if self.schema is None else self.schema._field_rules
 
     @property
     def kinds(self) -> tuple[SampleKind, ...]:

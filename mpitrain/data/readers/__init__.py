@@ -4,7 +4,7 @@ A reader knows nothing of ranks. It hands tasks to a `Team`, which is one proces
 (`training/command/preparation.py`). So every rank runs the reader, and must make the same calls of the team; a task
 must not call the team or the cache. What is prepared must not depend on the number of ranks. Raise `cache.VERSION` when
 a reader makes something else of the same file. Stored runs must go on reading what they read. So a reader stores each
-decision in the schema, and later reads follow that; there will be no further edition. All that a file unpacks to passes
+decision in the schema, or asks a rule of `editions`, and later reads follow that. All that a file unpacks to passes
 `base/files/unpack_limit.py`.
 
 Files of fields take one more way, in `data/readers/simulations/`: xarray surveys their labels into the cache, the axes

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.loading.extras import install_command, library
@@ -251,7 +250,7 @@ def reads_labels(request: Request, has_labels: bool) -> bool:
     """Return whether axes get their roles from labels: in new runs, unless xarray is needed and missing."""
     if request.schema is not None and request.schema.field_axes is None and not request.options.axes:
         return False
-    if request.schema is None and request.rules.edition < EDITION:
+    if request.schema is None and request.rules.edition < 3:
         return False
     if not has_labels or find_spec("xarray") is not None:
         return True
