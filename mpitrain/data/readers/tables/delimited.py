@@ -18,7 +18,7 @@ import numpy as np
 from mpitrain.base.files.unpack_limit import COLUMN, check_room
 from mpitrain.data.loading.extras import install_command
 from mpitrain.data.loading.request import Options, Request
-from mpitrain.data.readers.tables.cells import Cells, Coded, number, plain_numbers
+from mpitrain.data.readers.tables.cells import Cells, Coded, is_missing, number, plain_numbers
 from mpitrain.data.readers.tables.layout import SPACES, STAND_IN, Layout, is_empty, layout_of, reader
 from mpitrain.data.readers.tables.lines import PIECE, Lines
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
@@ -73,6 +73,7 @@ class Delimited(TableFile):
         ]
         self._in_header = set(self._header) - {""}
         self.names, self.has_header, self.separator = self.layout.names, self.layout.has_header, self.layout.separator
+        self.units = {place: unit.strip() for place, unit in enumerate(self.layout.units) if not is_missing(unit)}
         self.tasks = min(len(self.bounds) - 1, MOST_TASKS)
         self.format = f"CSV with {SEPARATOR_NAMES.get(self.separator, repr(self.separator))}"
         self.large = end > WHOLE and self.separator != SPACES

@@ -31,6 +31,7 @@ class Layout(NamedTuple):
     names: list[str]
     has_header: bool
     skipped: int
+    units: Sequence[str] = ()  # the cells of a row below the header
 
 
 def reader(text: str, separator: str, quoted: bool) -> Any:
@@ -125,10 +126,9 @@ def layout_of(path: Path, text: str, options: Options, known: Collection[str], n
     if len(names) == width - 1 and all(row.cells[-1].strip() for row in body):  # R writes no name for its row names
         names.insert(0, "")
     if _are_units(rows[first + 1 :], width):
-        first += 1
-        notes.append(
-            f"{path.name}: line {rows[first].end} is passed over as a row of units: {listed(rows[first].cells, 5)}"
-        )
+        units, _, end = rows[first + 1]
+        notes.append(f"{path.name}: line {end} is taken for a row of units: {listed(units, 5)}")
+        return Layout(separator, quoted, names, True, end, units)
     return Layout(separator, quoted, names, True, rows[first].end)
 
 

@@ -50,6 +50,7 @@ class Partition(TableFile):
     def __init__(self, file: TableFile, own: dict[str, str], every: Mapping[str, list[str]]):
         self.file, self.path, self.format, self.tasks = file, file.path, file.format, file.tasks
         self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
+        self.units = file.units
         self.names = [*file.names, *own]
         self.values = {place: (own[name], every[name]) for place, name in enumerate(own, len(file.names))}
 

@@ -51,6 +51,7 @@ class TableFile:
     has_header = True
     separator = ""
     nested: Mapping[int, str] = {}  # the types of the columns that hold no plain cells
+    units: Mapping[int, str] = {}  # the filled cells of a row of units below the header, by place
     sample_has_end = False  # the sample of a large file ends with its last rows
 
     def has_more_than(self, sampled_rows: int) -> bool:
