@@ -33,12 +33,14 @@ class Rules(NamedTuple):
     splits_class_folders: bool = True  # train/cat/1.png
     splits_at_any_level: bool = True  # also cat/train/1.png, and train/ beside eval/
     holds_out_every_tenth: Literal["never", "if fair", "always"] = "never"
+    holds_out_dates: bool = True  # of fields: no held-out date is trained on, nor is a file that is named test
     checks_task: bool = True  # data that are plainly something else, or can be meant in two ways, are refused
     refuses_doubts: bool = True  # where a guess would decide what is learnt, the user is asked for an option
 
     # Samples.
     computes_order: bool = True  # of a long epoch, in place of a list; and NaN is missing in images
     samples_statistics: bool = True  # mean and deviation come from some samples, not from all
+    tames_constants: bool = True  # no input that hardly varies gets a deviation that makes its other values huge
     scales_targets: bool = True
     checks_classes: bool = True
     fits_new_data: bool = True  # the range of new pixels is converted, and a run's own data are not compared
@@ -68,7 +70,9 @@ class Rules(NamedTuple):
 
 BEFORE_EDITION: dict[int, dict[str, Any]] = {
     4: {
+        "holds_out_dates": False,
         "refuses_doubts": False,
+        "tames_constants": False,
         "skips_comments": False,
     },
     3: {
