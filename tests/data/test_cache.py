@@ -36,7 +36,7 @@ def test_a_change_of_the_same_size_and_time_is_seen_and_old_entries_go(tmp_path,
         write_table(path, [HEADER, *([*row[:4], row[4].replace("alder", name)] for row in plants())])
         os.utime(path, ns=(1, 1))
         assert load(path, target="species").schema.classes[0] == name
-    assert len(list(cache.iterdir())) == 2
+    assert len({entry.name.split("-")[2] for entry in cache.iterdir()}) == 2  # states of the source
 
 
 @pytest.mark.parametrize("name", ["cells", "entry.json"])

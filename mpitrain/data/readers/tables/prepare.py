@@ -11,6 +11,7 @@ reported to the caller, who may have judged the column by a sample.
 """
 
 import json
+import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import zip_longest
@@ -100,7 +101,7 @@ class Conversion(NamedTuple):
 def identity_of_files(request: Request, readings: Sequence[Reading]) -> list[Any]:
     """Return all that the cells of these readings depend on besides the source, for the cache."""
     files = [
-        [str(source.path.relative_to(request.path)), source.format, source.names, held, list(columns.items())]
+        [os.path.relpath(source.path, request.path), source.format, source.names, held, list(columns.items())]
         for source, columns, held in readings
     ]
     return [files, request.options.encoding, request.options.header, request.options.decimal]

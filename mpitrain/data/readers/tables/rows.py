@@ -1,6 +1,7 @@
 """Leave the totals and means of a table's file out of its rows. `totals.py` says which rows those are."""
 
-from collections.abc import Iterator, Mapping, Sequence
+import os
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -9,64 +10,15 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables import totals
 from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded, is_missing, numbers
 from mpitrain.data.readers.tables.columns import Profile
-from mpitrain.data.readers.tables.source import Batch, Record, TableFile
+from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.readers.tables.totals import Excerpt
+from mpitrain.data.readers.tables.wrappers import LeftOut
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
 
 KEEP = "--keep-rows keeps them"
 LOOKED_AT = 32  # columns at each side of a wide table
-
-
-class LeftOut(NamedTuple):
-    """Rows of a file: by their numbers from its start, and from its end, where the last is 1."""
-
-    rows: Sequence[int] = ()
-    last: Sequence[int] = ()
-    of_large: bool = False
-
-
-class WithoutRows(TableFile):
-    """A file of which some rows are left out. Only a small one may lose others than its first and last ones."""
-
-    def __init__(self, file: TableFile, left_out: LeftOut):
-        self.file, self.left_out = file, left_out
-        self.path, self.format, self.names = file.path, file.format, file.names
-        self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
-        self.tasks = file.tasks if left_out.of_large else 1
-
-    def has_more_than(self, sampled_rows: int) -> bool:
-        return self.left_out.of_large
-
-    def sample(self) -> Iterator[Batch]:
-        return self._without(self.file.sample(), True, True)
-
-    def most_rows(self, task: int) -> int:
-        return sum(map(self.file.most_rows, self._tasks_of(task)))
-
-    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
-        batches = (batch for own in self._tasks_of(task) for batch in self.file.batches(own, wanted))
-        return self._without(batches, task == 0, task == self.tasks - 1)
-
-    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
-        if self.left_out.of_large:  # a CSV file
-            return super().records(task, names)
-        records = (record for own in self._tasks_of(task) for record in self.file.records(own, names))
-        return (record for row, record in enumerate(records) if row not in self.left_out.rows)
-
-    def _tasks_of(self, task: int) -> Sequence[int]:
-        return [task] if self.left_out.of_large else range(self.file.tasks)
-
-    def _without(self, batches: Iterator[Batch], first: bool, last: bool) -> Iterator[Batch]:
-        before, batch = 0, next(batches, None)
-        while batch is not None:
-            following = next(batches, None)
-            kept = ~np.isin(before + np.arange(batch.rows), self.left_out.rows if first else ())
-            if last and following is None:
-                kept &= ~np.isin(batch.rows - np.arange(batch.rows), self.left_out.last)
-            yield batch.only(np.flatnonzero(kept))
-            before, batch = before + batch.rows, following
 
 
 def number_columns(request: Request, file: TableFile, profiles: Mapping[int, Profile]) -> dict[int, Column]:
@@ -126,7 +78,7 @@ def sums_of_file(request: Request, file: TableFile, columns: Mapping[int, Column
     def make(draft: object) -> Any:
         return np.sum(request.team.map(f"summing {file.path.name}", task, range(file.tasks)), axis=0).tolist()
 
-    what = ["sums", str(file.path.relative_to(request.path)), file.format, file.names, list(columns.items())]
+    what = ["sums", os.path.relpath(file.path, request.path), file.format, file.names, list(columns.items())]
     return list(request.prepared([*what, request.options.encoding, request.options.header], make).about)
 
 

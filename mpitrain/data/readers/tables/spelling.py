@@ -1,13 +1,11 @@
 """Decide between two spellings of a column: the decimal mark of its numbers, or the order in its dates."""
 
-import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.cells import Coded, as_coded
 from mpitrain.data.readers.tables.columns import Profile, profile_of_cells
 from mpitrain.data.readers.tables.source import Batch, TableFile
-from mpitrain.data.samples.schema import Column, ColumnKind
+from mpitrain.data.samples.schema import ColumnKind
 from mpitrain.errors import UsageError
 
 
@@ -51,32 +49,3 @@ def own_mark(request: Request, source: TableFile, sample: Sequence[Batch], place
     if profile.kind != "number":
         return "?"
     return "".join(sorted(profile.spellings, reverse=source.separator != ";"))
-
-
-class WithPoints(TableFile):
-    """A file whose decimal commas in the columns at some `places` are read as points, like those of other files."""
-
-    def __init__(self, file: TableFile, places: Collection[int]):
-        self.file, self.places = file, places
-        self.path, self.format, self.names, self.tasks = file.path, file.format, file.names, file.tasks
-        self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
-
-    def has_more_than(self, sampled_rows: int) -> bool:
-        return self.file.has_more_than(sampled_rows)
-
-    def sample(self) -> Iterator[Batch]:
-        return map(self._with_points, self.file.sample())
-
-    def most_rows(self, task: int) -> int:
-        return self.file.most_rows(task)
-
-    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
-        as_text = {place: Column(one.name, "text") for place, one in wanted.items() if place in self.places}
-        return map(self._with_points, self.file.batches(task, {**wanted, **as_text}))
-
-    def _with_points(self, batch: Batch) -> Batch:
-        cells = dict(batch.cells)
-        for place in cells.keys() & self.places:
-            codes, texts = as_coded(cells[place])
-            cells[place] = Coded(codes, [re.sub(r"\.(?=\d{3}(?!\d))", "", text).replace(",", ".") for text in texts])
-        return batch._replace(cells=cells)

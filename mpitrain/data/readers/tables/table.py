@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.base.files import size
 from mpitrain.data.loading.request import Request
@@ -17,19 +17,13 @@ from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
 from mpitrain.data.readers.tables.opening import open_files
 from mpitrain.data.readers.tables.partitions import with_partitions
-from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, prepare
-from mpitrain.data.readers.tables.rows import (
-    Finding,
-    LeftOut,
-    WithoutRows,
-    find_summaries,
-    number_columns,
-    sums_of_file,
-)
+from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, identity_of_files, prepare
+from mpitrain.data.readers.tables.rows import Finding, find_summaries, number_columns, sums_of_file
 from mpitrain.data.readers.tables.source import Batch, TableFile
-from mpitrain.data.readers.tables.spelling import WithPoints, certain_mark, own_mark, spelling_of
+from mpitrain.data.readers.tables.spelling import certain_mark, own_mark, spelling_of
 from mpitrain.data.readers.tables.survey import survey
 from mpitrain.data.readers.tables.unused import note_unused
+from mpitrain.data.readers.tables.wrappers import LeftOut, WithoutRows, WithPoints
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Column, ColumnKind
@@ -48,6 +42,15 @@ class Misjudged(Exception):
     """The table knows some columns better than when they were chosen. Choose them again."""
 
 
+class Judgement(NamedTuple):
+    """All that is learnt from the samples of a table. It is kept in the cache, so that a later job reads no sample."""
+
+    profiles: Sequence[Sequence[Any]]
+    large: bool  # the table has more rows than the samples
+    left_out: Sequence[Sequence[Any]] = ()  # for each file, its `LeftOut`
+    commas: Sequence[Sequence[int]] = ()  # for each file, the places of the columns that get decimal points
+
+
 class Table:
     """The files of a request. `names` are those of the first. Make it on the whole team."""
 
@@ -55,7 +58,12 @@ class Table:
         self.request, self.files = request, open_files(request)
         self._places: dict[int, Places] = {}  # by the identity of a list of names
         self._unlabelled: list[TableFile] = []
-        self._judge()
+        self.source, self._opened = self.files[0][0], self.files
+        run_columns = request.schema.columns if request.schema else ()
+        self._as_text = [column.name for column in run_columns if column.kind != "number"]
+        files = identity_of_files(request, self.readings([]))
+        what = ["judgement", files, request.options.chosen(), request.kinds == ("text",), self._as_text]
+        self._follow(Judgement(*request.prepared(what, lambda _: self._judge()).about))
         self.source, self.names = self.files[0][0], self.files[0][0].names
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
         others = dict.fromkeys(name for source, _ in self.files[1:] for name in source.names)
@@ -89,40 +97,54 @@ class Table:
         """Return what is known of a column; None if it holds lists or objects."""
         return None if self.place(self.source, name) in self.source.nested else self.profile(name)
 
-    def _judge(self) -> None:
-        """Leave out totals, add the columns that folders name, and profile all by the samples of some files."""
+    def _judge(self) -> Judgement:
+        """Find the totals and the decimal marks, and profile all columns by the samples of some files."""
         request, last = self.request, len(self.files) - 1
         chosen = sorted({step * last // (SAMPLED - 1) for step in range(SAMPLED)})
-        self.source = self.files[0][0]
+
+        def samples() -> list[tuple[TableFile, list[Batch]]]:
+            return [(self.files[at][0], list(self.files[at][0].sample())) for at in chosen]
 
         def first_look() -> tuple[list[Profile], bool, list[Finding]]:
-            samples = [(self.files[at][0], list(self.files[at][0].sample())) for at in chosen]
-            profiles, large = self._profiles(samples)
-            for note in (note for _, batches in samples for batch in batches for note in batch.notes):
+            seen = samples()
+            profiles, large = self._profiles(seen)
+            for note in (note for _, batches in seen for batch in batches for note in batch.notes):
                 request.note(note)
-            return profiles, large, [self._find(*sample, profiles) for sample in samples]
+            return profiles, large, [self._find(*sample, profiles) for sample in seen]
 
         profiles, large, findings = request.once(first_look)
-        self._set_profiles(profiles, large)
+        self._follow(judged := Judgement(profiles, large))
         unseen = len(chosen) <= last and bool(self.source.separator)  # people add totals to CSV files and workbooks
-        changed = (unseen or any(notes or sums for _, notes, sums in findings)) and self._leave_out_summaries()
-        if request.path.is_dir():
-            plain, self.files = self.files, with_partitions(request.path, self.files)
-            self._agree_on_marks(chosen)
-            changed = changed or any(one[0] is not other[0] for one, other in zip(plain, self.files, strict=True))
-        if changed:
-            sources = [self.files[at][0] for at in chosen]
-            self._set_profiles(*request.once(lambda: self._profiles([(one, list(one.sample())) for one in sources])))
+        if unseen or any(any(finding[1:]) for finding in findings):
+            self._follow(judged := judged._replace(left_out=self._summaries()))
+        self._follow(judged := judged._replace(commas=self._commas(chosen)))
+        if any(one[0] is not other[0] for one, other in zip(self._opened, self.files, strict=True)):
+            profiles, large = request.once(lambda: self._profiles(samples()))
+        return judged._replace(profiles=profiles, large=large)
 
-    def _agree_on_marks(self, chosen: Sequence[int]) -> None:
-        """Give decimal points to the columns that can only have points in some files, and only commas in others."""
-        request, run = self.request, self.request.schema
-        as_text = [column.name for column in run.columns if column.kind != "number"] if run else []
-        names = [
-            name
-            for name, one in zip(self.source.names, self.profiles, strict=False)
-            if not (one.whole or name in as_text)
-        ]
+    def _follow(self, judged: Judgement) -> None:
+        """Take the profiles of a judgement, and read the files as it says, with the columns that folders name."""
+        self.profiles = [Profile(*profile) for profile in judged.profiles]
+        self._unsure = set(
+            range(len(self.profiles)) if judged.large and self.request.rules.judges_whole_columns else ()
+        )
+        self._certain_mark = certain_mark(self.profiles)
+        self.files = list(self._opened)
+        for at, left_out in enumerate(LeftOut(*one) for one in judged.left_out):
+            if left_out.rows or left_out.last:
+                self.files[at] = WithoutRows(self.files[at][0], left_out), self.files[at][1]
+        for at, places in enumerate(judged.commas):
+            if places:
+                self.files[at] = WithPoints(self.files[at][0], places), self.files[at][1]
+        if self.request.path.is_dir():
+            self.files = with_partitions(self.request.path, self.files)
+        self._places.clear()
+
+    def _commas(self, chosen: Sequence[int]) -> list[list[int]]:
+        """Return for each file the places of its columns with decimal commas, if other files have points in them."""
+        request = self.request
+        columns = zip(self.source.names, self.profiles, strict=True)
+        names = [name for name, one in columns if not (one.whole or name in self._as_text)]
 
         def marks(source: TableFile) -> list[str]:
             places = [self._find_place(source, name) for name in names]
@@ -131,19 +153,17 @@ class Table:
             return [own_mark(request, source, sample, place) for place in places]
 
         if len(self.files) < 2 or not self.source.separator or request.options.decimal or not names:
-            return
+            return []
         seen = request.team.map("looking at the decimal marks", marks, [self.files[at][0] for at in chosen])
-        if names := [name for name, *own in zip(names, *seen, strict=True) if {".", ","} <= {*own} and "?" not in own]:
-            request.note(f"{listed(names)}: some files have decimal commas, and others points; each is read by its own")
-            each = request.team.map("looking at the decimal marks", marks, [source for source, _ in self.files])
-            for at, ((source, held), own) in enumerate(zip(self.files, each, strict=True)):
-                places = {self.place(source, name) for name, mark in zip(names, own, strict=True) if mark[:1] == ","}
-                self.files[at] = WithPoints(source, places) if places else source, held
-
-    def _set_profiles(self, profiles: Sequence[Sequence[Any]], large: bool) -> None:
-        self.profiles = [Profile(*profile) for profile in profiles]
-        self._unsure = set(range(len(profiles)) if large and self.request.rules.judges_whole_columns else ())
-        self._certain_mark = certain_mark(self.profiles)
+        names = [name for name, *own in zip(names, *seen, strict=True) if {".", ","} <= {*own} and "?" not in own]
+        if not names:
+            return []
+        request.note(f"{listed(names)}: some files have decimal commas, and others points; each is read by its own")
+        each = request.team.map("looking at the decimal marks", marks, [source for source, _ in self.files])
+        return [
+            [self.place(source, name) for name, mark in zip(names, own, strict=True) if mark[:1] == ","]
+            for (source, _), own in zip(self.files, each, strict=True)
+        ]
 
     def _profiles(self, samples: Sequence[tuple[TableFile, Sequence[Batch]]]) -> tuple[list[Profile], bool]:
         """Return the profiles of the first file's columns, and whether the table has more rows than these samples."""
@@ -176,11 +196,10 @@ class Table:
     ) -> Finding:
         return find_summaries(self.request, source, sample, self._own(source, profiles), sums)
 
-    def _leave_out_summaries(self) -> bool:
-        """Look for totals and means in all files. Return True if any rows are left out."""
-        request, changed = self.request, False
-        notes: list[str] = []
-        keep = request.once(lambda: sum(size(file.path, "a table") for file, _ in self.files) <= KEPT)
+    def _summaries(self) -> list[LeftOut]:
+        """Return the rows of totals and means in each file."""
+        request, sources = self.request, [source for source, _ in self._opened]
+        keep = request.once(lambda: sum(size(source.path, "a table") for source in sources) <= KEPT)
 
         def look(source: TableFile, sums: Any = None) -> Finding:
             sample = list(source.sample())
@@ -188,17 +207,15 @@ class Table:
                 source.forget_sample()
             return self._find(source, sample, self.profiles, sums)
 
-        for at, found in enumerate(request.team.map("looking for totals", look, [file for file, _ in self.files])):
-            (source, held), finding = self.files[at], Finding(*found)
-            if finding.needs_sums:
+        findings = [Finding(*found) for found in request.team.map("looking for totals", look, sources)]
+        for at, source in enumerate(sources):
+            if findings[at].needs_sums:
                 sums = sums_of_file(request, source, number_columns(request, source, self._own(source, self.profiles)))
-                finding = Finding(*request.once(partial(look, source, sums)))
-            left_out, notes = LeftOut(*finding.left_out), [*notes, *finding.notes]
-            if left_out.rows or left_out.last:
-                self.files[at], changed = (WithoutRows(source, left_out), held), True
+                findings[at] = Finding(*request.once(partial(look, source, sums)))
+        notes = [note for finding in findings for note in finding.notes]
         for note in notes[:3] + [f"the like holds for {counted(len(notes) - 3, 'more file')}"] * (len(notes) > 3):
             request.note(note)
-        return changed
+        return [finding.left_out for finding in findings]
 
     def make_sure(self, names: Iterable[str]) -> None:
         """Judge these columns by all their cells. Raise `Misjudged` if any was known only from a sample."""
