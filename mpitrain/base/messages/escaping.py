@@ -17,7 +17,8 @@ from typing import Any, TextIO
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 """What steers a terminal or turns the direction of writing, and bytes of file names that are not UTF-8."""
 
-NUMBER = re.compile(r"[+-]?\d+(\.\d+)?(e[+-]?\d+)?", re.ASCII)
+NO_FORMULA = re.compile(r"[+-](\d[\d.,]*|[.,]\d+)([eE][+-]?\d+)? ?%?|[-+=@/ ]+", re.ASCII)
+"""What begins like a formula, but is a number with a sign, or only signs."""
 
 
 def for_terminal(text: str) -> str:
@@ -53,7 +54,7 @@ def csv_text(rows: Iterable[Sequence[Any]], separator: str = ",") -> str:
     def cell(value: Any) -> Any:
         if not isinstance(value, str):
             return value
-        formula = value.lstrip().startswith(("=", "+", "-", "@")) and not NUMBER.fullmatch(value)
+        formula = value.lstrip().startswith(("=", "+", "-", "@")) and not NO_FORMULA.fullmatch(value.strip(" "))
         return "'" * formula + for_terminal(value)
 
     file = io.StringIO()

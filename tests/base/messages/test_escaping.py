@@ -64,6 +64,14 @@ def test_json_and_toml_pass_unchanged_in_meaning(text):
     assert json.loads(written) == tomllib.loads(f"text = {written}")["text"] == text
 
 
+def test_signs_and_signed_numbers_stay_as_they_are():
+    stay, run = (
+        ["+", "-", "++", "+/-", "-5", "+1", "-.5", "-1,5", "-2.5E+3", "+5%"],
+        ["-2+3", "@x", "+cmd|'/c'!A0", "--1"],
+    )
+    assert list(csv.reader(io.StringIO(csv_text([stay, run])))) == [stay, [f"'{cell}" for cell in run]]
+
+
 def test_no_cell_is_a_formula():
     rows = [["=1+1", " @SUM(A1)", "-x", "+x", -1.5, 'a,"b"\nc', None]]
     assert list(csv.reader(io.StringIO(csv_text(rows)))) == [
