@@ -80,8 +80,8 @@ GOOD = HEAD + "".join(f"{i % 7},{i % 5},{i % 5 + 1}\n" for i in range(60))
          "line 62, column rating: 'good', expected a number such as 1.5 or an empty cell; fix it, or remove the row"),
         (HEAD, "no rows below the header, expected one for each sample"),
         (HEAD + "1,2,3\n", "1 rating, none of them held out, expected at least some dozens"),
-        (HEAD + "1,2,1\n1,3,0\n" * 30,
-         "ratings from 0 to 1, expected some of 4 or more and some of less; scale them to 1 to 5"),
+        (HEAD + "1,2,3\n1,3,0\n" * 30,
+         "ratings from 0 to 3, expected some of 4 or more and some of less; scale them to 1 to 5"),
         (gzip.compress(GOOD.encode(), mtime=0)[:-9],
          "broken gzip (Compressed file ended before the end-of-stream marker was reached), expected a whole file; "
          "fetch it again"),

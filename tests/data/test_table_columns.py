@@ -63,17 +63,13 @@ def test_numbers_with_a_unit(tmp_path, form):
         lambda n: f"{n % 50 + 1}.5K" if n % 3 else f"{900 + n % 50}",
         lambda n: f"tensor(0.{n % 50})",
         lambda n: f"{10 + n % 3}-{40 + n % 50}",
-        lambda n: f"{('Jan', 'Mar', 'May', 'Jul')[n % 4]}-{n % 31 + 1:02}",
         lambda n: f"März {1950 + n % 50}",
         lambda n: f"{n % 24}:{n % 2 * 30:02}",
     ],
 )
-def test_what_only_looks_like_numbers_or_dates_is_named(tmp_path, cell):
-    data, _, notes = one_column(tmp_path, map(cell, range(400)))
-    assert data.schema.columns[0].kind == "category" and "if they are numbers or dates" in notes[0]
-    assert not any(
-        "numbers or dates" in note for note in one_column(tmp_path, map(cell, range(400)), categories="x")[2]
-    )
+def test_what_only_looks_like_numbers_or_dates_is_asked_about(tmp_path, cell):
+    assert "if they are numbers or dates" in refused(one_column, tmp_path, map(cell, range(400)))
+    assert one_column(tmp_path, map(cell, range(400)), categories="x")[0].schema.columns[0].kind == "category"
 
 
 def test_many_names_of_categories_get_no_note(tmp_path):
@@ -112,7 +108,14 @@ def test_dates_in_any_spelling_are_what_strptime_reads(tmp_path, form):
 
 
 @pytest.mark.parametrize(
-    "cells", [["May", "June", "Sat"], ["1-2", "3-4", "10-20"], ["1.2.3", "2.0.1"], ["10:30", "11:00"]]
+    "cells",
+    [
+        [f"Jan-{n + 1:02}" for n in range(31)],
+        ["May", "June", "Sat"],
+        ["1-2", "3-4", "10-20"],
+        ["1.2.3", "2.0.1"],
+        ["10:30", "11:00"],
+    ],
 )
 def test_what_lacks_a_year_is_no_date(tmp_path, cells):
     assert one_column(tmp_path, cells * 20)[0].schema.columns[0].kind == "category"
@@ -131,10 +134,10 @@ def test_with_points_the_day_comes_first(tmp_path):
 def test_years_are_inputs_and_ids_are_not(tmp_path):
     _, years, notes = one_column(tmp_path, range(1900, 2020), "Jahr")
     assert years.tolist() == list(range(1900, 2020)) and notes == ()
-    for name in ("customer_id", "Kundennummer"):
-        data, _, notes = one_column(tmp_path, [5000 + min(n, 198) for n in range(200)], name)
-        assert data.schema.identifiers == (name,) and name in notes[0]
-    assert "looks like ids" in one_column(tmp_path, [n % 50 for n in range(200)], "shop_id")[2][0]
+    cells = [5000 + min(n, 198) for n in range(200)]
+    data, _, notes = one_column(tmp_path, cells, "customer_id")
+    assert data.schema.identifiers == ("customer_id",) and "customer_id" in notes[0]
+    assert "--ignore Kundennummer, or use with --numbers" in refused(one_column, tmp_path, cells, "Kundennummer")
     assert as_released(one_column(tmp_path, range(1900, 2020), "Jahr")[0], 2).schema.identifiers == ("Jahr",)
 
 
@@ -156,10 +159,11 @@ LATE = {
 @pytest.mark.parametrize("cell", LATE)
 def test_a_large_table_is_read_as_a_small_one(tmp_path, cell, request, monkeypatch):
     cells = [LATE[cell](n) for n in range(900)]
-    small, values, notes = one_column(tmp_path, cells)
+    name = "name" if cell == "names that differ" else "x"
+    small, values, notes = one_column(tmp_path, cells, name)
     request.getfixturevalue("large")
     (tmp_path / "large").mkdir()
-    data, same_values, same_notes = one_column(tmp_path / "large", cells)
+    data, same_values, same_notes = one_column(tmp_path / "large", cells, name)
     assert (data.schema.columns, same_notes) == (small.schema.columns, notes)
     np.testing.assert_array_equal(same_values, values)
 
@@ -222,7 +226,7 @@ def remarks(tmp_path, remark, name="comment"):
 
 @pytest.mark.parametrize("name", ["comment", "text"])
 def test_remarks_do_not_displace_the_numbers(tmp_path, name):
-    data = load(remarks(tmp_path, lambda n: f"the sensor was cleaned on day {n}" * (n % 40 == 0), name))
+    data = load(remarks(tmp_path, lambda n: f"the sensor was cleaned on day {n % 3}" * (n % 40 == 0), name))
     assert data.kind == "features" and as_released(data, 2).kind == "texts"
 
 

@@ -18,7 +18,7 @@ from mpitrain.data.catalogue import read
 from mpitrain.data.loading.request import Options
 from mpitrain.data.readers.tables import delimited, lines
 
-HEADER = ["site", "rain", "wind", "y"]
+HEADER = ["name", "rain", "wind", "y"]
 RANDOM = np.random.default_rng(0)
 NUMBERS = np.column_stack([RANDOM.integers(30, size=240), RANDOM.normal([5, 40], [1, 9], (240, 2)).round(2)])
 ROWS = [["abc"[n // 80], int(rain), wind, y] for n, (rain, wind, y) in enumerate(NUMBERS.tolist())]
@@ -145,10 +145,10 @@ def test_clean_tables_and_outliers_get_no_note(tmp_path, tables):
 
 def test_the_centre_of_a_design_is_a_sample(tmp_path):
     rows = [[a, b, c, a + b * c / 1000] for a in (100, 200) for b in (10.5, 30.5) for c in (1000, 3000)] * 2
-    assert len(targets(write_table(tmp_path / "a.csv", [[*"abc", "y"], *rows, [150, 20.5, 2000, 191]]))[0]) == 17
+    assert len(targets(write_table(tmp_path / "a.csv", [[*"abc", "y"], *rows, [150, 20.5, 2000, 188.4]]))[0]) == 17
 
 
-@pytest.mark.parametrize("again", [HEADER, ["\ufeffsite", *HEADER[1:]], [f'"{name.upper()}"' for name in HEADER]])
+@pytest.mark.parametrize("again", [HEADER, ["\ufeffname", *HEADER[1:]], [f'"{name.upper()}"' for name in HEADER]])
 def test_a_header_that_comes_again(tmp_path, any_size, again):
     found, notes = targets(write_table(tmp_path / "a.csv", [HEADER, *ROWS[:60], again, *ROWS[60:]]))
     assert found == sorted(NUMBERS[:, 2])
@@ -235,13 +235,14 @@ def test_only_the_sums_go_where_each_row_has_a_name(tmp_path, rows):
         assert len(targets(path, keep_rows=True)[0]) == len(rows)
 
 
-def test_a_total_with_secret_cells_and_the_margin_of_a_pivot_table_are_named(tmp_path):
+def test_a_total_with_secret_cells_and_the_margin_of_a_pivot_table_are_no_samples(tmp_path):
     rows = [*NAMED[:3], ["place 3", ".", ".", "."], *NAMED[4:], total("Ensemble", NAMED)]
     assert "Ensemble" in "".join(targets(write_table(tmp_path / "a.csv", [HEADER, *rows]))[1])
     random = np.random.default_rng(0)
     sales = pd.DataFrame({"shop": random.choice([f"s{n}" for n in range(30)], 900), "q": random.choice([*"xyz"], 900)})
     sales.assign(v=random.random(900)).pivot_table("v", "shop", "q", margins=True).to_csv(tmp_path / "b.csv")
-    assert "line 32 ('All')" in "".join(targets(tmp_path / "b.csv")[1])
+    assert "line 32 ('All') may hold totals or means" in refused(targets, tmp_path / "b.csv", ignore="shop")
+    assert len(targets(tmp_path / "b.csv", ignore="shop", keep_rows=True)[0]) == 31
 
 
 @pytest.mark.parametrize(

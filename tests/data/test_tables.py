@@ -141,7 +141,7 @@ def test_a_workbook_with_notes_and_a_table_that_is_moved(tmp_path, expected):
 
 
 def test_a_file_without_a_header_has_numbered_columns(tmp_path):
-    data = load(write_table(tmp_path / "plants.data", ROWS), target="5")
+    data = load(write_table(tmp_path / "plants.data", ROWS), target="5", ignore="1")
     assert (data.count + data.test_count, data.schema.classes) == (300, ("alder", "birch", "cedar"))
 
 
@@ -191,7 +191,8 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
          "line 202, column height: '<0.5', expected a number such as 1.5 or an empty cell; fix it, or train with "
          "--ignore height or --categories height"),
         ("7,inf,1,clay,alder",
-         "line 202, column height: inf, expected a finite number below 3e38 or an empty cell; fix it"),
+         "line 202, column height: inf, expected a finite number below 3e38 or an empty cell; fix it, or make it a "
+         "missing one with --missing inf"),
         ("7,1,1,clay, wet,alder",
          "line 202 has 6 cells ('7,1,1,clay,wet,alder'), expected 5; put a cell that holds ',' in quotes, or give "
          "--separator or --header"),
@@ -370,9 +371,8 @@ def test_all_files_of_a_folder_say_what_a_column_holds(tmp_path):
         separator=";",
     )
     assert "column x: '1,125' can be read in two ways" in refused(load, tmp_path)
-    data = load(tmp_path, decimal=",")
-    assert [column.name for column in data.schema.columns] == ["w", "x"]
-    assert "1 column not used, since not in a.csv: z" in data.report.notes
+    assert "a.csv lacks z, expected the same columns in all files" in refused(load, tmp_path, decimal=",")
+    assert [column.name for column in load(tmp_path, decimal=",", ignore="z").schema.columns] == ["w", "x"]
 
 
 def test_what_the_sample_has_missed_is_not_lost(tmp_path, in_pieces):
@@ -406,15 +406,14 @@ def test_a_header_of_numbers_and_text_without_a_header(tmp_path):
     assert (data.kind, data.count + data.test_count) == ("texts", 60)
 
 
-def test_the_spelling_of_the_run_settles_new_data_and_another_unit_is_named(tmp_path):
+def test_the_spelling_of_the_run_settles_new_data(tmp_path):
     rows = [[f"1.0{n + 10},50", f"{n / 2} kg".replace(".", ","), n % 2 == 0, "pq"[n % 2]] for n in range(40)]
     schema = load(write_table(tmp_path / "a.tsv", [["x", "z", "zz", "y"], *rows], separator="\t")).schema
     data = load(
-        write_table(tmp_path / "b.tsv", [["x", "z", "zz", "y"], ["1.025", "12 lb", 1, "p"]], separator="\t"),
+        write_table(tmp_path / "b.tsv", [["x", "z", "zz", "y"], ["1.025", "12 kg", 1, "p"]], separator="\t"),
         schema=schema,
     )
     assert data.test_inputs[:].tolist() == [[1025, 12, 0, 1]]
-    assert "column z is in lb, and was in kg in training; it is not converted" in data.report.notes
 
 
 @pytest.mark.thorough

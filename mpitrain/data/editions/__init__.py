@@ -57,6 +57,8 @@ class Rules(NamedTuple):
     leaves_out_rows: bool = True  # totals, notes and repeated headers, by their content
     judges_whole_columns: bool = True  # not a sample; with units, words among numbers and any spelling of dates
     skips_comments: bool = True  # lines that begin with #, also between rows; and a title is never the header
+    drops_by_name: bool = True  # a swept number is an input, ids are categories, and a column `label` is no id
+    reads_fortran: bool = True  # 1.5D+02 is a number
     keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
     finds_rating_columns: bool = True  # by their names; not the first three
@@ -72,6 +74,8 @@ BEFORE_EDITION: dict[int, dict[str, Any]] = {
     4: {
         "holds_out_dates": False,
         "refuses_doubts": False,
+        "drops_by_name": False,
+        "reads_fortran": False,
         "tames_constants": False,
         "skips_comments": False,
     },

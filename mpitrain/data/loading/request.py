@@ -29,6 +29,8 @@ class Options:
     ignore: tuple[str, ...] = ()
     categories: tuple[str, ...] = ()
     numbers: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    serial_dates: tuple[str, ...] = ()
     image_size: tuple[int, ...] = ()
     augment: bool = False
     tokenizer: str | None = None

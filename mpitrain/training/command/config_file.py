@@ -47,6 +47,9 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
         expected, holds = _kind(*hints[key])
         if key == "image-size" and _is_whole(value):
             value = content[key] = [value]
+        if key == "missing":
+            codes = value if isinstance(value, list) else [value]
+            value = content[key] = [str(code) if type(code) in (int, float) else code for code in codes]
         if not holds(value) and not (key == "target" and _are_names(value)):
             raise UsageError(f"{path}: {key} = {value!r}: expected {expected}")
     return content

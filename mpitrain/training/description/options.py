@@ -116,6 +116,22 @@ class FileOptions:
         "x.",
         UTF8,
     )
+    numbers: tuple[str, ...] | None = option(
+        COLUMNS,
+        None,
+        "Columns whose cells are plain numbers, though they look like classes, row numbers, dates or codes for missing "
+        "cells.",
+        UTF8,
+    )
+    missing: tuple[str, ...] | None = option(
+        COLUMNS,
+        None,
+        "Numbers or words that stand for a missing cell of a table, such as -9999; in one column only: age=999.",
+        UTF8,
+    )
+    serial_dates: tuple[str, ...] | None = option(
+        COLUMNS, None, "Columns whose numbers are dates as Excel counts them: 45292 is 1 January 2024.", UTF8
+    )
     lead: int | None = option(
         COLUMNS,
         None,
@@ -180,12 +196,6 @@ class DataOptions(FileOptions):
         COLUMNS,
         None,
         "Columns whose cells are categories, though they look like numbers; for the target: classes.",
-        UTF8,
-    )
-    numbers: tuple[str, ...] | None = option(
-        COLUMNS,
-        None,
-        "Columns whose cells are numbers, though they look like classes or like the numbers of the rows.",
         UTF8,
     )
     image_size: tuple[int, ...] | None = option(

@@ -110,6 +110,28 @@ _ANY_UNIT = re.compile(
 )
 
 
+_DOUBLE = re.compile(r"\.\d*[dD][+-]?\d|[dD](?<=\d.)[+-]\d")
+_D = re.compile(r"[dD](?<=[\d.].)(?=[+-]?\d{1,3} *$)", re.MULTILINE)
+_LONG_EXPONENT = re.compile(r"[+-](?<=\d.)[1-3]\d\d *$", re.MULTILINE)
+_AMONG_EXPONENTS, _ALONE = (
+    re.compile(rf"^( *[+-]?(?:{mantissa}))(?=[+-][1-3]\d\d *$)", re.MULTILINE)
+    for mantissa in (r"\d?\.\d+", r"0?\.[1-9]\d{3,}|[1-9]\.\d{3,}")
+)
+
+
+def from_fortran(values: list[str]) -> list[str]:
+    """Return cells with Fortran's exponents as Python reads them: 1.5D+02, and 1.5-100, which has no room for a letter.
+
+    The second may be a range, so it needs four digits, or other cells with an exponent.
+    """
+    text = joined = "\n".join(values)
+    if _DOUBLE.search(text):
+        text = _D.sub("e", text)
+    if _LONG_EXPONENT.search(text):
+        text = (_AMONG_EXPONENTS if re.search(r"\d[eE][+-]\d\d", text) else _ALONE).sub(r"\1e", text)
+    return values if text == joined or text.count("\n") != len(values) - 1 else text.split("\n")
+
+
 def plain(text: str) -> str:
     """Return a cell without spaces at its ends, and with ASCII digits, spaces and minus signs."""
     if not text.isascii():
@@ -141,7 +163,7 @@ def number(text: str, mark: str = ".", unit: str = "") -> float | None:
         text = f"-{text[1:-1]}"
     elif text[-1:] == "-":
         text = f"-{text[:-1]}"
-    if not _NUMBERS[mark].fullmatch(text):
+    if not _NUMBERS[mark].fullmatch(text) and not _NUMBERS[mark].fullmatch(text := from_fortran([text])[0]):
         return None
     digits = text.replace(" ", "").replace("'", "").replace("," if mark == "." else ".", "")
     return float(digits.replace(",", "."))
@@ -158,12 +180,14 @@ def plain_numbers(values: Sequence[str], mark: str = ".") -> np.ndarray | None:
         return None
 
 
-def numbers(values: Sequence[str], mark: str, unit: str) -> tuple[np.ndarray, list[int]]:
+def numbers(values: list[str], mark: str, unit: str) -> tuple[np.ndarray, list[int]]:
     """Return the numbers in cells, with NaN for all others; and the places of the others that are not missing ones.
 
     Without a `mark` it is the point, and no cell may have a comma.
     """
     found, others = plain_numbers(values, mark), []
+    if found is None and (respelled := from_fortran(values)) is not values:
+        found, values = plain_numbers(respelled, mark), respelled
     if found is None:
         found = np.full(len(values), np.nan)
         for place, text in enumerate(values):

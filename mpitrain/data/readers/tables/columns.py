@@ -19,6 +19,19 @@ NO_NAME = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|\.\.\.1")
 
 ID_NAME = re.compile(r"(?i:(.*[ _.-])?id)|.*[a-z](Id|ID)")
 NUMBERING_NAME = re.compile(rf"(?i:(.*[ _.-])?(idx|index|key|no|nr|row|#))|{ID_NAME.pattern}")
+ROW_NAME = re.compile(r"(?i:(.*[ _.-])?((sur|file|user)?name|[ug]uid|no\.)|row ?_?(names|num|number))|.*[a-z]Name")
+"""The names of other columns that only name the rows, if their cells differ."""
+
+MEASURED_NAME = re.compile(r"(?i:.+index)|NO")
+"""Names like those of row numbers that quantities have, too: a heat index, or nitric oxide."""
+
+TIME_NAME = re.compile(
+    r"(.*[ _.-])?(t|time(step|stamp)?|n?step|iter(ation)?|epoch|cycle|year|month|week|day|hour|minute|second)s?"
+    r"([\W_].*)?",
+    re.IGNORECASE,
+)
+"""A column of such a name is an input, also if it counts 0, 1, 2."""
+
 MEASURE = re.compile(r"\W{0,3}\d.*|.*(\d[.,]\d|(?<![^\W_])(19|20)\d\d(?!\d)).*")
 """A cell that begins with a number, or has a decimal or a year."""
 
@@ -39,7 +52,7 @@ class Profile(NamedTuple):
     whole: bool = False  # all are whole numbers
     codes: bool = False  # whole numbers that a float cannot stand for: too long, or with zeros in front
     classes: bool = False  # they look like the numbers of classes
-    counts_rows: bool = False  # they only number the rows
+    counts_rows: bool = False  # they may only number the rows
     low: float = 0.0
     high: float = 0.0
     words: float = 0.0  # in a cell, on average
@@ -53,6 +66,12 @@ class Profile(NamedTuple):
         """Whether a column of text has too many different cells to be categories: names, or prose."""
         many = self.distinct > cells.FEW_CLASSES or self.distinct == self.filled >= 10
         return self.kind == "category" and many and 2 * self.distinct > self.filled
+
+
+def is_row_name(name: str, profile: Profile) -> bool:
+    """Return whether the name of a column says that it only names the rows, and its cells differ as they should."""
+    named = any(pattern.fullmatch(name) for pattern in (NUMBERING_NAME, ROW_NAME))
+    return named and (profile.counts_rows or (profile.all_different and not MEASURED_NAME.fullmatch(name)))
 
 
 def counted_cells(parts: Iterable[cells.Cells]) -> Counter[str]:
@@ -144,6 +163,9 @@ def _number_rows(name: str, values: np.ndarray, filled: int, rules: Rules) -> bo
         return len(values) == filled and (dense or named)
     years = int(values[0]) in dates.YEARS and int(values[-1]) in dates.YEARS
     nearly_all = len(values) >= 0.98 * filled
+    if rules.drops_by_name:  # rows are counted from 0, 1 or a large number; a swept parameter begins anywhere
+        named = (named or ROW_NAME.fullmatch(name) is not None) and (dense or not MEASURED_NAME.fullmatch(name))
+        dense = dense and (values[0] in (0, 1) or int(values[0]) >= 1000) and not TIME_NAME.fullmatch(name)
     return (nearly_all and (named or (dense and not years))) or ID_NAME.fullmatch(name) is not None
 
 
@@ -159,7 +181,12 @@ def _are_values(texts: Sequence[str], counts: np.ndarray, fitting: np.ndarray, r
 
 def _as_numbers(name: str, texts: list[str], counts: np.ndarray, rules: Rules) -> Profile | None:
     """Return the profile of cells that are numbers; None for others."""
-    unit, quick, joined = "", cells.plain_numbers(texts), "\n".join(texts)
+    unit, quick = "", cells.plain_numbers(texts)
+    if quick is None and (respelled := cells.from_fortran(texts)) is not texts:
+        if not rules.reads_fortran:
+            return None
+        texts, quick = respelled, cells.plain_numbers(respelled)
+    joined = "\n".join(texts)
     if quick is not None:
         read = {".": quick}
         if "." in joined and all(cells.number(text, ",") is not None for text in texts):

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.readers.tables.cells import is_missing, plain
+from mpitrain.data.samples.schema import Column
 
 _NAMED_MONTHS = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%d-%b-%Y", "%d-%b-%y")
 COMMON = {
@@ -27,6 +28,11 @@ COMMON = {
 YEARS = range(1500, 2201)
 """Four digits are taken for a year only in this range, unless the format is a common one."""
 
+EXCEL, EXCEL_1970 = "excel", 25569
+"""The spelling of dates as numbers of days, which its decimal mark follows; and Excel's number of 1 January 1970."""
+
+END_OF_TIME = 2932896  # 9999-12-31, which databases have in the place of no date
+SHORT_YEAR = re.compile(r"(?!.*\d{4}).*\d.*")  # a date without four digits in a row
 DAY = 86400  # seconds
 LIBRARY = "library"  # stands among the formats
 
@@ -141,6 +147,18 @@ def may_lack_years(texts: Sequence[str]) -> bool:
 def is_packed(text: str) -> bool:
     """Return whether a cell may be a date of digits alone, such as 20240131 or 20240131120000."""
     return _PACKED.fullmatch(text) is not None
+
+
+def holds_numbers(column: Column) -> bool:
+    """Return whether the cells of a column are written as numbers, which may be Excel's dates."""
+    return column.kind == "number" or column.spelling.startswith(EXCEL)
+
+
+def as_written(column: Column) -> Column:
+    """Return a column of Excel's dates as one of numbers, and any other as it is."""
+    if column.spelling.startswith(EXCEL):
+        return column._replace(kind="number", spelling=column.spelling.removeprefix(EXCEL))
+    return column
 
 
 def days_of(moments: np.ndarray) -> np.ndarray:

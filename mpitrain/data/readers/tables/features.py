@@ -10,6 +10,7 @@ Numbers and days are normalised; one that is missing becomes the mean.
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,8 +18,9 @@ from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.cells import FEW_CLASSES, is_word
-from mpitrain.data.readers.tables.columns import ID_NAME, Profile
+from mpitrain.data.readers.tables.cells import FEW_CLASSES
+from mpitrain.data.readers.tables.columns import ID_NAME, TIME_NAME
+from mpitrain.data.readers.tables.doubts import is_in_doubt, quantities_of
 from mpitrain.data.readers.tables.prepare import Conversion
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, prepare_with_targets, target_columns
@@ -29,7 +31,6 @@ from mpitrain.data.wording import counted, few, folded, listed
 from mpitrain.errors import UsageError
 
 MOST_CATEGORIES = 1000  # of a column, unless --categories names it
-RESPELL = "if they are numbers or dates, write them as 1.5 or 2024-01-31"
 PERIODS = np.array([365.2425, 7, 1])  # days
 
 
@@ -40,19 +41,14 @@ def read_features(table: Table) -> Labelled:
         raise UsageError(f"{request.path}: a table, expected arrays: the run was trained on such, and knows no columns")
     targets = target_columns(table)
     if schema is None:
-        columns, identifiers, unused = _inputs(table, [target.name for target in targets])
+        columns, identifiers, unused, undecided = _inputs(table, [target.name for target in targets])
     else:
         columns = [table.column(one.name, one.kind, one.spelling) for one in schema.columns]
         identifiers, unused = list(schema.identifiers), dict.fromkeys(table.names, "the run was trained without it")
         _note_new_columns(table, schema, targets)
-        for ours, theirs in zip(schema.columns, columns, strict=True):
-            if theirs.unit and theirs.unit != ours.unit:
-                was = f"in {ours.unit}" if ours.unit else "without a unit"
-                request.note(
-                    f"column {theirs.name} is in {theirs.unit}, and was {was} in training; it is not converted"
-                )
-    prepared = prepare_with_targets(table, columns, targets, Conversion(len(targets)))
-    for column, counts in zip([*columns, *targets], prepared.categories, strict=True):
+        undecided = []
+    prepared = prepare_with_targets(table, columns, targets, Conversion(len(targets)), undecided)
+    for column, counts in zip(columns, prepared.categories, strict=False):
         note_lookalikes(request, column.name, counts)
     places = [at for at in range(len(columns)) if schema or prepared.missing[at] < len(prepared.cells)]
     empty = [columns[at].name for at in sorted(set(range(len(columns))) - set(places))]
@@ -82,6 +78,7 @@ def read_features(table: Table) -> Labelled:
         identifiers=tuple(identifiers),
         targets=tuple(target.name for target in targets),
         target_spelling=targets[0].spelling if targets else "",
+        quantities=quantities_of(table, [*columns, *targets], prepared),
         classes=classes,
     )
     identity = [prepared.identity, encoder.width]
@@ -94,69 +91,63 @@ def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
     return rows[:] if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL else rows
 
 
-def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[str], dict[str, str]]:
-    """Return the columns that are inputs, those that only name the rows, and why each of the others is not used."""
-    request, options = table.request, table.request.options
+class Inputs(NamedTuple):
+    """What becomes of the columns of a table that are not predicted."""
+
+    columns: list[Column]
+    identifiers: list[str]  # they name the rows, and `predict` copies them
+    unused: dict[str, str]  # each with the reason
+    undecided: list[str]  # the user must say whether they are inputs
+
+
+def _inputs(table: Table, targets: Sequence[str]) -> Inputs:
+    """Choose the inputs among the columns, by the options, their names and their cells."""
+    request, options, by_name = table.request, table.request.options, table.request.rules.drops_by_name
     ignored, chosen = set(table.resolved("--ignore", options.ignore)), set(table.resolved("--inputs", options.inputs))
-    kinds: dict[str, ColumnKind] = dict.fromkeys(table.resolved("--numbers", options.numbers), "number")
+    numbers = [*table.resolved("--numbers", options.numbers), *table.resolved("--serial-dates", options.serial_dates)]
+    kinds: dict[str, ColumnKind] = dict.fromkeys(numbers, "number")
     kinds |= dict.fromkeys(table.resolved("--categories", options.categories), "category")
-    columns, identifiers, left_out, doubts, unsure, predicted = [], [], [], [], [], set(targets)
-    unused: dict[str, str] = {}
+    (columns, identifiers, unused, undecided), left_out, unsure = Inputs([], [], {}, []), [], []
     for place, name in enumerate(table.names):
         profile, asked = table.profiles[place], name in kinds or name in chosen
         names_rows = profile.filled and (table.is_index(name) or profile.counts_rows or profile.all_different)
-        if name in predicted:
+        is_unique = by_name and profile.whole and profile.distinct == profile.filled
+        if name in targets:
             continue
         if name in ignored or (chosen and name not in chosen):
-            identifiers += [name] * bool(names_rows and profile.words < 4)
+            identifiers += [name] * bool((names_rows or is_unique) and profile.words < 4)
             unused[name] = "--inputs does not name it"
-        elif asked or place in table.source.nested or (profile.filled and not names_rows):
-            columns.append(table.column(name, kinds.get(name, profile.kind)))
-            doubts += [doubt] if name not in kinds and (doubt := _doubt(name, profile)) else []
+            continue
+        if name not in kinds and not (asked and names_rows) and is_in_doubt(name, profile):
+            undecided.append(name)
+        if asked or place in table.source.nested or (profile.filled and not names_rows):
+            has_ids = by_name and profile.whole and profile.distinct > FEW_CLASSES and ID_NAME.fullmatch(name)
+            columns.append(table.column(name, kinds.get(name, "category" if has_ids else profile.kind)))
+            identifiers += [name] * bool(is_unique and TIME_NAME.fullmatch(name))
         elif not profile.filled:  # in the sample: all rows will show whether it is empty
             columns += [table.column(name, "number")] * (name not in ("", f"column {place + 1}"))
             unused[name] = "it is empty"
         else:
-            identifiers += [name] * (profile.words < 4 or table.is_index(name))
-            unused[name] = "it only numbers the rows" if profile.counts_rows else "most of its cells differ"
-            left_out.append(_why_left_out(name, profile, table.is_index(name)))
+            identifiers += [name] * (profile.words < 4 or table.is_index(name) or by_name)
+            unused[name] = "most of its cells differ" if profile.all_different else "it only numbers the rows"
+            left_out.append(_why_left_out(table, name, unused[name]))
             unsure += [name] * (profile.words < 4 and profile.distinct < 0.99 * profile.filled)
     table.make_sure(name for name in unsure if not table.is_index(name))  # few repeats in a sample may be many in all
-    for note in [*few(left_out, "are left out, since they name the rows"), *few(doubts, "may be meant otherwise")]:
+    for note in few(left_out, "are left out, since they name the rows"):
         request.note(note)
-    return (
-        sorted(columns, key=lambda column: folded(column.name)) if table.source.has_header else columns,
-        identifiers,
-        unused,
-    )
+    if not chosen:
+        trained = {name for source, held in table.files if not held for name in source.names}
+        undecided += [name for name in table.in_later_files if name in trained - ignored]
+    if table.source.has_header:
+        columns.sort(key=lambda column: folded(column.name))
+    return Inputs(columns, identifiers, unused, undecided)
 
 
-def _why_left_out(name: str, profile: Profile, is_index: bool) -> str:
+def _why_left_out(table: Table, name: str, why: str) -> str:
     """Return the note on a column that names the rows."""
-    if is_index or profile.counts_rows:
-        remedy = "" if is_index else f"; --numbers {name} keeps it"
-        return f"{f'column {name}' if name else 'the first column'} is left out: it only numbers the rows{remedy}"
-    return (
-        f"column {name} is left out: most of its cells differ, such as {profile.example!r}; --categories {name} keeps "
-        f"it, and --inputs {name} trains on it as text{f'; {RESPELL}' * profile.measures}"
-    )
-
-
-def _doubt(name: str, profile: Profile) -> str:
-    """Return the note on an input that looks like another kind than it is read as; "" if it does not."""
-    if profile.distinct <= FEW_CLASSES:
-        return ""
-    if profile.measures or (profile.kind == "category" and profile.distinct > 100 and not is_word(profile.example)):
-        return (
-            f"column {name} is read as {profile.distinct:,} categories, such as {profile.example!r}; {RESPELL}, and "
-            f"else confirm it with --categories {name}"
-        )
-    if profile.whole and (ID_NAME.fullmatch(name) or profile.codes):
-        return (
-            f"column {name} is read as numbers, but looks like ids; --categories {name} tells them apart, --ignore "
-            f"{name} leaves it out, and --numbers {name} confirms it"
-        )
-    return ""
+    option = "--categories" if table.profile(name).all_different else "--numbers"
+    remedy = "" if table.is_index(name) else f"; {option} {name} keeps it"
+    return f"{f'column {name}' if name else 'the first column'} is left out: {why}{remedy}"
 
 
 def _note_new_columns(table: Table, schema: Schema, targets: Sequence[Column]) -> None:

@@ -23,6 +23,7 @@ from mpitrain.base.files.unpack_limit import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables import cells, dates
+from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.text.corpus import identity_of, join_scratch
@@ -70,6 +71,7 @@ class Prepared(NamedTuple):
     faults: list[tuple[int, str]]  # columns with a cell that does not fit, and the message; then there are no rows
     notes: list[str]
     fractions: list[int]  # the columns without a decimal mark that have other numbers than whole ones
+    extents: list[list[Any]]  # of each column, as `Extent.to_list` gives them
 
     @property
     def parts(self) -> list[np.ndarray]:
@@ -141,6 +143,7 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
     notes = list(dict.fromkeys(note for one in found for note in one["notes"]))[:2]
     about: dict[str, Any] = {"words": words, "faults": faults[:1] + list(dict(faults).items()), "notes": notes}
     about["fractions"] = sorted({at for one in found for at in one["fractions"]})
+    about["extents"] = [Extent.of_lists(own).to_list() for own in zip(*(one["extents"] for one in found), strict=True)]
     if faults:
         draft.shorten("cells", 0)
         return about | {"train": 0, "categories": [], "missing": [], "longest": 0}
@@ -223,6 +226,7 @@ class Parser:
             at: np.zeros(0, np.int64) for at, one in enumerate(self.columns.values()) if one.kind == "category"
         }
         self.missing = np.zeros(len(self.columns), np.int64)
+        self.extents = [Extent() for _ in self.columns]
         self.rows = self.ids = self.longest = self.dropped = 0
         self.first_dropped = ""
         self.no_class: list[str] = []  # the words for which rows were dropped
@@ -244,19 +248,21 @@ class Parser:
             if column.kind in ("category", "text"):
                 values = coded[at] = self._codes(at, column, cells.as_coded(batch.cells[place]))
             else:
-                values = self._values(at, column, batch, batch.cells[place], words_are_missing)
+                written = dates.as_written(column)
+                values = self._values(at, written, batch, batch.cells[place], words_are_missing)
+                if self.no_label and at == width - 1:
+                    values = np.where(np.isin(values, self.no_label), np.nan, values)
+                self._measure(at, column, batch, values)
+                values = values if written is column else values - dates.EXCEL_1970
             rows[:, at] = values
             if at >= width - targets:
                 lacking |= values < 0 if at in coded else np.isnan(values)
-        self._check_range(batch, rows)
         if self.faults:
             return
         if self._whole:
             some = rows[:, self._whole]
             found = {self._whole[at] for at in np.flatnonzero((np.floor(some) < some).any(axis=0)).tolist()}
             self.fractions, self._whole = [*self.fractions, *found], [at for at in self._whole if at not in found]
-        if self.no_label and width - 1 not in coded:
-            lacking |= np.isin(rows[:, -1], self.no_label)
         if lacking.any():
             self._count_dropped(batch, lacking)
             rows, coded = rows[~lacking], {at: codes[~lacking] for at, codes in coded.items()}
@@ -310,13 +316,13 @@ class Parser:
                 words[word if word in words or len(words) < MOST_WORDS else OTHER_WORDS] += int(counts[code])
         return values[codes]
 
-    def _check_range(self, batch: Batch, rows: np.ndarray) -> None:
-        if rows.size and max(np.fmax.reduce(rows, None), -np.fmin.reduce(rows, None)) > LARGEST:
-            row, at = np.argwhere(abs(rows) > LARGEST)[0].tolist()
-            self.faults.setdefault(
-                at,
-                f"{self.source.path}: {batch.place(row)}, column {list(self.columns.values())[at].name}: "
-                f"{rows[row, at]:g}, expected a finite number below 3e38 or an empty cell; fix it",
+    def _measure(self, at: int, column: Column, batch: Batch, values: np.ndarray) -> None:
+        """Add some numbers to the extent of their column. Record a fault for one that float32 cannot hold."""
+        if self.extents[at].add(values) > LARGEST and at not in self.faults:
+            row = int(np.argmax(abs(values) > LARGEST))
+            self.faults[at] = (
+                f"{self.source.path}: {batch.place(row)}, column {column.name}: {values[row]:g}, expected a finite "
+                f"number below 3e38 or an empty cell; fix it, or make it a missing one with --missing {values[row]}"
             )
 
     def _count_dropped(self, batch: Batch, lacking: np.ndarray) -> None:
@@ -353,6 +359,7 @@ class Parser:
         plain = ("rows", "ids", "longest", "dropped", "first_dropped", "no_class", "notes", "fractions")
         return {name: getattr(self, name) for name in plain} | {
             "missing": self.missing.tolist(),
+            "extents": [extent.to_list() for extent in self.extents],
             "words": list(self.words.items()),
             "faults": list(self.faults.items()),
         }

@@ -1,7 +1,8 @@
-"""Ratings of items by users, from a table: did the user like the item? Liked is a rating of 4 or more.
+"""Ratings of items by users, from a table: did the user like the item? Liked is a rating of 4 or more, or a click.
 
     userId,movieId,rating,timestamp         the columns are found by their names, such as these
     17::4::5::874724710                     without a header, or with unknown names, they are the first three
+    label,I1,I2,C1,C2                       a column of a usual name is the target; if it has only 0 and 1, 1 is liked
 
 Every other column is of ids, too: its values that occur in the part to train on are 1, 2, ... in order, and all others
 0. But one with dates, or with more than MOST_IDS different numbers, is a feature. The other features are the logarithms
@@ -23,6 +24,8 @@ from mpitrain.data.loading.cache import SMALL, Draft
 from mpitrain.data.loading.holdout import Chosen, Split, Subset
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import number_text
+from mpitrain.data.readers.tables.doubts import quantities_of, refuse_doubts
+from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, roles_of
 from mpitrain.data.readers.tables.table import Table
@@ -35,7 +38,6 @@ from mpitrain.data.samples.shuffle import Order, epoch_order, mixed, order_of_ma
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
-LIKED = 4.0
 AT_ONCE = 1 << 18  # rows
 IN_CACHE = 1 << 13  # hashes that are computed together
 
@@ -123,7 +125,7 @@ def read_ratings(table: Table) -> Ratings:
             f"{request.path}: the run has not stored its users and items, and its own data are gone; restore them"
         )
     roles = roles_of(table)
-    columns = columns_of(table, roles)
+    columns, undecided = columns_of(table, roles)
     targets = (
         [table.column(roles[2], "number", schema.target_spelling if schema else "")]
         if request.purpose != "predict"
@@ -134,33 +136,38 @@ def read_ratings(table: Table) -> Ratings:
     prepared = table.prepare([*columns, *targets], Conversion(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)
+    least = _least_liked(table, targets, prepared)
     trained = split if schema is None else None
     counts = request.prepared(
         ["ids", prepared.identity, schema and [bool(one.values) for one in schema.columns]],
-        partial(_count, request, prepared, columns, trained),
+        partial(_count, request, prepared, columns, trained, least),
     )
     found = [_present(prepared, at, column, counts.arrays) for at, column in enumerate(columns)]
+    known = schema.columns if schema else [_learnt(at, columns[at], *present) for at, present in enumerate(found)]
+    meant = [one._replace(kind="category") if ids.values else one for one, ids in zip(columns, known, strict=True)]
+    refuse_doubts(table, [*meant, *targets], prepared, len(targets), undecided)
     if schema is None:
         low, high, liked = counts.about
         if liked in (0, split.train_count if split else 0):
             raise UsageError(
-                f"{request.path}: ratings from {low:g} to {high:g}, expected some of {LIKED:g} or more and some of "
+                f"{request.path}: ratings from {low:g} to {high:g}, expected some of {least:g} or more and some of "
                 f"less; scale them to 1 to 5"
             )
         if request.rules.scales_targets:
             request.note(
-                f"a {roles[2]} of {LIKED:g} or more counts as liked; --model mlp --target {roles[2]} predicts it as it "
+                f"a {roles[2]} of {least:g} or more counts as liked; --model mlp --target {roles[2]} predicts it as it "
                 f"is"
             )
         if high > 5:
             share = liked / (split.train_count if split else len(cells))
             request.note(f"{roles[2]} goes up to {high:g}, not to 5: {share:.0%} of the rows count as liked")
-        known = [_learnt(at, column, *present) for at, (column, present) in enumerate(zip(columns, found, strict=True))]
         schema = Schema(
             kind="table",
             columns=tuple(known),
             header=tuple(table.names),
             targets=(roles[2],),
+            quantities=quantities_of(table, [*meant, *targets], prepared),
+            liked=least,
             edition=request.rules.edition,
         )
     encoder = RatingsEncoder(request, schema, columns, prepared, found, labelled=bool(targets))
@@ -181,6 +188,16 @@ def read_ratings(table: Table) -> Ratings:
         train, test = train[:], test[:]
     report = request.report(how, keys=table.keys([column.name for column in columns[:2]]))
     return Ratings(request.name, train, test, schema, report, from_path=request.rules.computes_order)
+
+
+def _least_liked(table: Table, targets: Sequence[Column], prepared: Prepared) -> float:
+    """Return the least target that counts as liked: 1 among clicks. Raise `UsageError` for stars in a run of clicks."""
+    schema, (low, high) = table.request.schema, Extent.of_lists(prepared.extents[-1:]).ends
+    if schema is None:
+        return 1.0 if low in (-1, 0) and high == 1 and table.profile(targets[0].name).distinct <= 2 else Schema.liked
+    if targets and schema.liked == 1 < high:
+        raise UsageError(f"{table.request.path}: {targets[0].name} up to {high:g}, expected 0 or 1 as in training")
+    return schema.liked
 
 
 def _split(request: Request, prepared: Prepared) -> tuple[Split | Chosen | None, str]:
@@ -210,11 +227,16 @@ def _is_feature(at: int, column: Column, distinct: int) -> bool:
 
 
 def _count(
-    request: Request, prepared: Prepared, columns: Sequence[Column], split: Split | Chosen | None, draft: Draft
+    request: Request,
+    prepared: Prepared,
+    columns: Sequence[Column],
+    split: Split | Chosen | None,
+    least: float,
+    draft: Draft,
 ) -> Any:
     """Write, for each column of ids, its values and how often each is trained on; all rows count if `split` is None.
 
-    Return the lowest and the highest rating, and how many of those to train on are liked.
+    Return the lowest and the highest rating, and how many of those to train on are `least` or more.
     """
     cells = prepared.cells
 
@@ -233,7 +255,7 @@ def _count(
             low, high, liked = np.inf, -np.inf, 0
             for values, out in blocks(at):
                 low, high = min(low, float(values.min())), max(high, float(values.max()))
-                liked += int(np.count_nonzero(values >= LIKED)) - int(np.count_nonzero(out >= LIKED))
+                liked += int(np.count_nonzero(values >= least)) - int(np.count_nonzero(out >= least))
             return low, high, liked
         tally = Tally()
         for values, out in blocks(at):
@@ -326,7 +348,8 @@ class RatingsEncoder:
         ids = [self.ids(cells, at) for at in self.lookups]
         features = np.nan_to_num((self.features(cells, ids) - self.schema.mean) / self.schema.deviation)
         warn_of_constants(Statistics(np.array(self.schema.mean), np.array(self.schema.deviation)), features)
-        return np.column_stack([features, *ids, cells[:, -1] >= LIKED if self.labelled else np.zeros(len(cells))])
+        liked = cells[:, -1] >= self.schema.liked if self.labelled else np.zeros(len(cells))
+        return np.column_stack([features, *ids, liked])
 
 
 def _id_text(value: Any) -> str:

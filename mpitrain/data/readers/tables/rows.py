@@ -88,6 +88,7 @@ class Finding(NamedTuple):
     left_out: LeftOut = LeftOut()
     notes: Sequence[str] = ()
     needs_sums: bool = False
+    doubt: str = ""  # the refusal of a row that only may be a total
 
 
 def find_summaries(
@@ -129,12 +130,18 @@ def find_summaries(
     notes = [
         f"{counted(len(rows), 'row')} of totals or means left out: {named(rows)} of {file.path.name}; {KEEP}"
     ] * bool(rows)
+    doubt = ""
     if possible:
-        notes.append(f"{named(possible)} of {file.path.name} may hold totals or means, and is used; if so, remove it")
+        notes.append(f"{named(possible)} of {file.path.name} may hold totals or means, and is used")
+    if possible and request.rules.leaves_out_rows:
+        doubt = (
+            f"{file.path}: {named(possible)} may hold totals or means, expected only samples; remove it, or use all "
+            f"rows with --keep-rows"
+        )
     if not large:
-        return Finding(LeftOut(rows), notes)
+        return Finding(LeftOut(rows), notes, doubt=doubt)
     first = [row for row in rows if row < totals.AT_THE_START]
-    return Finding(LeftOut(first, [count - row for row in rows if row not in first], of_large=True), notes)
+    return Finding(LeftOut(first, [count - row for row in rows if row not in first], of_large=True), notes, doubt=doubt)
 
 
 def _named(batch: Batch, row: int) -> str:

@@ -7,7 +7,7 @@ is left open by it, is settled by all cells of that column, and the reader start
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from mpitrain.base.files import size
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
+from mpitrain.data.readers.tables.dates import EXCEL, SHORT_YEAR
 from mpitrain.data.readers.tables.opening import open_files
 from mpitrain.data.readers.tables.partitions import with_partitions
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, identity_of_files, prepare
@@ -23,15 +24,16 @@ from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.readers.tables.spelling import certain_mark, own_mark, spelling_of
 from mpitrain.data.readers.tables.survey import survey
 from mpitrain.data.readers.tables.unused import note_unused
-from mpitrain.data.readers.tables.wrappers import LeftOut, WithoutRows, WithPoints
+from mpitrain.data.readers.tables.wrappers import Codes, LeftOut, WithoutCodes, WithoutRows, WithPoints
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
 
-SHORT_YEAR = r"(?!.*\d{4}).*\d.*"  # a date without four digits in a row
+OWN_CODE = re.compile(r"(\w.*)=(.+)")  # a value of --missing that names its column
 SAMPLED = 8  # files of a folder
+BY_CHANCE = 0.02  # so many files of a folder end in a row that only looks like a total
 KEPT = 1 << 23  # bytes of small files that stay parsed after they were searched for totals
 
 USUAL = ("label", "labels", "target", "class", "y")
@@ -58,11 +60,13 @@ class Table:
         self.request, self.files = request, open_files(request)
         self._places: dict[int, Places] = {}  # by the identity of a list of names
         self._unlabelled: list[TableFile] = []
-        self.source, self._opened = self.files[0][0], self.files
+        self.source = self.files[0][0]
+        self._opened = self._without_codes()
         run_columns = request.schema.columns if request.schema else ()
         self._as_text = [column.name for column in run_columns if column.kind != "number"]
         files = identity_of_files(request, self.readings([]))
         what = ["judgement", files, request.options.chosen(), request.kinds == ("text",), self._as_text]
+        what.append(request.purpose == "predict")
         self._follow(Judgement(*request.prepared(what, lambda _: self._judge()).about))
         self.source, self.names = self.files[0][0], self.files[0][0].names
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
@@ -96,6 +100,26 @@ class Table:
     def _content(self, name: str) -> Profile | None:
         """Return what is known of a column; None if it holds lists or objects."""
         return None if self.place(self.source, name) in self.source.nested else self.profile(name)
+
+    def _without_codes(self) -> list[tuple[TableFile, int]]:
+        """Return the files, with empty cells in the place of what --missing and the run name."""
+        request, stored = self.request, self.request.schema.missing if self.request.schema else ()
+        new = [code for code in request.options.missing if code not in stored]
+        if new and request.schema is not None and request.purpose == "train":
+            raise UsageError(f"--missing {new[0]}: expected none for the data that the run was trained on; omit it")
+        if not (given := [*stored, *new]):
+            return self.files
+        request.variant = [request.variant, "missing", given]
+        pairs = [(found[1], found[2]) if (found := OWN_CODE.fullmatch(text)) else ("", text) for text in given]
+        self.resolved("--missing", [name for name, _ in pairs[len(stored) :] if name])
+        codes_of = cache(Codes.of)
+
+        def wrapped(source: TableFile) -> TableFile:
+            named = [(self._find_place(source, name) if name else -1, code) for name, code in pairs]
+            each = (tuple(code for at, code in named if at in (place, -1)) for place in range(len(source.names)))
+            return WithoutCodes(source, {place: codes_of(own) for place, own in enumerate(each) if own})
+
+        return [(wrapped(source), held) for source, held in self.files]
 
     def _judge(self) -> Judgement:
         """Find the totals and the decimal marks, and profile all columns by the samples of some files."""
@@ -212,6 +236,9 @@ class Table:
             if findings[at].needs_sums:
                 sums = sums_of_file(request, source, number_columns(request, source, self._own(source, self.profiles)))
                 findings[at] = Finding(*request.once(partial(look, source, sums)))
+        doubts = [finding.doubt for finding in findings if finding.doubt]
+        if request.rules.refuses_doubts and request.purpose != "predict" and len(doubts) > BY_CHANCE * len(findings):
+            raise UsageError(doubts[0])
         notes = [note for finding in findings for note in finding.notes]
         for note in notes[:3] + [f"the like holds for {counted(len(notes) - 3, 'more file')}"] * (len(notes) > 3):
             request.note(note)
@@ -303,7 +330,8 @@ class Table:
         where = f"the columns of {self.source.path}{'' if self.source.has_header else ', which has no header'}"
         if self.source.separator and self.source.has_header and any(name.isdigit() for name in given):
             where += " (with --header 0 they are 1, 2, ...)"
-        return resolved(option, given, [name for name in self.names if name], where)
+        names = [*self.source.names, *(self.in_later_files if option == "--ignore" else ())]
+        return resolved(option, given, [name for name in names if name], where)
 
     def profile(self, name: str) -> Profile:
         """Return what is known of a column."""
@@ -352,17 +380,26 @@ class Table:
         profile = self.profiles[place]
         if kind in ("category", "text"):
             return Column(self.names[place], kind, values=tuple(profile.values) if kind == "category" else ())
-        try:
-            spelling = spelling_of(self.request, self.source, name, profile, kind, self._certain_mark, was)
-        except UsageError:
-            self.make_sure(name for name, one in zip(self.names, self.profiles, strict=True) if len(one.spellings) > 1)
-            raise
-        if kind == "date" and self.request.schema is None and re.fullmatch(SHORT_YEAR, profile.example.strip()):
+        if was.startswith(EXCEL):  # the run had Excel's numbers, and these may be dates as text
+            was, is_serial = "", profile.kind == "number"
+        else:
+            is_serial = self.names[place] in self.resolved("--serial-dates", self.request.options.serial_dates)
+        if is_serial and profile.kind == "number" and (kind == "date" or self.request.schema is None):
+            return Column(self.names[place], "date", EXCEL + self._spelling(name, "number", ""))
+        spelling = self._spelling(name, kind, was)
+        if kind == "date" and self.request.schema is None and SHORT_YEAR.fullmatch(profile.example.strip()):
             self.request.note(
                 f"column {name}: a year of two digits, as in {profile.example!r}, is read as one of 1969 to 2068; if "
                 f"some are earlier, write all four digits"
             )
         return Column(self.names[place], kind, spelling, profile.unit)
+
+    def _spelling(self, name: str, kind: ColumnKind, was: str) -> str:
+        try:
+            return spelling_of(self.request, self.source, name, self.profile(name), kind, self._certain_mark, was)
+        except UsageError:
+            self.make_sure(name for name, one in zip(self.names, self.profiles, strict=True) if len(one.spellings) > 1)
+            raise
 
     def readings(self, columns: Sequence[Column]) -> list[Reading]:
         """Return where these columns are in each file."""

@@ -7,6 +7,7 @@ import numpy as np
 from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import CLASS_NAMES, number, number_text
+from mpitrain.data.readers.tables.doubts import refuse_class_of_no_label, refuse_doubts
 from mpitrain.data.readers.tables.prepare import AS_WRITTEN, Conversion, Prepared
 from mpitrain.data.readers.tables.table import USUAL, Table
 from mpitrain.data.samples.protocols import Converted, Rows
@@ -66,7 +67,7 @@ def _has_classes(table: Table, name: str, several: bool) -> bool:
     for option, given in (("--categories", request.options.categories), ("--numbers", request.options.numbers)):
         if name in table.resolved(option, given):
             return option == "--categories"
-    if profile.kind == "date":
+    if profile.kind == "date" or name in table.resolved("--serial-dates", request.options.serial_dates):
         raise UsageError(f"--target {name}: dates, expected classes or regression targets")
     if profile.kind == "number" and profile.whole and not several:
         if not profile.classes and 0 <= profile.low <= profile.high / 20 <= 500:  # a sample may lack some classes
@@ -80,24 +81,41 @@ def _has_classes(table: Table, name: str, several: bool) -> bool:
 
 
 def prepare_with_targets(
-    table: Table, inputs: Sequence[Column], targets: Sequence[Column], how: Conversion
+    table: Table, inputs: Sequence[Column], targets: Sequence[Column], how: Conversion, undecided: Sequence[str] = ()
 ) -> Prepared:
-    """Return the table as `Table.prepare` does, without the held-out rows whose target only marks it as unknown."""
+    """Return the table as `Table.prepare` does, without the held-out rows whose target only marks it as unknown.
+
+    Raise `UsageError` for the `undecided` columns, and for all other doubts.
+    """
     request, columns = table.request, [*inputs, *targets]
     prepared = table.prepare(columns, how)
     if request.schema is None:
         table.check_categories(columns, prepared)
-    if len(targets) != 1:
-        return prepared
-    name, classes = targets[0].name, list(prepared.categories[-1])
-    marks = request.once(lambda: _marks_of_no_label(prepared)) if prepared.parts[1:] else []
-    shown = listed(mark if isinstance(mark, str) else number_text(mark) for mark in marks)
-    if marks and request.rules.leaves_out_rows:
-        request.note(f"{name} {shown} is only in held-out rows, and counts as none; `mpitrain predict` takes such rows")
-        return table.prepare(columns, how._replace(no_label=tuple(marks)))
-    if marks or (classes[:4] == ["-1", "0", "1", "2"] and request.schema is None):
-        request.note(f"{name} {shown or -1} is used like any other; if it stands for no label, empty these cells")
+    marks = request.once(lambda: _marks_of_no_label(prepared)) if len(targets) == 1 and prepared.parts[1:] else []
+    if marks:
+        shown = listed(mark if isinstance(mark, str) else number_text(mark) for mark in marks)
+        found = f"{targets[0].name} {shown} is only in held-out rows"
+        if request.rules.leaves_out_rows:
+            request.note(f"{found}, and counts as none; `mpitrain predict` takes such rows")
+            prepared = table.prepare(columns, how._replace(no_label=tuple(marks)))
+        else:
+            request.note(f"{found}, and is used like any other")
+    refuse_doubts(table, columns, prepared, len(targets), undecided)
+    if request.schema is None and request.rules.refuses_doubts and targets and targets[0].kind == "category":
+        _check_classes(table, targets[0].name, prepared.categories[-1])
     return prepared
+
+
+def _check_classes(table: Table, name: str, counts: dict[str, int]) -> None:
+    """Raise `UsageError` for a class that may stand for none, or for another one, unless --categories confirms them."""
+    if name in table.resolved("--categories", table.request.options.categories):
+        return
+    refuse_class_of_no_label(table, name, counts)
+    if alike := _lookalikes({value: count for value, count in counts.items() if len(value) > 1}):
+        raise UsageError(
+            f"{table.request.path}: column {name}: {alike} may be one class, expected one spelling; fix the file, or "
+            f"keep both with --categories {name}"
+        )
 
 
 def _marks_of_no_label(prepared: Prepared) -> list[str | float]:
@@ -128,13 +146,16 @@ def parts_of(
 
 
 def note_lookalikes(request: Request, name: str, counts: dict[str, int]) -> None:
-    """Note categories that differ only in case, width or punctuation at their ends: one may be a slip."""
+    """Note categories of an input that look alike: one may be a slip."""
+    if alike := _lookalikes(counts):
+        request.note(f"column {name}: {alike} count as different; if they are the same, fix the file")
+
+
+def _lookalikes(counts: dict[str, int]) -> str:
+    """Name the first two categories that differ only in case, width or punctuation at their ends; "" if none do."""
     seen: dict[str, str] = {}
     for value in counts:
         other = seen.setdefault(folded(value).strip(".,;:") or value, value)
         if other != value:
-            request.note(
-                f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count "
-                f"as different; if they are the same, fix the file"
-            )
-            return
+            return f"{other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,})"
+    return ""

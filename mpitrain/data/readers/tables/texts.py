@@ -5,10 +5,10 @@ import re
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.readers.tables.cells import FEW_CLASSES
 from mpitrain.data.readers.tables.columns import Profile
+from mpitrain.data.readers.tables.doubts import quantities_of
 from mpitrain.data.readers.tables.prepare import Conversion
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.targets import (
-    note_lookalikes,
     parts_of,
     prepare_with_targets,
     target_columns,
@@ -208,8 +208,6 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
     if not labelled:
         held = len(prepared.ids) - int(prepared.parts[1][0, 0]) if prepared.parts[1:] else None
         return windows(request, Tokens([prepared.ids]), tokenizer, held, columns=columns)
-    for target in targets:
-        note_lookalikes(request, target.name, prepared.categories[-1])
     spans: list[Rows] = [cells[:, : 2 * len(names)] for cells in prepared.parts]
     if isinstance(tokenizer, ModelTokenizer):
         texts = iter(framed(request, prepared.ids, spans, tokenizer))
@@ -224,6 +222,7 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
         identifiers=tuple(numbering),
         targets=tuple(target.name for target in targets),
         target_spelling=targets[0].spelling if targets else "",
+        quantities=quantities_of(table, [*columns, *targets], prepared),
         classes=classes,
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,

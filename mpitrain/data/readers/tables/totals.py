@@ -20,7 +20,7 @@ import numpy as np
 from mpitrain.data.readers.tables.cells import Coded
 
 CERTAIN, POSSIBLE = 1e-4, 5e-3
-"""The chances below which a row at the start or the end of a table is left out, and below which it is named."""
+"""The chances below which a row at the start or the end of a table is left out, and below which it is refused."""
 
 CERTAIN_INSIDE = 1e-8  # of all subtotals together: many more rows are tried
 RARE = 0.02  # the chance of a label that marks a row
@@ -176,7 +176,8 @@ def _at_the_end(excerpt: Excerpt, sums: np.ndarray, most: int) -> Verdict:
         return Verdict(sorted(certain), [])
     row, last, chance = excerpt.numbers[-1], match(rows - 1, rows - 1), label(rows - 1)
     if chance is None:
-        possible = last.chance < CERTAIN and not last.sums
+        is_repeated = np.array_equal(row, excerpt.numbers[-2], equal_nan=True)  # as the centre of a design is
+        possible = last.chance < CERTAIN and not (last.sums or last.misses or is_repeated)
     else:
         huge = chance < RARE and np.count_nonzero(row > 100 * np.abs(ordinary.high)) == len(row) > 1  # of a part
         near = last.chance < COMMON and last.chance * chance < POSSIBLE

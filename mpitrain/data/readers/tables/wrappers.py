@@ -1,4 +1,4 @@
-"""Files of a table that are read with a change: without some rows, or with other text in some cells."""
+"""Files of a table that are read with a change: without some rows, without codes, or with decimal points."""
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.readers.tables.cells import Coded, as_coded
+from mpitrain.data.readers.tables import dates
+from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded, number, numbers, plain_numbers
+from mpitrain.data.readers.tables.extents import with_float32
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
 from mpitrain.data.samples.schema import Column
 
@@ -76,6 +78,63 @@ class WithoutRows(Wrapper):
                 kept &= ~np.isin(batch.rows - np.arange(batch.rows), self.left_out.last)
             yield batch.only(np.flatnonzero(kept))
             before, batch = before + batch.rows, following
+
+
+class Codes(NamedTuple):
+    """What --missing names for a column: as it was typed, and the numbers and the days since 1970 among that."""
+
+    words: frozenset[str]
+    numbers: list[float]
+    days: list[float]
+
+    @classmethod
+    def of(cls, given: Sequence[str]) -> "Codes":
+        """Return the codes that were `given`."""
+        values = (number(text) if number(text) is not None else number(text, ",") for text in given)
+        days = map(dates.DateReader("ymd", any_format=False), given)
+        found = with_float32(value for value in values if value is not None)
+        return cls(frozenset(map(str.strip, given)), found, [day for day in days if day is not None])
+
+    def removed(self, cells: Cells, column: Column) -> Cells:
+        """Return some cells of a column, with empty ones in the place of the codes."""
+        if not isinstance(cells, Coded) and cells.dtype.kind == "M":
+            return np.where(np.isin(np.floor(dates.days_of(cells)), self.days), np.datetime64("NaT"), cells)
+        if not isinstance(cells, Coded):
+            return np.where(np.isin(cells, self.numbers), np.nan, cells)
+        column = dates.as_written(column)
+        if column.kind == "date" and self.days:
+            is_code = np.isin(np.floor(dates.dates(cells.values, column.spelling)[0]), self.days)
+        elif column.kind == "number":
+            is_code = np.isin(numbers(cells.values, column.spelling, column.unit)[0], self.numbers)
+        elif (values := plain_numbers(cells.values)) is not None:
+            is_code = np.isin(values, self.numbers)
+        else:
+            is_code = np.array([len(text) < 30 and number(text) in self.numbers for text in cells.values])
+        pairs = zip(cells.values, is_code.tolist(), strict=True)
+        return Coded(cells.codes, ["" if found or text.strip() in self.words else text for text, found in pairs])
+
+
+class WithoutCodes(Wrapper):
+    """A file whose cells are empty where they hold the `codes` of their column, which are given by its place."""
+
+    def __init__(self, file: TableFile, codes: Mapping[int, Codes]):
+        super().__init__(file)
+        self.codes = codes
+
+    def sample(self) -> Iterator[Batch]:
+        as_text = dict.fromkeys(self.codes, Column("", "text"))
+        return (self._without(batch, as_text) for batch in self.file.sample())
+
+    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        return (self._without(batch, wanted) for batch in self.file.batches(task, wanted))
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        return self.file.records(task, names)
+
+    def _without(self, batch: Batch, wanted: Mapping[int, Column]) -> Batch:
+        places = wanted.keys() & self.codes.keys() & batch.cells.keys()
+        changed = {place: self.codes[place].removed(batch.cells[place], wanted[place]) for place in places}
+        return batch._replace(cells={**batch.cells, **changed})
 
 
 class WithPoints(Wrapper):
