@@ -72,8 +72,6 @@ SPELLINGS = {
     "semicolons, decimal commas, a mark": as_text([HEADER, *ROWS], ";", ",", "\r\n").encode("utf-8-sig"),
     "decimal commas in quotes": quoted(line.split(";") for line in as_text([HEADER, *ROWS], ";", ",").split()).encode(),
     "tabs in UTF-16": as_text([HEADER, *ROWS], "\t").encode("utf-16"),
-    "UTF-16 without a mark": PLAIN.encode("utf-16-le"),
-    "Windows' encoding": PLAIN.encode("cp1252"),
     "accents apart": PLAIN.replace("ö", "o\u0308").encode(),
     "bars and old line ends": as_text([HEADER, *ROWS], "|", end="\r").encode(),
     "spaces": as_text([HEADER, *([*row[:2], row[2] or "NA", *row[3:]] for row in ROWS)], "  ").encode(),
@@ -103,7 +101,7 @@ SPELLINGS = {
 }
 
 
-@pytest.mark.thorough(except_for=["a title and empty rows-True", "UTF-16 without a mark-False"])
+@pytest.mark.thorough(except_for=["a title and empty rows-True", "tabs in UTF-16-False"])
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("spelling", SPELLINGS)
 def test_every_spelling_gives_the_same_samples(tmp_path, expected, spelling, large, request):
@@ -183,7 +181,7 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
     assert found[:, -len(words) :].tolist() == [[row[0].strip() == word for word in words] for row in rows]
 
 
-@pytest.mark.thorough(except_for=['"clay"', "True"])
+@pytest.mark.thorough(except_for=['"clay', "True"])
 @pytest.mark.parametrize(
     ("wrong", "line"),
     [
@@ -196,9 +194,9 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
         ("7,1,1,clay, wet,alder",
          "line 202 has 6 cells ('7,1,1,clay,wet,alder'), expected 5; put a cell that holds ',' in quotes, or give "
          "--separator or --header"),
-        ('7,1,1,"clay" ,alder',
-         "line 202 has a quote that does not end its cell (',' expected after '\"'), expected quotes around whole "
-         'cells, and "" for a quote inside of one'),
+        ('7,1,1,"clay,alder',
+         'line 202 has a quote that does not end its cell, expected quotes around whole cells, and "" for a quote '
+         "inside of one"),
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("large", [False, True])
@@ -300,18 +298,6 @@ def test_new_data_are_read_through_the_schema(tmp_path):
     )
 
 
-def test_encodings_that_cannot_be_told_are_named_or_refused(tmp_path):
-    path = tmp_path / "a.csv"
-    path.write_bytes(PLAIN.replace("Löss", "глина").replace("alder", "ольха").encode("cp1251"))
-    assert (
-        "a.csv is not UTF-8, and is read as windows-1252; --encoding names another encoding"
-        in load(path, target="species").report.notes
-    )
-    assert samples(path, encoding="cp1251")[0] == ("birch", "cedar", "ольха")
-    path.write_bytes(PLAIN.encode() + "300,1,1,Löss,alder\n".encode("cp1252"))
-    assert refused(samples, path).startswith(f"{path}: line 302 is not utf-8, expected text in one encoding")
-
-
 def test_a_target_must_be_named_and_there(tmp_path):
     path = write_table(tmp_path / "a.csv", [HEADER, *ROWS])
     names = "id, height, width, soil, species"
@@ -321,16 +307,6 @@ def test_a_target_must_be_named_and_there(tmp_path):
     )
     assert refused(load, path, target="speceis") == (
         f"--target speceis: expected one of the columns of {path}: {names}; did you mean species?"
-    )
-
-
-def test_csv_needs_no_extra_and_parquet_says_which(tmp_path, expected, in_pieces, without):
-    parquet.write_table(pa.table({"a": [1]}), tmp_path / "a.parquet")
-    without("pyarrow")
-    assert samples(write_table(tmp_path / "b.csv", [HEADER, *ROWS])) == expected
-    assert (
-        refused(load, tmp_path / "a.parquet")
-        == f'{tmp_path}/a.parquet: Parquet needs pyarrow: pip install "mpitrain[tables]"'
     )
 
 

@@ -143,12 +143,18 @@ class Request:
     def prepared(self, what: object, make: Callable[[Draft], Any], in_turns: bool = False) -> Entry:
         """Return the entry of the cache for `what`, as `Cache.entry` does. The notes of `make` are kept with it."""
         before = len(self.notes)
-        key = [what, self.rules, *([self.variant] if self.variant else [])]
-        entry = self.cache.entry(key, lambda draft: (make(draft), self.notes[before:]), in_turns)
+        entry = self.cache.entry(self._key(what), lambda draft: (make(draft), self.notes[before:]), in_turns)
         about, notes = entry.about
         for note in notes:
             self.note(note)
         return entry._replace(about=about)
+
+    def is_prepared(self, what: object) -> bool:
+        """Return whether the cache has the entry for `what`. One member of the team may ask alone."""
+        return self.cache.has(self._key(what))
+
+    def _key(self, what: object) -> list[Any]:
+        return [what, self.rules, *([self.variant] if self.variant else [])]
 
     def report(self, split: str, class_counts: Sequence[int] = (), keys: Keys | None = None) -> Report:
         """Return the report of this reading."""

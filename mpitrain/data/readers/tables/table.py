@@ -324,14 +324,15 @@ class Table:
             )
 
     def resolved(self, option: str, given: Sequence[str]) -> list[str]:
-        """Return the columns that an option names. Raise `UsageError` for one that is not there."""
+        """Return the columns that an option names; for a vector, its elements. Raise `UsageError` for any other."""
         if not given:
             return []
         where = f"the columns of {self.source.path}{'' if self.source.has_header else ', which has no header'}"
         if self.source.separator and self.source.has_header and any(name.isdigit() for name in given):
             where += " (with --header 0 they are 1, 2, ...)"
-        names = [*self.source.names, *(self.in_later_files if option == "--ignore" else ())]
-        return resolved(option, given, [name for name in names if name], where)
+        vectors, later = self.source.vectors, self.in_later_files if option == "--ignore" else ()
+        found = resolved(option, given, [*filter(None, self.source.names), *vectors, *later], where)
+        return [element for name in found for element in vectors.get(name, [name])]
 
     def profile(self, name: str) -> Profile:
         """Return what is known of a column."""
