@@ -181,8 +181,9 @@ def test_a_text_has_the_same_tokens_in_pieces_as_in_one(tmp_path, monkeypatch):
     monkeypatch.setattr("mpitrain.data.text.corpus.BLOCK", 997)
     (tmp_path / "plain.txt").write_text(WORDS)
     (tmp_path / "western.txt").write_text(WORDS, encoding="cp1252")
-    for name in ("plain.txt", "western.txt"):
-        assert everything(tmp_path / name, tokenizer=str(definition)) == expected[:-1]
+    for name, encoding in (("plain.txt", None), ("western.txt", "cp1252")):
+        assert everything(tmp_path / name, tokenizer=str(definition), encoding=encoding) == expected[:-1]
+    assert "line 1 is not utf-8" in refused(load, tmp_path / "western.txt", tokenizer=str(definition))
     definition.write_text("{}")
     assert refused(load, tmp_path / "plain.txt", tokenizer=str(definition)).startswith(
         f"--tokenizer {definition}: no tokenizer ("

@@ -1,6 +1,5 @@
 """Files: those that others wrote, with one line for whatever is wrong with them; and our own, whole or not there."""
 
-import codecs
 import gzip
 import io
 import json
@@ -56,19 +55,9 @@ def parsing(wrong: str, expected: str, *kinds: type[Exception]) -> Iterator[None
         raise UsageError(f"{wrong} ({reason[:200]}), {expected}") from None
 
 
-def decoded(content: bytes) -> str:
+def decoded(content: bytes | bytearray) -> str:
     """Return the text of a file in UTF-8, or in what its byte order mark says. Raise `ValueError` if it is neither."""
-    return content.decode(marked_encoding(content) or "utf-8")
-
-
-def marked_encoding(head: bytes) -> str | None:
-    """Return the encoding that the byte order mark at the start of a file names; None if there is none."""
-    marks = {
-        "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-        "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-        "utf-8-sig": (codecs.BOM_UTF8,),
-    }
-    return next((name for name, starts in marks.items() if head.startswith(starts)), None)
+    return content.decode(json.detect_encoding(content))
 
 
 def toml(text: str | bytes, wrong: str, expected: str) -> dict[str, Any]:

@@ -84,7 +84,7 @@ def stamp_of(sources: Sequence[Path], team: Team, title: str = "") -> Stamp:
 
 
 def _look_at(sources: Sequence[Path]) -> tuple[str, int, list[Barrier]]:
-    """Return the parts of a stamp. The digest is of names, sizes and times, and of both ends of a single file."""
+    """Return the parts of a stamp. The digest is of names, sizes and times."""
     digest, nbytes, paths = hashlib.sha256(), 0, []
     for source in sources:
         with suppress(OSError):  # the reader reports what cannot be read
@@ -94,7 +94,9 @@ def _look_at(sources: Sequence[Path]) -> tuple[str, int, list[Barrier]]:
                     state = os.stat(paths[-1])
                     digest.update(f"{name!a} {state.st_size} {state.st_mtime_ns}\n".encode())
                     nbytes += state.st_size
-            if source.is_file():
+            if source.is_file() and state.st_ctime_ns % 10**9:  # a program can set the other time, as `cp -p` does
+                digest.update(str(state.st_ctime_ns).encode())
+            elif source.is_file():  # on a file system with times in whole seconds, both ends of the file
                 with source.open("rb") as file:
                     digest.update(file.read(1 << 18))
                     file.seek(max(file.tell(), state.st_size - (1 << 18)))
@@ -251,20 +253,14 @@ class Cache:
             self.folder = Path(self._temporary.name)
         folder, lasting = self.folder, self._temporary is None
 
-        def entry_name() -> str:
-            group = group_for(folder / INDEX, self._barriers)
-            readers = {None: [], NO_GROUP: ["user", os.geteuid()]}.get(group, ["group", group])
-            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what, *readers]))
-            return f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
-
         def find() -> tuple[str, str]:
-            name = entry_name()
+            name = self._name(what)
             unfinished = "" if _index(folder / name) else _begin(folder, name)
             for one in _entries_like(folder / name) if self._barriers else ():  # the source may have been open before
                 restrict(one, self._barriers)
             return name, unfinished
 
-        with _turn(folder / entry_name()) if in_turns and self.team.size == 1 and lasting else nullcontext():
+        with _turn(folder / self._name(what)) if in_turns and self.team.size == 1 and lasting else nullcontext():
             name, unfinished = self.team.once(find)
             if unfinished:
                 draft = Draft(folder / unfinished, self.team)
@@ -281,6 +277,17 @@ class Cache:
             raise UsageError(f"{folder / name}: changed while it was opened; start again")
         arrays = {array: _open(folder / name / array, *kind) for array, kind in index["arrays"].items()}
         return Entry(index["about"], arrays, folder / name)
+
+    def has(self, what: object) -> bool:
+        """Return whether the entry for `what` is there. One member of the team may ask alone."""
+        return self.folder is not None and _index(self.folder / self._name(what)) is not None
+
+    def _name(self, what: object) -> str:
+        assert self.folder is not None
+        group = group_for(self.folder / INDEX, self._barriers)
+        readers = {None: [], NO_GROUP: ["user", os.geteuid()]}.get(group, ["group", group])
+        path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what, *readers]))
+        return f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
 
     def depends_on(self, files: Callable[[], list[Path]]) -> None:
         """Let the entries from here on be made anew when one of these other files changes, too."""

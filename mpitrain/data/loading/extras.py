@@ -6,7 +6,7 @@ from typing import Any
 from mpitrain.errors import UsageError
 
 EXTRAS = {
-    "pyarrow": "tables",
+    "pandas": "tables",
     "openpyxl": "tables",
     "PIL": "images",
     "h5py": "arrays",

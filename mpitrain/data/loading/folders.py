@@ -29,7 +29,7 @@ FILLERS = frozenset(("", "set", "sets", "data", "dataset", "split", "images", "t
 JOINED = re.compile("({0})({1})({0})".format("|".join(sorted(FILLERS)), "|".join(PARTS | MORE_PARTS)))
 TODAY = Rules()
 
-PACKED = (".gz", ".bz2", ".xz")
+PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 HDF5_ENDINGS = (".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat")
 STORES = (*HDF5_ENDINGS, ".npz")
 ZARR_FILES = ("zarr.json", ".zgroup", ".zarray")

@@ -1,19 +1,22 @@
-"""Files of text as people save them: packed or not, in any encoding. Readers get them as plain UTF-8."""
+"""Files of text as people save them: packed or not, in UTF-8 or the encoding that is named. Readers get UTF-8."""
 
 import bz2
 import codecs
 import gzip
+import io
+import json
 import lzma
 import os
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
 
-from mpitrain.base.files import BROKEN_GZIP, GZIP_MAGIC, marked_encoding, parsing, unreadable
+from mpitrain.base.files import BROKEN_GZIP, GZIP_MAGIC, parsing, unreadable
 from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.data.loading.request import Request
 from mpitrain.errors import UsageError
@@ -21,22 +24,26 @@ from mpitrain.errors import UsageError
 BLOCK = 1 << 20  # bytes
 HEAD = 1 << 13
 CONTROLS = bytes((*range(7), *range(14, 27), *range(28, 32)))  # what no text has; tabs, line ends and escapes it has
-WESTERN = "windows-1252"
-AFTER_LETTERS = "\xa0\xad\u2018\u2019“”«»\u2039\u203a\u2013—…•·†‡®©™°¹²³ºª\xb4šžŠŽœŒ"
-"""The characters of windows-1252 that may follow a letter, and whose bytes continue a character in UTF-8."""
+UNMARKED = "UTF-16 without a byte order mark needs --encoding utf-16-le"
 
-_LIKE_UTF8 = re.compile(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}")
+PACKERS: dict[bytes, tuple[str, Callable[[Any], Any]]] = {
+    re.escape(GZIP_MAGIC): ("gzip", gzip.open),
+    rb"\xfd7zXZ\0": ("lzma", lzma.open),
+    rb"BZh[1-9]1AY&SY": ("bz2", bz2.open),
+    rb"\x28\xb5\x2f\xfd|[P-_]\*M\x18": (
+        "zstd",
+        lambda file: import_module("pyarrow").CompressedInputStream(file, "zstd"),
+    ),
+}
+"""By the first bytes of a packed file: the name of its compression, and what opens it."""
 
 
-def _packer(head: bytes) -> Any:
-    """Return the module that unpacks a file that begins so; None if it is not packed."""
-    if head.startswith(GZIP_MAGIC):
-        return gzip
-    return lzma if head.startswith(b"\xfd7zXZ\0") else bz2 if re.match(rb"BZh[1-9]1AY&SY", head) else None
+def _packer(head: bytes) -> tuple[str, Callable[[Any], Any]] | None:
+    return next((packer for magic, packer in PACKERS.items() if re.match(magic, head)), None)
 
 
 def is_packed(path: Path) -> bool:
-    """Return whether gzip, bzip2 or xz has packed a file."""
+    """Return whether gzip, bzip2, xz or zstd has packed a file."""
     with _open(path) as file:
         return _packer(file.read(10)) is not None
 
@@ -48,13 +55,16 @@ def _open(path: Path) -> IO[bytes]:
         raise unreadable(path, fault, "a text file") from None
 
 
-class _Packed:
+class _Packed(io.RawIOBase):
     """A packed file that is read in small steps, so that its position says how much of it has been unpacked."""
 
     def __init__(self, file: IO[bytes]):
         self.file, self.size = file, os.fstat(file.fileno()).st_size
 
-    def read(self, nbytes: int) -> bytes:
+    def readable(self) -> bool:
+        return True
+
+    def read(self, nbytes: int = -1) -> bytes:
         return self.file.read(min(nbytes, max(16, self.size >> 10)))
 
 
@@ -69,8 +79,8 @@ def unpacked_blocks(path: Path, nbytes: int = BLOCK) -> Iterator[bytes]:
         packed, budget = _Packed(file), Budget(path, on_disk=True)
         broken = (*BROKEN_GZIP, lzma.LZMAError, OSError)
         with (
-            parsing(f"{path}: broken {packer.__name__}", "expected a whole file; fetch it again", *broken),
-            packer.open(packed) as inner,
+            parsing(f"{path}: broken {packer[0]}", "expected a whole file; fetch it again", *broken),
+            packer[1](packed) as inner,
         ):
             for block in iter(partial(inner.read, nbytes), b""):
                 budget.spend(len(block), file.tell() / packed.size)
@@ -83,73 +93,36 @@ def head_of(path: Path, nbytes: int = HEAD) -> bytes:
     return next(blocks, b"")
 
 
-def wide_encoding(head: bytes) -> str | None:
-    """Return the encoding of a file with a byte order mark, or of UTF-16 without one; None for all others."""
-    if marked := marked_encoding(head):
-        return marked
-    even, odd = head[0::2].count(0), head[1::2].count(0)
-    if max(even, odd) > 0.35 * len(head) > 0 and min(even, odd) < 0.02 * len(head):
-        encoding = "utf-16-le" if odd > even else "utf-16-be"
-        return encoding if _is_plain(head.decode(encoding, "replace").encode()) else None
-    return None
-
-
-def _is_plain(head: bytes) -> bool:
-    return len(head) - len(head.translate(None, CONTROLS)) <= 1 + len(head) // 100
-
-
-def is_text(head: bytes) -> bool:
-    """Return whether a file that begins so holds text."""
-    return not head.startswith(b"%PDF-") and (wide_encoding(head) is not None or _is_plain(head))
-
-
-def is_utf8(block: bytes) -> bool:
-    """Return whether a block from anywhere in a file is UTF-8, but for the characters that its ends cut."""
-    if block.isascii():
-        return True
+def encoding_of(head: bytes, named: str | None) -> str:
+    """Return the encoding of a file that begins so: that of its byte order mark, else the `named` one, else UTF-8."""
     try:
-        codecs.getincrementaldecoder("utf-8")().decode(re.sub(rb"\A[\x80-\xbf]{1,3}", b"", block))
-    except UnicodeDecodeError:
-        return False
-    return True
+        "a".encode(named or "utf-8")
+    except (LookupError, ValueError):
+        raise UsageError(f"--encoding {named}: expected the name of one, such as utf-8, cp1251 or shift_jis") from None
+    marked = json.detect_encoding(head)
+    return marked if marked in ("utf-8-sig", "utf-16", "utf-32") else named or "utf-8"
 
 
-def _is_western(found: re.Match[bytes]) -> bool:
-    """Return whether bytes that are a character in UTF-8 are also usual in windows-1252: a letter, and then marks."""
-    letter, marks = found[0][:1].decode(WESTERN), found[0][1:].decode(WESTERN, "replace")
-    before, after = found.string[max(0, found.start() - 1) : found.start()], found.string[found.end() : found.end() + 1]
-    in_a_word = letter.isupper() and (before.islower() or (after.islower() and not marks.isalpha()))
-    if in_a_word or letter == "Â" or (letter == "Ã" and (marks == "©" or not before.isupper())):
-        return False  # as a sign, or a letter with an accent, begins in UTF-8
-    return letter in "ß\xd7Ø" or all(mark in AFTER_LETTERS for mark in marks)
+def text_of_head(head: bytes, named: str | None) -> str:
+    """Return the first bytes of a file as text, to tell its format. It need not have the right letters."""
+    return head.decode(encoding_of(head, named), "replace")
 
 
-def encoding_of(request: Request, path: Path) -> str:
-    """Return the encoding of a file: that of --encoding or of its mark, else UTF-8, else Windows' western one."""
-    head = head_of(path)
-    if marked := marked_encoding(head):
-        return marked
-    if named := request.options.encoding:
-        try:
-            "a".encode(named)
-        except (LookupError, ValueError):
-            raise UsageError(
-                f"--encoding {named}: expected the name of one, such as utf-8, cp1251 or shift_jis"
-            ) from None
-        return named
-    if wide := wide_encoding(head):
-        return wide
-    if all(map(is_utf8, unpacked_blocks(path))):
-        return "utf-8"
-    pairs = (found for block in unpacked_blocks(path) for found in _LIKE_UTF8.finditer(block))
-    if all(request.rules.weighs_encodings and _is_western(found) for found in pairs):
-        request.note(f"{path.name} is not UTF-8, and is read as {WESTERN}; --encoding names another encoding")
-        return WESTERN
-    return "utf-8"  # a part of it is, and reading names the line that is not
+def is_text(head: bytes, named: str | None) -> bool:
+    """Return whether a file that begins so holds text, perhaps in the `named` encoding."""
+    plain = text_of_head(head, named).encode(errors="replace")
+    return not head.startswith(b"%PDF-") and len(plain) - len(plain.translate(None, CONTROLS)) <= 1 + len(head) // 100
 
 
-def decoded_blocks(path: Path, encoding: str) -> Iterator[str]:
-    """Yield the text of a file in blocks. Raise `UsageError`, with the line, for bytes that the encoding lacks."""
+def is_plain_utf8(path: Path, named: str | None, with_mark: bool = False) -> bool:
+    """Return whether a file is to be read as UTF-8 where it is: not packed, and perhaps `with_mark`."""
+    encoding = codecs.lookup(encoding_of(head_of(path), named)).name
+    return not is_packed(path) and (encoding == "utf-8" or (with_mark and encoding == "utf-8-sig"))
+
+
+def decoded_blocks(path: Path, named: str | None) -> Iterator[str]:
+    """Yield the text of a file in blocks. Raise `UsageError`, with the line, for bytes that its encoding lacks."""
+    encoding = encoding_of(head_of(path), named)
     decoder, lines = codecs.getincrementaldecoder(encoding)(), 1
     try:
         for block in unpacked_blocks(path):
@@ -161,14 +134,24 @@ def decoded_blocks(path: Path, encoding: str) -> Iterator[str]:
         lines += fault.object[: fault.start].count(b"\n") if isinstance(fault, UnicodeDecodeError) else 0
         raise UsageError(
             f"{path}: line {lines:,} is not {encoding.removesuffix('-sig')}, expected text in one encoding; name it "
-            f"with --encoding, or save the file as UTF-8"
+            f"with --encoding, such as windows-1252 or cp1251, or save the file as UTF-8"
         ) from None
 
 
+def utf8_text(content: bytes, path: Path) -> str:
+    """Return the text in some bytes of a file in UTF-8. Raise the error of `decoded_blocks` if they are none."""
+    try:
+        return content.decode()
+    except UnicodeError:
+        for _ in decoded_blocks(path, None):  # which counts the lines
+            pass
+        raise UsageError(f"{path}: changed while it was read; start again") from None
+
+
 def lines_of(request: Request, path: Path) -> Iterator[str]:
-    """Yield the lines of a text file in any encoding, without their ends."""
+    """Yield the lines of a text file, without their ends."""
     rest = ""
-    for block in decoded_blocks(path, encoding_of(request, path)):
+    for block in decoded_blocks(path, request.options.encoding):
         *lines, rest = re.split(r"\r*\n|\r(?!\r*(?:\n|\Z))", rest + block)
         yield from lines
     yield from [rest.rstrip("\r")] if rest else []
@@ -180,13 +163,9 @@ def utf8_copy(request: Request, path: Path, passed: Callable[[Iterator[bytes]], 
     Its blocks are `passed` through a function that may refuse them.
     """
 
-    def make(draft: Any) -> None:
-        encoding = request.once(lambda: encoding_of(request, path), f"looking at {path.name}")
-
-        def blocks() -> Iterator[bytes]:
-            return passed(text.encode(errors="replace") for text in decoded_blocks(path, encoding))
-
-        draft.stream("text", f"unpacking {path.name}", np.uint8, blocks)
+    def blocks() -> Iterator[bytes]:
+        return passed(text.encode(errors="replace") for text in decoded_blocks(path, request.options.encoding))
 
     what = ["utf-8", str(path.relative_to(request.path)), request.options.encoding]
-    return request.prepared(what, make).folder / "text"
+    entry = request.prepared(what, lambda draft: draft.stream("text", f"unpacking {path.name}", np.uint8, blocks))
+    return entry.folder / "text"

@@ -6,10 +6,19 @@ from itertools import islice
 from pathlib import Path
 
 from mpitrain.data.loading.cache import files_of
-from mpitrain.data.loading.folders import HDF5_ENDINGS, ending, is_pattern, is_zarr, part_named, stores_in, walk
+from mpitrain.data.loading.folders import (
+    HDF5_ENDINGS,
+    ending,
+    is_pattern,
+    is_zarr,
+    matches,
+    part_named,
+    stores_in,
+    walk,
+)
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.datasets import NETCDF3
-from mpitrain.data.parsing.text_files import head_of, is_text, wide_encoding
+from mpitrain.data.parsing.text_files import UNMARKED, head_of, is_text, text_of_head
 from mpitrain.data.readers import image_files, sounds
 from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
@@ -23,7 +32,7 @@ MAGIC = {
     b"\x93NUMPY": "npy",
     b"\x89HDF\r\n\x1a\n": "hdf5",
     **dict.fromkeys(NETCDF3, "netcdf3"),
-    b"PAR1": "table",
+    **dict.fromkeys((b"PAR1", opening.ARROW_MAGIC[0]), "table"),
     b"\x89PNG": "pictures",
     b"\xff\xd8\xff": "pictures",
     b"fLaC": "sounds",
@@ -56,8 +65,7 @@ OTHERS = {
     b"GRIB": "GRIB, expected NetCDF; pip install cfgrib, and convert it by xarray.open_dataset(FILE).to_netcdf(NEW)",
     b"\xd0\xcf\x11\xe0": "an old Excel file, or one with a password, expected xlsx or CSV; save it as such",
     b"MATLAB 5.0": "a MATLAB file before version 7.3, expected HDF5; save it with -v7.3",
-    b"ARROW1": "an Arrow file, expected Parquet or CSV; save it as such",
-    b"SQLite format": "a database, expected a table in Parquet or CSV; export one",
+    b"SQLite format": "an SQLite database, expected a table in Parquet or CSV; export one",
     **dict.fromkeys(
         (b"\x80\2", b"\x80\3", b"\x80\4", b"\x80\5"),
         "a pickle, which is never read, since it can run code; save the data with np.savez, or as Parquet or CSV",
@@ -65,11 +73,36 @@ OTHERS = {
 }
 """How files begin that are not read, and what to say of them."""
 
+NAMED = {
+    "FITS": (rb"SIMPLE  = {20}T", ".fits .fit"),
+    "ORC": (rb"ORC", ".orc"),
+    "Avro": (rb"Obj\x01", ".avro"),
+    "Feather of version 1": (rb"FEA1", ""),
+    "DuckDB": (rb".{8}DUCK", ".duckdb"),
+    "OpenDocument": (rb"PK\x03\x04.{26}mimetypeapplication/vnd.oasis", ".ods"),
+    "R's data": (rb"(RD[XAB]\d\n)?X\n\0\0\0", ".rds .rdata .rda"),
+    "Stata": (rb"<stata_dta>", ".dta"),
+    "SPSS": (rb"\$FL[23]", ".sav .zsav"),
+    "SAS": (rb"HEADER RECORD\*{7}LIB", ".sas7bdat .xpt"),
+    "ROOT": (rb"root\0", ".root"),
+    "HDF4": (rb"\x0e\x03\x13\x01", ""),
+    "TFRecord": (rb"(?!)", ".tfrecord .tfrecords"),
+    "NIfTI": (rb".{344}n[+i]1\0", ".nii"),
+    "DICOM": (rb".{128}DICM", ".dcm"),
+    "PDF": (rb"%PDF-", ".pdf"),
+    "LZ4": (rb'\x04"M\x18', ".lz4"),
+    "7z": (rb"7z\xbc\xaf", ".7z"),
+    "RAR": (rb"Rar!\x1a", ".rar"),
+}
+"""More formats that are not read: how a file of each begins, and its endings."""
+
 LOOKED_AT = 3000  # files of a folder
 
 
 def recognise(request: Request) -> str:
     """Return the name of the reader for the request's path. Raise `UsageError` if there is none."""
+    if request.is_prepared(opening.cache_key(request)):
+        return "table"
     if is_pattern(request.path):
         return _of_pattern(request)
     for task, is_wanted in request.possible_tasks():
@@ -98,14 +131,32 @@ def files_read(source: Path, reader: str = "") -> list[Path]:
 
 
 def _of_pattern(request: Request) -> str:
+    found = matches(request.path)
     stores = stores_in(request.path)
-    if not stores:
+    if not found:
         raise UsageError(f"{request.path}: no such file or folder, and none matches it as a pattern; check the path")
-    if not stores[0].is_dir() and _of_file(request, stores[0]) not in ("hdf5", "netcdf3", "npz"):
+    first = stores[0] if stores else next((one / name for one in found for name in walk(one)), found[0])
+    reader = "files" if first.is_dir() else _of_file(request, first)
+    if reader not in ("table", "files", "hdf5", "netcdf3", "npz"):
         raise UsageError(
-            f"{request.path}: it matches {stores[0]}, expected NetCDF, HDF5 or Zarr; for other files, give their folder"
+            f"{request.path}: it matches {first}, expected tables, NetCDF, HDF5 or Zarr; for other files, give their "
+            f"folder"
         )
-    return "files"
+    return "table" if reader == "table" else "files"
+
+
+def _refuse_by_name(path: Path, head: bytes) -> None:
+    """Raise `UsageError` for a file of a format that is known, but not read."""
+    is_binary = not is_text(head, None)
+    if is_binary and (other := next((text for magic, text in OTHERS.items() if head.startswith(magic)), None)):
+        raise UsageError(f"{path}: {other}")
+    for name, (magic, endings) in NAMED.items():
+        is_named = is_binary and ending(path) in endings.split()
+        if is_named or (re.match(magic, head, re.DOTALL) and (is_binary or name == "FITS")):
+            raise UsageError(
+                f"{path}: the format {name}, which is not read, expected a table, arrays, images or text; save the "
+                f"data as CSV, Parquet, .npz or NetCDF"
+            )
 
 
 def _of_file(request: Request, path: Path) -> str:
@@ -118,6 +169,8 @@ def _of_file(request: Request, path: Path) -> str:
         raise UsageError(f"{path}: empty, expected data")
     if found := next((reader for magic, reader in MAGIC.items() if head.startswith(magic)), None):
         return found
+    if by_ending not in ("tokens", "safetensors"):  # which may begin with any bytes
+        _refuse_by_name(path, head)
     if head.startswith(b"PK\3\4"):
         name = head[30 : 30 + int.from_bytes(head[26:28], "little")]
         if name.endswith(b".npy") or by_ending == "npz":
@@ -129,25 +182,25 @@ def _of_file(request: Request, path: Path) -> str:
         return "tokens"
     if head[:4] + head[8:12] == b"RIFFWAVE":
         return "sounds"
-    if not is_text(head):
-        if other := next((text for magic, text in OTHERS.items() if head.startswith(magic)), None):
-            raise UsageError(f"{path}: {other}")
+    if not is_text(head, request.options.encoding):
+        if by_ending is None and head.startswith(opening.ARROW_MAGIC):
+            return "table"
         if head[257:262] == b"ustar":
             raise UsageError(f"{path}: a tar archive, expected data; unpack it, and give the folder")
         if by_ending is None and head[8:10] != b'{"':
             raise UsageError(
                 f"{path}: an unknown format, expected a table, arrays, text or tokens; "
-                "docs/guides/train-on-your-own-data.md lists them"
+                f"docs/guides/train-on-your-own-data.md lists them, and {UNMARKED}"
             )
         return by_ending or "safetensors"
-    text = head.decode(wide_encoding(head) or "utf-8", "replace")
+    text = text_of_head(head, request.options.encoding)
     if ending(path) == ".ts" and re.search(
         r"(?im)^\s*@(problemname|data|classlabel)", text + "\n@data" * text.startswith(("#", "%"))
     ):
         return "ts"
     if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
         return by_ending
-    syntax = syntax_in(path) if request.rules.checks_task and by_ending != "table" else ""
+    syntax = syntax_in(request, path) if request.rules.checks_task and by_ending != "table" else ""
     if syntax == LIBSVM or (syntax == ARFF and request.options.header is None):
         raise not_prose(request, path, syntax)
     if _is_table(request, text, by_ending == "table" or syntax in (JSON, TABLE)):
@@ -162,7 +215,13 @@ def _is_table(request: Request, text: str, plainly: bool) -> bool:
         return True
     if request.kinds:
         return not set(request.kinds) <= {"text", "texts"}
-    lines = [line for line in text.splitlines()[:-1] if line.strip()] or text.splitlines()
+    return _has_columns(text)
+
+
+def _has_columns(text: str) -> bool:
+    """Return whether nearly all lines of a text have equally many cells, with a number among them."""
+    lines = [line for line in text.splitlines()[:-1] if line.strip()[:1] not in ("", "#")]
+    lines = lines or text.splitlines() or [""]
     for separator in (*SEPARATORS, SPACES):
         rows = [line.split(None if separator == SPACES else separator) for line in lines]
         width, count = Counter(map(len, rows)).most_common(1)[0]
@@ -198,9 +257,7 @@ def _of_folder(request: Request) -> str:
         raise UsageError(f"{path}: no files, expected data")
     if request.rules.skips_spark_files and any(name.rpartition("/")[2].startswith("part-") for name in names):
         names = [name for name in names if not name.rpartition("/")[2].startswith("_")]  # such as _SUCCESS
-    data = [
-        name for name in names if not re.match(r"(?i)readme|licen[cs]e|meta\.pkl|dataset_info", name.rpartition("/")[2])
-    ]
+    data = [name for name in names if not opening.ABOUT_DATA.fullmatch(name)]
     votes = Counter(
         BY_ENDING.get(ending(name), "text") for name in data or names if ending(name) not in BESIDE or len(data) < 2
     )
@@ -213,6 +270,8 @@ def _of_folder(request: Request) -> str:
     if found == "text" and request.kinds == ("texts", "text") and request.takes and _in_classes(request, data or names):
         request.note("each folder of texts is a class; to train on masked words, put all files into one folder")
         return "text classes"
+    if found == "text" and _are_tables(request, [name for name in data if ending(name) not in BESIDE] or names):
+        return "table"
     if found == "text" and request.options.target:
         if head_of(path / (data or names)[0]).startswith(
             tuple(key for key in MAGIC if MAGIC[key] in ("hdf5", "netcdf3"))
@@ -222,7 +281,7 @@ def _of_folder(request: Request) -> str:
                 f"pattern in quotes: '{path / '*'}'"
             )
         raise UsageError(
-            f"{path}: a folder of text files, expected tables that end in .csv or .tsv for --target; give one file, "
+            f"{path}: a folder of text files, expected tables for --target; give one file, "
             f"such as {path / (data or names)[0]}, or --target folder if each folder is a class"
         )
     if found in ("npz", "hdf5", "zarr", "safetensors"):
@@ -233,6 +292,21 @@ def _of_folder(request: Request) -> str:
             return "files"
         raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")
     return found
+
+
+def _are_tables(request: Request, names: list[str]) -> bool:
+    """Return whether files with endings such as .txt are tables. Refuse those of a format that is not read."""
+    heads = {request.path / name: head_of(request.path / name) for name in names[:: 1 + len(names) // 9]}
+    texts = {
+        path: text_of_head(head, request.options.encoding)
+        for path, head in heads.items()
+        if is_text(head, request.options.encoding)
+    }
+    if len(texts) in (0, len(heads)):
+        _refuse_by_name(*next(iter(heads.items())))
+    asked = request.options.target or request.options.inputs or set(request.kinds) - {"text", "texts"}
+    tables = [syntax_in(request, path) == TABLE or bool(asked and _has_columns(text)) for path, text in texts.items()]
+    return request.rules.checks_task and request.kinds != ("text",) and 2 * sum(tables) > len(heads)
 
 
 def _in_classes(request: Request, names: list[str]) -> bool:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.files import check_folder, marked_encoding, unpacked
+from mpitrain.base.files import check_folder, decoded, unpacked
 from mpitrain.base.files.unpack_limit import PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import Draft
@@ -133,7 +133,7 @@ def _lines(path: Path, budget: Budget) -> list[str]:
             budget.spend((2 if block.isascii() else 8) * len(block) + 4 * block.count(b",") + OBJECT * objects)
             content += block
     try:
-        text = content.decode(marked_encoding(bytes(content[:4])) or "utf-8")
+        text = decoded(content)
     except UnicodeDecodeError as fault:
         raise UsageError(f"{path}: not text ({fault.reason} at byte {fault.start}), expected a .ts file") from None
     del content

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.parsing.text_files import head_of, lines_of, wide_encoding
+from mpitrain.data.parsing.text_files import head_of, lines_of, text_of_head
 from mpitrain.data.samples.entities import ENTITY_TAG
 from mpitrain.data.samples.roles import Roles
 from mpitrain.data.text.sequences import Piece, Row
@@ -55,8 +55,7 @@ def is_conll(path: Path) -> bool:
     """Return whether a file has a word and its tag in each line: by its ending, or by tags such as O and B-PER."""
     if ending(path) in ENDINGS:
         return True
-    head = head_of(path)
-    lines = head.decode(wide_encoding(head) or "utf-8", "replace").splitlines()
+    lines = text_of_head(head_of(path), None).splitlines()
     rows = [_fields(line) for line in lines[:-1] or lines if line.strip() and not line.startswith(("#", START))]
     tags = [row[-1] for row in rows if 1 < len(row) < 8 and _marks_entities(row[-1])]
     return len(tags) > 0.8 * len(rows)

@@ -28,12 +28,12 @@ from mpitrain.data.parsing.text_files import (
     BLOCK,
     HEAD,
     decoded_blocks,
-    encoding_of,
     head_of,
-    is_packed,
+    is_plain_utf8,
     is_text,
+    text_of_head,
     utf8_copy,
-    wide_encoding,
+    utf8_text,
 )
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.preprocessing import for_schema
@@ -200,7 +200,7 @@ def _text_files(request: Request) -> tuple[list[list[str]], bool]:
     if path.is_dir() and as_it_was:
         names = [str(file.relative_to(path)) for file in sorted(path.rglob("*")) if file.is_file()]
     elif path.is_dir():
-        found = {name: is_text(head_of(path / name)) for name in walk(path)}
+        found = {name: is_text(head_of(path / name), request.options.encoding) for name in walk(path)}
         names = [name for name in found if found[name]]
         note_others([name for name in found if not found[name]], "text", request.note)
         if hidden := [entry.name for entry in path.iterdir() if entry.name.startswith(".")]:
@@ -210,8 +210,7 @@ def _text_files(request: Request) -> tuple[list[list[str]], bool]:
     _check_prose(request, names)
     if as_it_was:
         return [names], True
-    plain = not request.options.encoding
-    plain = plain and not any(is_packed(path / name) or wide_encoding(head_of(path / name)) for name in names)
+    plain = not request.options.encoding and all(is_plain_utf8(path / name, None) for name in names)
     shared = shared_folders(names)
     splits = (
         request.purpose == "train"
@@ -226,7 +225,7 @@ def _check_prose(request: Request, names: Sequence[str]) -> None:
     some = [
         request.path / name for name in names[:: 1 + len(names) // 9] if not re.search(r"(?i)readme|licen[cs]e", name)
     ]
-    found = [(path, syntax) for path in some if (syntax := syntax_in(path))]
+    found = [(path, syntax) for path in some if (syntax := syntax_in(request, path))]
     if 2 * len(found) <= len(some):
         return
     path, syntax = found[0]
@@ -236,12 +235,12 @@ def _check_prose(request: Request, names: Sequence[str]) -> None:
     raise not_prose(request, path, syntax)
 
 
-def syntax_in(path: Path) -> str:
+def syntax_in(request: Request, path: Path) -> str:
     """Return what a file plainly is, in words, if it is no prose; else ""."""
     head = head_of(path, 8 * HEAD)
-    if not is_text(head[:HEAD]):
+    if not is_text(head[:HEAD], request.options.encoding):
         return BINARY
-    return syntax_of(head.decode(wide_encoding(head) or "utf-8", "replace"), whole=len(head) < 8 * HEAD)
+    return syntax_of(text_of_head(head, request.options.encoding), whole=len(head) < 8 * HEAD)
 
 
 def not_prose(request: Request, path: Path, syntax: str) -> UsageError:
@@ -272,7 +271,7 @@ def _pieces(request: Request, number: int, path: Path) -> list[tuple[int, Path, 
     """Return the tasks that tokenize a file: pieces of its text in UTF-8, if it is large."""
     if size(path, "a text file") <= BLOCK:
         return [(number, path, None)]
-    if request.once(lambda: is_packed(path) or encoding_of(request, path) != "utf-8", f"looking at {path.name}"):
+    if not request.once(lambda: is_plain_utf8(path, request.options.encoding)):
         path = utf8_copy(request, path)
 
     def cut(start: int) -> int:
@@ -292,11 +291,11 @@ def _ids(request: Request, tokenizer: Bytes, path: Path, piece: list[int] | None
     if tokenizer.definition and (piece is None or piece[0] == 0):
         yield tokenizer.begin if first else np.concatenate([tokenizer.end, tokenizer.begin])
     if piece is None:
-        texts: Iterable[str] = _recut(decoded_blocks(path, encoding_of(request, path)))
+        texts: Iterable[str] = _recut(decoded_blocks(path, request.options.encoding))
     else:
         with path.open("rb") as file:
             file.seek(piece[0])
-            texts = [file.read(piece[1] - piece[0]).decode(errors="replace")]
+            texts = [utf8_text(file.read(piece[1] - piece[0]), path)]
     for text in texts:
         yield from tokenizer.encode([text])
 
@@ -396,15 +395,13 @@ def _padded(ids: np.ndarray, length: int, filler: int, spans: np.ndarray) -> np.
 def read_text_classes(request: Request) -> Labelled:
     """Read a folder that has a folder of text files for each class. Each file is one text."""
     check_kind(request, "texts")
-    folder = ClassFolder(request, lambda name: is_text(head_of(request.path / name)), "texts")
+    folder = ClassFolder(request, lambda name: is_text(head_of(request.path / name), request.options.encoding), "texts")
     tokenizer, step = tokenizer_for(request), 64 + folder.count // 1024
 
     def make(draft: Draft) -> int:
         def encode(number: int) -> list[int]:
             paths = folder.paths(slice(number * step, (number + 1) * step))
-            found = tokenizer.encode(
-                ["".join(decoded_blocks(path, request.options.encoding or "utf-8-sig")) for path in paths]
-            )
+            found = tokenizer.encode(["".join(decoded_blocks(path, request.options.encoding)) for path in paths])
             with draft.writing():
                 np.concatenate(found).tofile(draft.scratch / str(number))
             return [len(ids) for ids in found]

@@ -48,7 +48,7 @@ def read_prompts(path: Path, encoding: str | None, notes: list[str]) -> Iterator
         raise UsageError(f"{path}: a pipe or a device, expected a file, which all ranks can read; save the prompts")
     note_source(path)
     endings = {ending.lower() for ending in path.suffixes[-1 if path.suffix == ".txt" else -2 :]}
-    if endings & TABLE_ENDINGS or not is_text(head_of(path)):
+    if endings & TABLE_ENDINGS or not is_text(head_of(path), encoding):
         raise UsageError(f"{path}: a table or a binary file, {EXPECTED}")
     request = Request(path.name, path, None, Options(encoding=encoding), notes=notes)  # type: ignore[arg-type]
     is_json: bool | None = None

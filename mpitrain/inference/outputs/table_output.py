@@ -68,7 +68,9 @@ def _json_lines(table: OutputTable, path: Path) -> Iterator[bytes]:
 
 
 def _parquet(table: OutputTable, path: Path) -> Iterator[bytes]:
-    parquet, pa = (library(module, f"--output {path}: Parquet") for module in ("pyarrow.parquet", "pyarrow"))
+    import pyarrow as pa
+    from pyarrow import parquet
+
     types = {str: pa.string(), int: pa.int64(), float: pa.float64()}
     schema = pa.schema(zip(table.distinct_names(), (types[kind] for kind in table.types), strict=True))
     file = io.BytesIO()

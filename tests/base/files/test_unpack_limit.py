@@ -53,7 +53,7 @@ PACKED = {
     "utf-16.csv": (("x,label\n1," + "a" * 2 * MIB).encode("utf-16"), "a line of "),
     "a.jsonl": ((ROW + b"\n") * 3 + b'{"x": "' + b"a" * 2 * MIB + b'"}', "a line of "),
     "list.json": (b"[" + (ROW + b",") * (MIB // 4) + ROW + b"]", "would take more than 4 MiB of memory"),
-    "wrapped.json": (b'{"data": [' + (ROW + b",") * (MIB // 10) + ROW + b"]}", "the value in line 1 would take"),
+    "wrapped.json": (b'{"data": [' + (ROW + b",") * (MIB // 10) + ROW + b"]}", "would take more than 4 MiB of memory"),
 }
 
 
@@ -71,7 +71,7 @@ def test_a_new_key_in_each_row(tmp_path):
 @pytest.mark.parametrize(
     ("texts", "said"),
     [
-        (pa.array(["a" * 2 * MIB] + ["b"] * 999), "its group of rows 1 would take more than 4 MiB of memory"),
+        (pa.array(["a" * 5 * MIB] + ["b"] * 999), "its group of rows 1 would take more than 4 MiB of memory"),
         (pa.DictionaryArray.from_arrays([0] * 1000, ["a" * (MIB // 2)]), "a row would take more than 4 MiB of memory"),
         (pa.DictionaryArray.from_arrays([0] * 1000, ["a" * (MIB // 10)]), "would take more than 64 MiB, expected"),
     ],

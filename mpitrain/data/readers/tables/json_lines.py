@@ -1,6 +1,5 @@
 """JSON Lines, in pieces that the members of a team parse on their own. JSON of other shapes is made into it first."""
 
-import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -11,22 +10,20 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.base.files.unpack_limit import CELL, COLUMN, Budget, check_room
+from mpitrain.base.files.unpack_limit import CELL, COLUMN, check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
-from mpitrain.data.parsing.text_files import BLOCK, decoded_blocks, encoding_of, head_of, unpacked_blocks, wide_encoding
+from mpitrain.data.parsing.text_files import BLOCK, head_of, text_of_head
 from mpitrain.data.readers.tables.cells import Cells, Coded, number_text
-from mpitrain.data.readers.tables.json_shapes import JsonDocument, is_chat
-from mpitrain.data.readers.tables.json_values import not_json
-from mpitrain.data.readers.tables.lines import Lines, check_text
-from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
+from mpitrain.data.readers.tables.json_shapes import DECODER, JsonDocument, is_chat, not_json
+from mpitrain.data.readers.tables.lines import Lines, utf8_file
+from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Findings, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
 
 CELLS_AT_ONCE = 1 << 22
 NESTED: dict[type, str] = {list: "list", dict: "object"}
-_DECODER = json.JSONDecoder(strict=False)  # tabs may stand in strings
 
 
 class JsonLines(TableFile):
@@ -38,22 +35,24 @@ class JsonLines(TableFile):
     format = "JSON Lines"
     _respelt: Mapping[str, str] = {}
 
-    def __init__(self, request: Request, path: Path, known: Collection[str]):
-        self.path, self.word, file = path, "line", None
+    def __init__(self, request: Request, path: Path, known: Collection[str], found: Findings):
+        self.path, self.word = path, "line"
         what: list[Any] = [str(path.relative_to(request.path)), request.options.encoding]
-        if not request.once(lambda: _has_lines(path)):
+        if found.of("has lines", lambda: request.once(lambda: _has_lines(path, request.options.encoding))):
+            file = utf8_file(request, path, found)
+        else:
             what += [sorted(known), request.options.sheet, request.options.header]
             entry = request.prepared(["json", what], partial(_convert, request, path, known))
             self.has_header, key = entry.about
             self.word, self.format, file = "object", f"JSON, key {key}" if key else "JSON", entry.folder / "lines"
-        self.lines = Lines(request, path, file, quoted=False)
+        self.lines = Lines(request, path, file, found, quoted=False)
         self.pieces = len(self.lines.bounds) - 1
         self.tasks = min(self.pieces, MOST_TASKS)
         if self.pieces == 1:
-            kinds = self._columns(request)
-        else:
+            kinds = found.of("keys", partial(self._columns, request))
+        else:  # they take a pass over the file, and do not depend on the options
             kinds = request.prepared(["keys", what], lambda draft: self._columns(request)).about
-        self._respelt = self._same_keys(request, kinds)
+        self._respelt = found.of("respelt", partial(self._same_keys, request, kinds))
         kinds = {key: kind for key, kind in kinds.items() if key not in self._respelt}
         self.names = list(kinds)
         self.nested = {place: kind for place, kind in enumerate(kinds.values()) if kind}
@@ -140,17 +139,18 @@ class JsonLines(TableFile):
         return records, places
 
     def _as_written(self, piece: int) -> tuple[list[dict[str, Any]], Sequence[int]]:
-        lines = self.lines.read(*self.lines.bounds[piece : piece + 2]).splitlines()
+        text = self.lines.text(*self.lines.bounds[piece : piece + 2])
+        lines = (text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text).split("\n")
         places = [before for before, line in enumerate(lines) if line and not line.isspace()]
         with suppress(ValueError, RecursionError):  # all at once is much faster; the loop below finds the line
-            records = _DECODER.decode((b"[%b]" % b",\n".join(map(lines.__getitem__, places))).decode(errors="replace"))
+            records = DECODER.decode("[{}]".format(",\n".join(map(lines.__getitem__, places))))
             if len(records) == len(places) and set(map(type, records)) <= {dict}:
                 return records, places
-        return [self._record(lines[before].decode(errors="replace"), piece, before) for before in places], places
+        return [self._record(lines[before], piece, before) for before in places], places
 
     def _record(self, line: str, piece: int, before: int) -> dict[str, Any]:
         try:
-            record = _DECODER.decode(line)
+            record = DECODER.decode(line)
         except (ValueError, RecursionError) as fault:
             raise not_json(self.path, fault, self._line(piece, before)) from None
         if isinstance(record, dict):
@@ -190,19 +190,18 @@ class JsonLines(TableFile):
                 yield {name: record.get(name) for name in names}, partial(self._place, piece, before)
 
 
-def _has_lines(path: Path) -> bool:
+def _has_lines(path: Path, encoding: str | None) -> bool:
     """Return whether a file has several lines, and the first is a whole row."""
-    check_text(path)
     for nbytes in (BLOCK // 16, 4 * BLOCK):
         head = head_of(path, nbytes)
-        lines = head.decode(wide_encoding(head[:1024]) or "utf-8", "replace").replace("\r", "\n").strip().split("\n")
+        lines = text_of_head(head, encoding).replace("\r", "\n").strip().split("\n")
         lines = [line for line in lines if line.strip()]
         if len(lines) > 2 or len(head) < nbytes:
             break
     if len(lines) < 2:
         return False
     with suppress(ValueError, RecursionError):
-        first = _DECODER.decode(lines[0])
+        first = DECODER.decode(lines[0])
         return isinstance(first, dict) or is_chat(first)
     return False
 
@@ -212,10 +211,7 @@ def _convert(request: Request, path: Path, known: Collection[str], draft: Draft)
     documents = []
 
     def lines() -> Iterator[bytes]:
-        budget = Budget(path)
-        for block in unpacked_blocks(path):  # parsing would find the limit much later
-            budget.spend(len(block))
-        documents.append(JsonDocument(request, path, decoded_blocks(path, encoding_of(request, path)), known))
+        documents.append(JsonDocument(request, path, known))
         return documents[0].lines()
 
     draft.stream("lines", f"reading {path.name}", np.uint8, lines)

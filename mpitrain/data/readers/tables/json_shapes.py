@@ -18,9 +18,9 @@ from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
-from mpitrain.base.files.unpack_limit import COLUMN, Budget
+from mpitrain.base.files.unpack_limit import Budget
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.json_values import JsonValues
+from mpitrain.data.parsing.text_files import decoded_blocks
 from mpitrain.data.wording import counted, folded, listed, resolved, shortened
 from mpitrain.errors import UsageError
 
@@ -29,8 +29,20 @@ DEEPEST = 4  # keys above the rows
 
 NAMES_KEY = re.compile(r"(col|column|field|header|heading)s?([-_ ]?names)?|names", re.IGNORECASE)
 
-Row = tuple[Any, str]
-"""A value, and its text in the file if it has one."""
+DECODER = json.JSONDecoder(strict=False)  # tabs and line ends may stand in strings
+BETWEEN = re.compile(r"\s*,?\s*")  # two values, as in a list without its brackets
+
+
+def not_json(path: Path, fault: Exception, line: int = 1) -> UsageError:
+    """Return the refusal for an error of `json`, in a text that begins at this line of the file."""
+    place, reason = f"line {line:,}", str(fault)[:100]
+    if isinstance(fault, RecursionError):
+        reason = "brackets are nested too deeply"
+    elif isinstance(fault, json.JSONDecodeError):
+        place = f"line {line + fault.lineno - 1:,}, column {fault.colno:,}"
+        near = " ".join(fault.doc[max(0, fault.pos - 20) : fault.pos + 20].split())
+        reason = f"{fault.msg.removesuffix(' at')}, near {near!r}"
+    return UsageError(f'{path}: {place} is not JSON ({reason}), expected objects such as {{"x": 1}}; fix it')
 
 
 def is_chat(value: Any) -> bool:
@@ -42,73 +54,62 @@ def is_chat(value: Any) -> bool:
 class JsonDocument:
     """Turns a JSON text of any shape into JSON Lines. `known` are names that are expected among its columns."""
 
-    def __init__(self, request: Request, path: Path, blocks: Iterator[str], known: Collection[str]):
-        self.request, self.path, self.values = request, path, JsonValues(path, blocks)
+    def __init__(self, request: Request, path: Path, known: Collection[str]):
+        self.request, self.path = request, path
         self.known = set(map(folded, known))
         self.has_header = True
         self.key = ""  # that the rows are under
 
     def lines(self) -> Iterator[bytes]:
         """Yield the text of JSON Lines in blocks, with an object or a chat on each line."""
-        rows = self._rows()
+        rows = iter(self._rows())
         first = list(islice(rows, 2))
         rows = chain(first, rows)
-        if first and isinstance(first[0][0], list) and not is_chat(first[0][0]):
-            rows = self._named([row for row, _ in first], (row for row, _ in rows))
-        block, length = [], 0
-        for row, text in rows:
-            block.append(text if text and "\n" not in text and "\r" not in text else json.dumps(row))
-            length += len(block[-1])
-            if length > 1 << 20:
-                yield "\n".join([*block, ""]).encode(errors="replace")
-                block, length = [], 0
-        yield "\n".join([*block, ""]).encode(errors="replace")
+        if first and isinstance(first[0], list) and not is_chat(first[0]):
+            rows = self._named(first, rows)
+        while block := list(islice(rows, 1000)):
+            yield "\n".join([*map(json.dumps, block), ""]).encode()
 
-    def _rows(self) -> Iterator[Row]:
-        values, is_first = self.values, True
-        while mark := values.peek():
-            if mark == "[":
-                yield from self._of_list(is_first)
-            else:
-                value, text = values.value()
-                if is_first and isinstance(value, dict) and not values.peek():
-                    yield from ((row, "") for row in self._of_object(value))
-                else:
-                    yield value, text
-                if values.peek() == ",":  # as in a list without its brackets
-                    values.at += 1
-            is_first = False
+    def _values(self) -> tuple[list[Any], bool]:
+        """Return the values of the file, and whether it has several lines."""
+        budget, blocks = Budget(self.path), []
+        for block in decoded_blocks(self.path, self.request.options.encoding):
+            budget.spend(4 * len(block) + 160 * block.count("{") + 32 * (block.count("[") + block.count(",")))
+            blocks.append(block)
+        text, values, at = "".join(blocks).rstrip(), [], 0
+        del blocks
+        try:
+            while (at := BETWEEN.match(text, at).end()) < len(text):  # type: ignore[union-attr]
+                value, at = DECODER.raw_decode(text, at)
+                values.append(value)
+        except (ValueError, RecursionError) as fault:
+            raise not_json(self.path, fault) from None
+        return values, "\n" in text.lstrip()
 
-    def _of_list(self, is_first: bool) -> Iterator[Row]:
-        """Yield the rows of the list that begins here. A list of plain cells is one row, and so is a chat."""
-        start, elements = self.values.line_here() if is_first else 0, self.values.elements()
-        if (first := next(elements, None)) is None:
-            return
-        if isinstance(first[0], list) or (isinstance(first[0], dict) and not is_chat([first[0]])):
-            yield from chain([first], elements)
-            return
-        whole, budget = [first[0]], Budget(self.path, what="a list that is one row")
-        for value, text in elements:
-            budget.spend(COLUMN + 8 * len(text))
-            whole.append(value)
-        if is_first and not isinstance(whole[0], dict) and not self.values.peek():
+    def _rows(self) -> Iterable[Any]:
+        """Return the rows of the file. A list of plain cells is one row, and so is a chat."""
+        values, has_lines = self._values()
+        whole = values[0] if len(values) == 1 else None
+        if isinstance(whole, dict):
+            return self._of_object(whole)
+        if isinstance(whole, list) and whole and not _is_rows(whole):
             raise UsageError(
-                f"{self.path}: a list of plain values ({listed(whole, 3)}), expected an object for each row, such as "
-                f'{{"text": "...", "label": "a"}}'
+                f"{self.path}: a list of plain values ({listed(whole[:4], 3)}), expected an object for each row, such "
+                f'as {{"text": "...", "label": "a"}}'
             )
-        is_all = is_first and is_chat(whole) and (end := self.values.line_here()) and not self.values.peek()
-        if is_all and (end > start or self._knows(whole[0]) or "label" in whole[0]):  # columns such as role and text
-            yield from ((row, "") for row in whole)
-        else:
-            yield whole, ""
+        if whole and is_chat(whole) and (has_lines or self._knows(whole[0]) or "label" in whole[0]):
+            return iter(whole)  # columns such as role and text
+        return chain.from_iterable(
+            one if one == [] or (_is_rows(one) and not is_chat(one)) else [one] for one in values
+        )
 
-    def _named(self, first: list[Any], rows: Iterator[Any]) -> Iterator[Row]:
+    def _named(self, first: list[Any], rows: Iterator[Any]) -> Iterator[dict[str, Any]]:
         """Yield rows that are lists as objects. The `first` two of them show whether there is a header."""
         header, words = self.request.options.header, all(isinstance(cell, str) for cell in first[0])
         numbers_below = isinstance(first[-1], list) and any(isinstance(cell, int | float) for cell in first[-1])
         self.has_header = header > 0 if header is not None else words and (numbers_below or self._knows(first[0]))
         names = next(rows) if self.has_header else range(1, len(first[0]) + 1)
-        return ((row, "") for row in self._with_names(names, rows))
+        return self._with_names(names, rows)
 
     def _with_names(self, names: Iterable[Any], rows: Iterable[Any]) -> Iterator[dict[str, Any]]:
         names = [str(name) for name in names]
@@ -190,12 +191,12 @@ class JsonDocument:
         for outside, inside in signs:
             if outside != inside:
                 return outside
-        outside = len(grid) > len(inner)
-        self.request.note(
-            f"{self.path.name}: {listed(inner if outside else grid, 3)} are taken for the columns, and "
-            f"{listed(grid if outside else inner, 3)} for the rows; if that is wrong, save it with orient='records'"
-        )
-        return outside
+        if self.request.rules.refuses_doubts:
+            raise UsageError(
+                f"{self.path}: the columns are either {listed(grid, 3)} or {listed(inner, 3)}, expected one of them; "
+                f"name one with --target or --inputs, or save the table with orient='records'"
+            )
+        return len(grid) > len(inner)
 
 
 def _is_mixed(cells: Iterable[Any]) -> bool:

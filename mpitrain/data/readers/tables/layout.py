@@ -5,12 +5,13 @@ import io
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.data.editions import Rules
 from mpitrain.data.loading.request import Options
-from mpitrain.data.readers.tables.cells import canonical, is_missing, number
+from mpitrain.data.readers.tables.cells import canonical, is_missing, number, unit_of
 from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
 
@@ -20,6 +21,7 @@ SEPARATORS = ("\t", "::", ";", "|", ",")
 SPACES = " "
 NAMED_SEPARATORS = {"tab": "\t", "\\t": "\t", "space": SPACES, "comma": ",", "semicolon": ";"}
 LOOKED_AT = 200  # rows, and columns at each side
+BLANK = " \t\x1a\xa0"
 STAND_IN = "\x1f"  # for a separator of several characters, which parsers do not take
 
 
@@ -32,6 +34,7 @@ class Layout(NamedTuple):
     has_header: bool
     skipped: int
     units: Sequence[str] = ()  # the cells of a row below the header
+    values: Sequence[int] = ()  # the places of some columns of numbers or dates, by which a comment is told from a row
 
 
 def reader(text: str, separator: str, quoted: bool) -> Any:
@@ -48,7 +51,25 @@ def reader(text: str, separator: str, quoted: bool) -> Any:
 
 def is_empty(row: Sequence[str]) -> bool:
     """Return whether a row has no text in any cell."""
-    return not (row and row[0].strip()) and not "".join(row).strip(" \t\x1a\xa0")
+    return not (row and row[0].strip()) and not "".join(row).strip(BLANK)
+
+
+def is_value(cell: str) -> bool:
+    """Return whether a cell has a number, or begins like a date."""
+    unit = unit_of(cell)
+    return bool(re.match(r"\s*\d+[-/.:]\d", cell)) or any(number(cell, mark, unit) is not None for mark in ".,")
+
+
+def is_comment(line: str, layout: Layout) -> bool:
+    """Return whether a line that begins with # is a comment, and no row that begins with such as #ff0000 or #N/A."""
+    cells = next((row.cells for row in _rows(line.strip(" \r\n"), layout.separator, layout.quoted)), [])
+    if not cells:  # a quote may begin a cell of several lines
+        return 0 in layout.values or line.startswith(("# ", "##"))
+    if any(layout.names[len(cells) :]) or not is_empty(cells[len(layout.names) :]):
+        return True
+    if 0 in layout.values:
+        return not re.fullmatch(r"#(N/A|[A-Z0-9/]+[!?]|#+)", cells[0].strip())  # as a spreadsheet shows an error
+    return bool(layout.values) and not any(is_value(cells[at]) or is_missing(cells[at]) for at in layout.values)
 
 
 class Row(NamedTuple):
@@ -97,19 +118,30 @@ def separator_of(text: str, options: Options, spaces: bool) -> str:
     return best if 2 * fits[best] >= lines or fits[best] > 2 else ","
 
 
-def layout_of(path: Path, text: str, options: Options, known: Collection[str], notes: list[str]) -> Layout:
+def layout_of(
+    path: Path, text: str, options: Options, rules: Rules, known: Collection[str], notes: list[str]
+) -> Layout:
     """Return the layout of a file that begins with `text`. A row with one of the `known` names is its header."""
-    separator = separator_of(text, options, spaces=".csv" not in path.name.lower())
+    names = {folded(name) for name in known if not folded(name).isdigit()}
+    bare = re.sub(r"(?<![^\r\n]) *#[^\r\n]*", "", text)
+    if not rules.skips_comments or len(bare.strip().splitlines()) < 2:  # else each row may begin with #
+        bare = text
+    separator = separator_of(bare, options, spaces=".csv" not in path.name.lower())
     # In files with tabs a quote is often just the first character of a text.
-    quoted = separator != "\t" or not _breaks_quotes(text)
-    rows = list(islice(_rows(text, separator, quoted), LOOKED_AT + (options.header or 0)))
+    quoted = separator != "\t" or not _breaks_quotes(bare)
+    rows = list(islice(_rows(bare, separator, quoted), LOOKED_AT + (options.header or 0)))
     if not rows and text.strip(" \t\r\n,;"):
         raise UsageError(f"{path}: line 1 has a quote that does not end a cell, expected CSV; check its quotes")
     if not rows:
         raise UsageError(f"{path}: empty, expected a table")
     body = rows[len(rows) // 2 :]
     width = Counter(len(row.cells) for row in body).most_common(1)[0][0]
-    first, has_header = _first_row(path, rows, width, options.header, {folded(name) for name in known})
+    columns = _columns(body, width) if rules.skips_comments else {}
+    values = [at for at, cells in columns.items() if cells and all(map(is_value, cells[:20]))]
+    layout = Layout(separator, quoted, [str(place) for place in range(1, width + 1)], False, 0, (), values)
+    if bare != text:
+        rows = _with_commented_rows(rows, text, layout, names, options.header)
+    first, has_header = _first_row(path, rows, width, options.header, names, rules)
     if first > 0 and not (first == 1 and rows[0].cells[0].startswith("sep=")):
         start = shortened(rows[0].cells[0], 40)
         notes.append(
@@ -117,19 +149,57 @@ def layout_of(path: Path, text: str, options: Options, known: Collection[str], n
             f"header"
         )
     if not has_header:
-        names = [str(place) for place in range(1, width + 1)]
-        return Layout(separator, quoted, names, False, rows[first].before)
-    names = [canonical(name) for name in rows[first].cells]
-    names[0] = names[0].removeprefix("#").strip() or names[0]  # as numpy.savetxt writes it
-    if separator == SPACES and names[0] == "#" and len(names) == width + 1:
-        del names[0]
-    if len(names) == width - 1 and all(row.cells[-1].strip() for row in body):  # R writes no name for its row names
-        names.insert(0, "")
+        return layout._replace(skipped=rows[first].before)
+    header = [canonical(name) for name in rows[first].cells]
+    header[0] = header[0].removeprefix("#").strip() or header[0]  # as numpy.savetxt writes it
+    if separator == SPACES and header[0] == "#" and len(header) == width + 1:
+        del header[0]
+    if len(header) == width - 1 and all(row.cells[-1].strip() for row in body):  # R writes no name for its row names
+        header.insert(0, "")
+    layout = layout._replace(names=header, has_header=True, skipped=rows[first].end)
     if _are_units(rows[first + 1 :], width):
         units, _, end = rows[first + 1]
         notes.append(f"{path.name}: line {end} is taken for a row of units: {listed(units, 5)}")
-        return Layout(separator, quoted, names, True, end, units)
-    return Layout(separator, quoted, names, True, rows[first].end)
+        return layout._replace(skipped=end, units=units)
+    return layout
+
+
+def _with_commented_rows(rows: list[Row], text: str, layout: Layout, names: set[str], header: int | None) -> list[Row]:
+    """Add to the `rows` the lines with # in front that are rows, or the header of a table that has no other one."""
+    width, inside = len(layout.names), {line for row in rows for line in range(row.before, row.end)}
+    comments = []
+    for before, line in enumerate(islice(io.StringIO(text, newline=""), rows[-1].end)):
+        if before in inside or not line.lstrip(" ").startswith("#"):
+            continue
+        is_row = not is_comment(line.strip(" "), layout) and (
+            layout.values or not line.lstrip().startswith(("# ", "##"))
+        )
+        plain = line if is_row else line.lstrip("# \t")
+        found = [Row(one.cells, before, before + 1) for one in _rows(plain, layout.separator, layout.quoted)]
+        if not is_row and line.lstrip("# ").startswith(layout.separator):  # the first column is named #
+            found = [Row(one.cells, before, before + 1) for one in _rows(line, layout.separator, layout.quoted)]
+        elif not is_row and len(words := plain.split()) == width and names & {*map(folded, words)}:
+            found = [Row(words, before, before + 1)] if layout.separator not in plain else found
+        if is_row or before + 1 == header:
+            rows = sorted([*rows, *found], key=lambda row: row.before)
+        else:
+            comments += [row for row in found if len(row.cells) == width]
+    first = next((row for row in rows if len(row.cells) == width), rows[0])
+    has_values = any(is_value(first.cells[at]) for at in layout.values if at < len(first.cells))
+    above = [row for row in comments if row.before < first.before and not any(map(_is_number, row.cells))]
+    naming = [row for row in above if names & {*map(folded, row.cells)}]
+    if header is not None or names & {*map(folded, first.cells)} or not (naming or (above and has_values)):
+        return rows
+    chosen = (naming or [row for row in above if len({*row.cells}) == width] or above)[-1]
+    units = [row for row in above if row.before == chosen.end]
+    rows = [row for row in rows if row.before > chosen.before]
+    return [chosen, *(units if _are_units([*units, *rows], width) else ()), *rows]
+
+
+def _columns(rows: Sequence[Row], width: int) -> dict[int, list[str]]:
+    """Return the cells that are not missing in the rows of this width, by their places."""
+    body = [row.cells for row in rows if len(row.cells) == width]
+    return {at: [row[at] for row in body if not is_missing(row[at])] for at in _places_looked_at(width)}
 
 
 def _places_looked_at(width: int) -> Sequence[int]:
@@ -171,18 +241,22 @@ def _is_number(cell: str) -> bool:
     return number(cell) is not None or number(cell, ",") is not None
 
 
-def _first_row(path: Path, rows: list[Row], width: int, header: int | None, known: set[str]) -> tuple[int, bool]:
+def _filled(cells: Sequence[str]) -> int:
+    return sum(bool(cell.strip()) for cell in cells)
+
+
+def _first_row(
+    path: Path, rows: list[Row], width: int, header: int | None, names: set[str], rules: Rules
+) -> tuple[int, bool]:
     """Return the place of the table's first row among `rows`, and whether it is a header."""
     if header is not None:
         first = next((place for place, row in enumerate(rows) if row.before + 1 >= header), None)
         if first is None:
             raise UsageError(f"--header {header}: expected the number of a line of {path}, or 0 for no header")
         return first, header > 0
-    body = [row.cells for row in rows[len(rows) // 2 :] if len(row.cells) == width]
-    columns = {at: [row[at] for row in body if not is_missing(row[at])] for at in _places_looked_at(width)}
+    columns = _columns(rows[len(rows) // 2 :], width)
     numeric = [place for place, cells in columns.items() if cells and all(map(_is_number, cells[:20]))]
     used = [place for place, cells in columns.items() if cells]
-    names = {name for name in known if not name.isdigit()}
     few = {
         at: set(cells) for at, cells in columns.items() if at not in numeric and 0 < 4 * len(set(cells)) <= len(cells)
     }
@@ -192,11 +266,23 @@ def _first_row(path: Path, rows: list[Row], width: int, header: int | None, know
         later = [row.cells for row in rows[place + 1 :] if len(row.cells) == width and row.cells != rows[place].cells]
         return [any(row[at] == rows[place].cells[at] for row in later) for at in few]
 
+    def is_title(place: int) -> bool:
+        """Return whether a row that has a known name stands above a row that is a better header."""
+        filled = _filled(rows[place].cells)
+        if not numeric:
+            return filled == 1 and len(used) > 1 and bool(rows[place].cells[0].strip())
+        below = (row.cells for row in rows[place + 1 :])
+        above = takewhile(lambda row: not any(_is_number(row[at]) for at in numeric if at < len(row)), below)
+        fitting = (row for row in above if abs(len(row) - width) <= 1)
+        return any(_filled(row) + bool(names & {*map(folded, row)}) > min(filled, width) for row in fitting)
+
     candidate = None
     for place, (cells, _, _) in enumerate(rows):
         if abs(len(cells) - width) > 1 or (len(cells) == 1 < width):
             continue
         if names & {folded(cell) for cell in cells} and (len(cells) >= width or candidate is None):
+            if rules.skips_comments and is_title(place):
+                continue
             return place, True
         if len(cells) == width:
             there = [cells[column] for column in numeric if not is_missing(cells[column])]

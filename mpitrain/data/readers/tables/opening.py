@@ -1,65 +1,118 @@
 """Find the files of a table, and open each in its format."""
 
+import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from mpitrain.base.files import size
-from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
+from mpitrain.data.loading.folders import ending, in_parts, is_pattern, matches, note_others, root_of, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
+from mpitrain.data.readers.tables.columnar import Arrow, Parquet
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.json_lines import JsonLines
-from mpitrain.data.readers.tables.parquet import Parquet
-from mpitrain.data.readers.tables.partitions import without_spark_files
-from mpitrain.data.readers.tables.source import TableFile
+from mpitrain.data.readers.tables.partitions import files_in_use
+from mpitrain.data.readers.tables.source import Findings, TableFile
 from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.errors import UsageError
 
 JSON_ENDINGS = frozenset((".jsonl", ".ndjson", ".json"))
 ENDINGS = frozenset((".csv", ".tsv", ".tab", ".psv", ".parquet", ".pq", ".xlsx", ".xlsm", *JSON_ENDINGS))
+ENDINGS |= {".arrow", ".arrows", ".feather", ".ipc"}
+
+FORMATS = {"parquet": Parquet, "arrow": Arrow, "xlsx": Sheet, "json": JsonLines, "csv": Delimited}
+ARROW_MAGIC = (b"ARROW1\0\0", b"\xff\xff\xff\xff")
+ABOUT_DATA = re.compile(r"(?i)(.*/)?(readme|licen[cs]e|meta\.pkl|dataset_info)[^/]*")
 
 MOVIELENS = ("ratings.csv", "ratings.dat", "u.data")
 """The file of ratings in a folder of MovieLens, among its others."""
 
 
 def open_files(request: Request) -> list[tuple[TableFile, int]]:
-    """Return the files of a table, each with 1 if it is held out, else 0. Call it on the whole team."""
-    schema, options = request.schema, request.options
-    known = [
-        name for names in (options.target, options.inputs) for given in names for name in (given, *given.split(","))
-    ]
-    if schema is not None:
-        known += [*schema.targets, *(column.name for column in schema.columns)]
-    parts = request.once(partial(_names, request))
-    files = [(_open(request, request.path / name, known), held) for held, part in enumerate(parts) for name in part]
-    for source, _ in files:
-        _name_columns(request, source)
+    """Return the files of a table, each with 1 if it is held out, else 0. Call it on the whole team.
+
+    A pattern in the request is replaced by its folder.
+    """
+    key, source = cache_key(request, request.reader), request.path
+    request.path = root_of(source) if is_pattern(source) else source
+    known = _known_names(request)
+
+    def opened(name: str, kind: str, found: Findings) -> TableFile:
+        file: TableFile = FORMATS[kind](request, request.path / name, known, found)
+        return file
+
+    def look(_: object) -> list[tuple[str, int, str, Findings]]:
+        parts = request.once(partial(_names, request, source))
+        files = [(name, held) for held, part in enumerate(parts) for name in part]
+        kinds = request.team.map("", _format_of, [request.path / name for name, _ in files])
+        looked_at = [(name, held, kind, Findings()) for (name, held), kind in zip(files, kinds, strict=True)]
+        for name, _, kind, found in looked_at:
+            opened(name, kind, found)
+        return looked_at
+
+    entries = request.prepared(key, look).about
+    files = [(opened(name, kind, Findings(found)), held) for name, held, kind, found in entries]
+    for file, _ in files:
+        _name_columns(request, file)
     return files
 
 
+def cache_key(request: Request, reader: str = "table") -> list[Any]:
+    """Return all that decides whether a path is a table for this reader, and what its files are found to be."""
+    schema, wanted = request.schema, [request.purpose, request.kinds, request.takes, request.task]
+    of_run = schema and [bool(schema.roles), _known_names(request)]
+    return ["files", reader, os.path.realpath(request.path), request.options.chosen(), wanted, of_run]
+
+
+def _known_names(request: Request) -> list[str]:
+    """Return the names that are expected among the columns."""
+    schema, given = request.schema, (*request.options.target, *request.options.inputs)
+    known = [name for names in given for name in (names, *names.split(","))]
+    return known if schema is None else [*known, *schema.targets, *(column.name for column in schema.columns)]
+
+
 def usual_ending(names: Iterable[str]) -> str | None:
-    """Return the ending that most tables among these files have; .json comes last, since it often describes data."""
-    endings = Counter(ending(name) for name in names if ending(name) in ENDINGS or "_TRAIN" in name)
-    return max(endings, key=lambda kind: (kind != ".json", endings[kind]), default=None)
+    """Return the ending that most tables among these files have.
+
+    Any other ending, such as .txt, counts only if there is none of a table; and .json often just describes data.
+    """
+    endings = Counter((ending(name) in ENDINGS or "_TRAIN" in name, ending(name)) for name in _with_data(names))
+    if {kind for is_usual, kind in endings if is_usual} == {".json"} and sum(endings.values()) > 2 * endings[
+        True, ".json"
+    ]:
+        del endings[True, ".json"]
+    return max(endings, key=lambda one: (one[0], one[1] != ".json", endings[one]), default=(False, None))[1]
 
 
-def _names(request: Request) -> list[list[str]]:
-    """Return the files to train on and those held out, if they come split; else all as one part."""
-    if not request.path.is_dir():
-        size(request.path, "a table")
+def _with_data(names: Iterable[str]) -> list[str]:
+    """Return the files without a README and the like, unless they have the ending of a table."""
+    return [name for name in names if ending(name) in ENDINGS or not ABOUT_DATA.fullmatch(name)]
+
+
+def _names(request: Request, source: Path) -> list[list[str]]:
+    """Return the files of a path or pattern to train on and those held out, if they come split; else all."""
+    folder = request.path
+    if not folder.is_dir():
+        size(folder, "a table")
         return [[""]]
-    names = without_spark_files(list(walk(request.path)), request)
+    if source == folder:
+        names = list(walk(folder))
+    else:
+        paths = (one / name for one in matches(source) for name in (walk(one) if one.is_dir() else [""]))
+        names = list(dict.fromkeys(str(path.relative_to(folder)) for path in paths))
+    names = files_in_use(names, request)
     if rated := [name for name in MOVIELENS if name in names]:
-        request.note(f"of {request.path.name}, only {rated[0]} is read")
+        request.note(f"of {folder.name}, only {rated[0]} is read")
         return [rated[:1]]
     if (chosen := usual_ending(names)) is None:
-        raise UsageError(f"{request.path}: no tables, expected CSV, JSON Lines, Parquet or xlsx files")
-    note_others([name for name in names if ending(name) != chosen], f"{chosen} files", request.note)
-    names = [name for name in names if ending(name) == chosen]
-    return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
+        raise UsageError(f"{source}: no tables, expected CSV, JSON Lines, Parquet, Arrow or xlsx files")
+    tables = dict.fromkeys(name for name in _with_data(names) if ending(name) == chosen)
+    note_others([name for name in names if name not in tables], f"{chosen} files", request.note)
+    return in_parts([*tables], request.note, request.rules) if request.purpose == "train" else [[*tables]]
 
 
 def _name_columns(request: Request, source: TableFile) -> None:
@@ -78,13 +131,13 @@ def _name_columns(request: Request, source: TableFile) -> None:
     source.names = [name or ("" if place == 0 else f"column {place + 1}") for place, name in enumerate(source.names)]
 
 
-def _open(request: Request, path: Path, known: Sequence[str]) -> TableFile:
-    """Return the source for a file, by its content."""
+def _format_of(path: Path) -> str:
+    """Return the name of a file's format in `FORMATS`, by its content."""
     head = head_of(path, 64)
     if head.startswith(b"PAR1") or (ending(path) in (".parquet", ".pq") and b"," not in head):
-        return Parquet(request, path)
+        return "parquet"
+    if head.startswith(ARROW_MAGIC):
+        return "arrow"
     if head.startswith(b"PK\3\4"):
-        return Sheet(request, path, known)
-    if ending(path) in JSON_ENDINGS or re.match(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"', head):
-        return JsonLines(request, path, known)
-    return Delimited(request, path, known)
+        return "xlsx"
+    return "json" if ending(path) in JSON_ENDINGS or re.match(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"', head) else "csv"

@@ -1,11 +1,14 @@
-"""Folders as Spark and pandas write them: columns in their names, as in year=2024/0.parquet, and files without rows."""
+"""Folders as Spark and pandas write them: columns in their names, as in year=2024/0.parquet, and files not in use."""
 
+import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import unquote
 
 import numpy as np
 
+from mpitrain.base.files import parsing
 from mpitrain.data.loading.folders import ending
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
@@ -13,15 +16,21 @@ from mpitrain.data.readers.tables.cells import Coded
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, listed
+from mpitrain.errors import UsageError
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"
+DELTA_LOG = "_delta_log/"
 
 
-def without_spark_files(names: Sequence[str], request: Request) -> list[str]:
-    """Return the files of a folder without empty parts, and without those that Spark and pyarrow skip.
+def files_in_use(names: Sequence[str], request: Request) -> list[str]:
+    """Return the files of a folder that belong to its table: no empty parts, and none that its writer would skip.
 
-    They skip a file or folder whose name begins with _, such as _SUCCESS and _temporary/, unless it names a column.
+    Spark and pyarrow skip a file or folder whose name begins with _, such as _SUCCESS and _temporary/, unless it names
+    a column. Hugging Face's datasets keeps what it has computed from a table beside it.
     """
+    names = [name for name in names if not re.fullmatch(r"cache-[0-9a-f]{16}\w*\.arrow", Path(name).name)]
+    if request.rules.refuses_doubts or request.purpose != "train":
+        names = _without_removed(names, request.path)
     names = [
         name for name in names if not Path(name).name.startswith("part-") or head_of(request.path / name, 64).strip()
     ]
@@ -30,12 +39,7 @@ def without_spark_files(names: Sequence[str], request: Request) -> list[str]:
     endings = set(map(ending, kept)) - {""}
     if not endings - {".md", ".txt"}:  # nothing else can be the table
         return names
-    if any(name.startswith("_delta_log/") for name in skipped):
-        request.note(
-            f"{request.path.name} is a Delta table, and its log is not read: rows that were changed or deleted are "
-            f"read, too, until VACUUM has removed their files"
-        )
-    with_rows = [name for name in sorted(skipped) if ending(name) in endings and not name.startswith("_delta_log/")]
+    with_rows = [name for name in sorted(skipped) if ending(name) in endings and DELTA_LOG not in name]
     if with_rows:
         done = "passed over" if request.rules.skips_spark_files else "read"
         request.note(
@@ -44,13 +48,54 @@ def without_spark_files(names: Sequence[str], request: Request) -> list[str]:
     return kept if request.rules.skips_spark_files else names
 
 
+def _without_removed(names: Sequence[str], folder: Path) -> list[str]:
+    """Return the files without those that a table's log has removed. Raise `UsageError` if that takes a library."""
+    unused: set[str] = set()
+    parquet = [folder / name for name in names if ending(name) == ".parquet" and DELTA_LOG not in name]
+    for table in sorted({above for path in parquet for above in path.absolute().parents}):
+        if (table / ".hoodie").is_dir() or any(table.glob("metadata/*.metadata.json")):
+            raise _needs_library(table, "Hudi" if (table / ".hoodie").is_dir() else "Iceberg")
+        if (table / DELTA_LOG).is_dir():
+            live = _delta_files(table)
+            unused |= {
+                str(path) for path in parquet if (own := path.absolute()).is_relative_to(table) and own not in live
+            }
+    return [name for name in names if str(folder / name) not in unused]
+
+
+def _delta_files(table: Path) -> set[Path]:
+    """Return the files of the newest version of a Delta table, by its log (PROTOCOL.md of Delta Lake)."""
+    versions = sorted(path for path in (table / DELTA_LOG).glob("*.json") if path.stem.isdigit())
+    live: dict[Path, bool] = {}  # whether all rows of the file count
+    is_plain = bool(versions) and [int(path.stem) for path in versions] == list(range(len(versions)))
+    for version in versions:
+        with parsing(f"{version}: broken log of a Delta table", "expected JSON Lines", KeyError, AttributeError):
+            actions = [json.loads(line) for line in version.read_bytes().splitlines() if line.strip()]
+            for removed in (action["remove"] for action in actions if "remove" in action):
+                live.pop(table / unquote(removed["path"]), None)
+            for added in (action["add"] for action in actions if "add" in action):
+                live[table / unquote(added["path"])] = not added.get("deletionVector")
+            settings = [action["metaData"].get("configuration") or {} for action in actions if "metaData" in action]
+            is_plain &= all(one.get("delta.columnMapping.mode", "none") == "none" for one in settings)
+    if not (is_plain and all(is_whole and path.exists() for path, is_whole in live.items())):
+        raise _needs_library(table, "Delta")
+    return set(live)
+
+
+def _needs_library(table: Path, format: str) -> UsageError:
+    return UsageError(
+        f"{table}: a table in the format {format}, whose files may hold rows that were deleted or changed, expected "
+        f"plain Parquet; read it with its own library, and save the rows as Parquet"
+    )
+
+
 class Partition(TableFile):
     """A file with more columns, each of which has one value: its `own`. `every` has the values of all files."""
 
     def __init__(self, file: TableFile, own: dict[str, str], every: Mapping[str, list[str]]):
         self.file, self.path, self.format, self.tasks = file, file.path, file.format, file.tasks
         self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
-        self.units = file.units
+        self.units, self.vectors = file.units, file.vectors
         self.names = [*file.names, *own]
         self.values = {place: (own[name], every[name]) for place, name in enumerate(own, len(file.names))}
 

@@ -41,6 +41,16 @@ Record = tuple[dict[str, Any], Callable[[], str]]
 """One row: its cells by the names of their columns, and a function that says where it is."""
 
 
+class Findings(dict[str, Any]):
+    """What opening a file has found out. It is kept in the cache, so a later job does not open the file."""
+
+    def of(self, name: str, find: Callable[[], Any]) -> Any:
+        """Return the finding of this name. If it is new, `find` makes it, on the whole team; it must fit into JSON."""
+        if name not in self:
+            self[name] = find()
+        return self[name]
+
+
 class TableFile:
     """One file. Its rows are shared out in `tasks`, which members of a team read on their own."""
 
@@ -52,6 +62,7 @@ class TableFile:
     separator = ""
     nested: Mapping[int, str] = {}  # the types of the columns that hold no plain cells
     units: Mapping[int, str] = {}  # the filled cells of a row of units below the header, by place
+    vectors: Mapping[str, Sequence[str]] = {}  # for each column of vectors, the columns that are its elements
     sample_has_end = False  # the sample of a large file ends with its last rows
 
     def has_more_than(self, sampled_rows: int) -> bool:

@@ -1,11 +1,10 @@
 """Lines of a CSV file that are not one row each: notes below it, its header again, and rows in a lone quote."""
 
 import csv
-import re
 from collections.abc import Iterator, Sequence
 
-from mpitrain.data.readers.tables.cells import canonical, is_missing, number, unit_of
-from mpitrain.data.readers.tables.layout import Layout, is_empty, reader
+from mpitrain.data.readers.tables.cells import canonical, is_missing
+from mpitrain.data.readers.tables.layout import Layout, is_empty, is_value, reader
 from mpitrain.data.wording import folded
 
 MOST_NOTES = 40  # lines below a table
@@ -16,12 +15,6 @@ COMPARED = 200  # columns
 def name_in(cell: str) -> str:
     """Return a cell as it is compared with the names of the header, which may follow a byte order mark."""
     return folded(canonical(cell.removeprefix("\ufeff").strip('"').removeprefix("#")))
-
-
-def _is_value(cell: str) -> bool:
-    """Return whether a cell has a number, or begins like a date."""
-    unit = unit_of(cell)
-    return bool(re.match(r"\s*\d+[-/.:]\d", cell)) or any(number(cell, mark, unit) is not None for mark in ".,")
 
 
 class UsualCells:
@@ -36,7 +29,7 @@ class UsualCells:
         """Return whether column `at` holds numbers or dates, and the set of its texts if these mostly repeat."""
         if at not in self._columns:
             cells = [row[at].strip(' "') for row in self.rows if not is_missing(row[at])]
-            of_values = bool(cells) and 5 * sum(map(_is_value, cells[-10:])) >= 4 * len(cells[-10:])
+            of_values = bool(cells) and 5 * sum(map(is_value, cells[-10:])) >= 4 * len(cells[-10:])
             self._columns[at] = of_values, set(cells) if 2 * len(set(cells)) <= len(cells) else set()
         return self._columns[at]
 
@@ -48,16 +41,16 @@ class UsualCells:
         """Yield whether each filled cell is like those of its column, for the columns in which that can be told."""
         for cell, of_values, texts in self._filled(row):
             if of_values or texts:
-                yield cell in texts or (of_values and _is_value(cell))
+                yield cell in texts or (of_values and is_value(cell))
 
     def is_short(self, row: Sequence[str], width: int) -> bool:
         """Return whether a row has words, and other cells or fewer filled ones than any row of the table."""
-        has_words = not all(is_missing(cell) or _is_value(cell) for cell in row)
+        has_words = not all(is_missing(cell) or is_value(cell) for cell in row)
         return has_words and (len(row) != width or sum(bool(cell.strip()) for cell in row) < self.fewest)
 
     def is_note(self, row: Sequence[str], width: int) -> bool:
         """Return whether a row below the table has words, and nothing of what its rows have."""
-        if any(self.fit(row)) or all(is_missing(cell) or _is_value(cell) for cell in row):
+        if any(self.fit(row)) or all(is_missing(cell) or is_value(cell) for cell in row):
             return False
         sparse = 2 * sum(bool(cell.strip()) for cell in row) <= width and (width > 2 or bool(list(self.fit(row))))
         among_values = any(of_values for _, of_values, _ in self._filled(row))
@@ -98,7 +91,7 @@ def notes_below(lines: Sequence[str], layout: Layout) -> int:
 def _is_remark(row: Sequence[str], usual: UsualCells, width: int) -> bool:
     """Return whether a row that stands apart has words, and is short or half unlike the rows of the table."""
     fit, written = list(usual.fit(row)), sum(bool(cell.strip()) for cell in row)
-    unlike = 2 * sum(fit) <= len(fit) and not all(fit) and not all(is_missing(cell) or _is_value(cell) for cell in row)
+    unlike = 2 * sum(fit) <= len(fit) and not all(fit) and not all(is_missing(cell) or is_value(cell) for cell in row)
     return unlike or (usual.is_short(row, width) and (len(row) != width or 2 * written <= width))
 
 

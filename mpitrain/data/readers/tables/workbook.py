@@ -20,7 +20,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import BLOCK
 from mpitrain.data.readers.tables.cells import Coded, number_text
 from mpitrain.data.readers.tables.delimited import Delimited
-from mpitrain.data.readers.tables.source import Batch
+from mpitrain.data.readers.tables.source import Batch, Findings
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, folded, listed, resolved
 from mpitrain.errors import UsageError
@@ -34,9 +34,9 @@ TAG = 500  # bytes of memory for a tag of XML in a tree
 class Sheet(Delimited):
     """The sheet of a workbook that has one of the `known` names, or that --sheet names. Make it on the whole team."""
 
-    def __init__(self, request: Request, path: Path, known: Collection[str]):
-        library("openpyxl", f"{path}: xlsx")
-        title = request.once(lambda: _choose_sheet(request, path, known), f"opening {path.name}")
+    def __init__(self, request: Request, path: Path, known: Collection[str], found: Findings):
+        choose = partial(_choose_sheet, request, path, known)
+        title = found.of("sheet", lambda: request.once(choose, f"opening {path.name}"))
 
         def make(draft: Draft) -> None:
             lines = partial(_as_csv, path, title, draft, request.rules.keeps_cells_whole)
@@ -44,7 +44,7 @@ class Sheet(Delimited):
 
         entry = request.prepared(["sheet", str(path.relative_to(request.path)), title], make)
         known = [*known, *(name.replace(" ", NEWLINE) for name in known)]  # a name has spaces for its line ends
-        super().__init__(request, path, known, entry.folder / "csv")
+        super().__init__(request, path, known, found, entry.folder / "csv")
         self.format = f"xlsx, sheet {title}"
         self.names = [" ".join(_with_line_ends(name).splitlines()) for name in self.names]
 
@@ -109,12 +109,12 @@ def _faults(path: Path) -> AbstractContextManager[None]:
 @contextmanager
 def _sheets_of(path: Path) -> Iterator[dict[str, Any]]:
     """Give the sheets of a workbook by their titles."""
+    excel = library("openpyxl.reader.excel", f"{path}: xlsx")
     with _faults(path):
         archive = _Archive(path)
     with archive, path.open("rb") as file, warnings.catch_warnings(action="ignore"):  # of styles and extensions
         archive.budget.check(sum(part.file_size for part in archive.infolist()))
         with _faults(path):
-            excel = library("openpyxl.reader.excel", f"{path}: xlsx")
             reader = excel.ExcelReader(file, read_only=True, data_only=True, keep_links=False)
             reader.archive = archive
             reader.read()
