@@ -104,7 +104,7 @@ WORDS = " ".join(np.random.default_rng(0).choice(["the", "quick", "fox", "runs",
 def everything(path, **options):
     """All ids but the last, through the schema of the same data."""
     schema = load(path, sequence=1, **options).schema
-    return load(path, schema=schema).test_batch(slice(None))[0].ravel().tolist()
+    return load(path, schema=schema, encoding=options.get("encoding")).test_batch(slice(None))[0].ravel().tolist()
 
 
 @pytest.mark.gate

@@ -106,19 +106,17 @@ class Piece:
 
     def _without_padding(self, content: bytes) -> bytes:
         """Remove the spaces before each cell; if spaces are the separator, leave one between cells."""
-        if self.layout.separator != SPACES and self.separator + b" " not in content and b"\n " not in b"\n" + content:
-            return content
-        if self.layout.separator == SPACES:
-            content = content.replace(b"\t", b" ")
-        if self.layout.separator != SPACES or self.has_quotes:
-            cell = rb"(?<![^%b\r\n]) *(%b)?" % (re.escape(self.separator), QUOTED if self.has_quotes else b"")
-            content = re.sub(cell, rb"\1", content)
-        else:
-            characters = np.frombuffer(b"\n" + content, np.uint8)
-            content = characters[1:][(characters[1:] != ord(" ")) | (characters[:-1] > ord(" "))].tobytes()
-        if self.layout.separator == SPACES:
-            content = content.removesuffix(b" ").replace(b" \n", b"\n").replace(b" \r", b"\r")
-        return content
+        cell = rb"(?<![^%b\r\n]) *(%b)?" % (re.escape(self.separator), QUOTED if self.has_quotes else b"")
+        if self.layout.separator != SPACES:
+            is_padded = self.separator + b" " in content or b"\n " in content or content.startswith(b" ")
+            return re.sub(cell, rb"\1", content) if is_padded else content
+        content = content.replace(b"\t", b" ")
+        if self.has_quotes:
+            return re.sub(rb" (?![^\r\n])", b"", re.sub(cell, rb"\1", content))
+        text = np.frombuffer(b"\n%b\n" % content, np.uint8)  # NumPy is ten times as fast as these patterns
+        text = text[1:][(text[1:] != ord(" ")) | (text[:-1] > ord(" "))]
+        at_end = (text[:-1] == ord(" ")) & (text[1:] < ord(" "))
+        return (text[:-1][~at_end] if at_end.any() else text[:-1]).tobytes()
 
     def _without_comments(self, content: bytes) -> bytes:
         """Empty the lines that are comments. A line inside of a cell in quotes is none."""
