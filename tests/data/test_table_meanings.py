@@ -171,6 +171,7 @@ def test_dates_of_excel(tmp_path):
     np.testing.assert_equal(data.batch(slice(None)), load(as_text).batch(slice(None)))
     np.testing.assert_array_equal(first_input(as_text, data.schema), first_input(path, data.schema))
     assert kinds(load(path, **remedy(line, "numbers"))) == {"OrderDate": "number"}
+    assert "--serial-dates date" in refused(load, table(tmp_path / "daily.csv", date=range(45000, 45100)))
     assert kinds(load(table(tmp_path / "c.csv", salary=serial))) == {"salary": "number"}
 
 

@@ -32,8 +32,8 @@ TIME_NAME = re.compile(
 )
 """A column of such a name is an input, also if it counts 0, 1, 2."""
 
-MEASURE = re.compile(r"\W{0,3}\d.*|.*(\d[.,]\d|(?<![^\W_])(19|20)\d\d(?!\d)).*")
-"""A cell that begins with a number, or has a decimal or a year."""
+MEASURE = re.compile(r"(?!(?=\d*[a-f])[\da-f]{6,}$)(?:\W{0,3}\d.*|.*(\d[.,]\d|(?<![^\W_])(19|20)\d\d(?!\d)).*)")
+"""A cell that begins with a number, or has a decimal or a year, and is no hexadecimal hash."""
 
 DATES_LOOKED_AT = 2000
 LISTED = 1000  # different cells
@@ -165,7 +165,8 @@ def _number_rows(name: str, values: np.ndarray, filled: int, rules: Rules) -> bo
     nearly_all = len(values) >= 0.98 * filled
     if rules.drops_by_name:  # rows are counted from 0, 1 or a large number; a swept parameter begins anywhere
         named = (named or ROW_NAME.fullmatch(name) is not None) and (dense or not MEASURED_NAME.fullmatch(name))
-        dense = dense and (values[0] in (0, 1) or int(values[0]) >= 1000) and not TIME_NAME.fullmatch(name)
+        is_time = TIME_NAME.fullmatch(name) or dates.may_be_serial(name, values[0], values[-1])
+        dense = dense and (values[0] in (0, 1) or int(values[0]) >= 1000) and not is_time
     return (nearly_all and (named or (dense and not years))) or ID_NAME.fullmatch(name) is not None
 
 

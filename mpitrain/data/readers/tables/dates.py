@@ -31,6 +31,12 @@ YEARS = range(1500, 2201)
 EXCEL, EXCEL_1970 = "excel", 25569
 """The spelling of dates as numbers of days, which its decimal mark follows; and Excel's number of 1 January 1970."""
 
+SERIAL_DATES = (
+    (re.compile(r"(?<![a-z])(dates?|datum|fecha|dob|birthday)(?![a-z])|(?<!up)date$"), 3654, 73051),
+    (re.compile(r"(?<![a-z])(day|month|week|(date)?time(stamp)?)(?![a-z])|[ _](at|on)$"), 29221, 55154),
+)
+"""Names of columns, and the numbers that may be Excel's dates under them: 1910 to 2099, and 1980 to 2050."""
+
 END_OF_TIME = 2932896  # 9999-12-31, which databases have in the place of no date
 SHORT_YEAR = re.compile(r"(?!.*\d{4}).*\d.*")  # a date without four digits in a row
 DAY = 86400  # seconds
@@ -147,6 +153,12 @@ def may_lack_years(texts: Sequence[str]) -> bool:
 def is_packed(text: str) -> bool:
     """Return whether a cell may be a date of digits alone, such as 20240131 or 20240131120000."""
     return _PACKED.fullmatch(text) is not None
+
+
+def may_be_serial(name: str, low: float, high: float) -> bool:
+    """Return whether a column of this name, with numbers from `low` to `high`, may hold Excel's dates."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    return any(names.search(words) and first <= low <= high < last for names, first, last in SERIAL_DATES)
 
 
 def holds_numbers(column: Column) -> bool:

@@ -1,6 +1,5 @@
 """Refuse a table in which a guess would decide what is learnt. One line names all such columns, and their options."""
 
-import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import starmap
@@ -9,7 +8,7 @@ import numpy as np
 
 from mpitrain.data.readers.tables.cells import FEW_CLASSES, number_text, numbers
 from mpitrain.data.readers.tables.columns import ID_NAME, NO_NAME, Profile, is_row_name
-from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers
+from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers, may_be_serial
 from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.prepare import Prepared
 from mpitrain.data.readers.tables.table import Table
@@ -19,14 +18,7 @@ from mpitrain.errors import UsageError
 
 MOST_NAMED = 100  # columns
 
-SERIAL_DATES = (
-    (re.compile(r"(?<![a-z])(dates?|datum|fecha|dob|birthday)(?![a-z])|(?<!up)date$"), 3654, 73051),
-    (re.compile(r"(?<![a-z])(day|month|week|(date)?time(stamp)?)(?![a-z])|[ _](at|on)$"), 29221, 55154),
-)
-"""Names of columns, and the numbers that may be Excel's dates under them: 1910 to 2099, and 1980 to 2050."""
-
 YEAR_2040 = 25567  # days since 1970
-HASH = re.compile(r"[0-9a-f]{6,}")
 
 
 def is_in_doubt(name: str, profile: Profile) -> bool:
@@ -35,10 +27,7 @@ def is_in_doubt(name: str, profile: Profile) -> bool:
         return False
     if profile.counts_rows or profile.all_different:
         return not is_row_name(name, profile)
-    looks_otherwise = (profile.measures and not HASH.fullmatch(profile.example)) or (
-        profile.codes and profile.high >= 10_000
-    )
-    return profile.distinct > FEW_CLASSES and looks_otherwise
+    return profile.distinct > FEW_CLASSES and (profile.measures or (profile.codes and profile.high >= 10_000))
 
 
 def refuse_doubts(
@@ -136,8 +125,11 @@ def _of_codes(table: Table, columns: Sequence[Column], extents: dict[str, Extent
 
     def typed(name: str, code: float) -> str:
         """Return a value of --missing. It names its column if the code may be a true number in another one."""
-        others = (extent.ends for other, extent in extents.items() if code not in evident.get(other, ()))
-        return f"{name}={number_text(code)}" if any(low <= code <= high for low, high in others) else number_text(code)
+        is_true = any(
+            extent.low <= code <= extent.high or (code in extent.codes and code not in evident.get(other, ()))
+            for other, extent in extents.items()
+        )
+        return f"{name}={number_text(code)}" if is_true else number_text(code)
 
     yield (
         f"{listed((f'{number_text(code)} in column {name}' for name, code in found), 3)}: far from all other numbers, "
@@ -166,9 +158,7 @@ def _of_dates(table: Table, columns: Sequence[Column], extents: dict[str, Extent
     for column in columns:
         name, extent = column.name, extents[column.name]
         if column.kind == "number" and is_new and not column.unit:
-            words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
-            if any(one.search(words) and low <= extent.low <= extent.high < high for one, low, high in SERIAL_DATES):
-                serial.append(name)
+            serial += [name] * may_be_serial(name, extent.low, extent.high)
         elif column.kind == "date" and not holds_numbers(column):
             example = table.profile(name).example.strip()
             if extent.high >= END_OF_TIME:
