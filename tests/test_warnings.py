@@ -15,7 +15,6 @@ PACKAGE = Path(mpitrain.__file__).parent
 KINDS = {"speed", "memory", "advice", "report", "open"}
 
 STILL_OPEN = (
-    "data/",
     "training/command/train.py",
     "training/loop/carried_state.py",
     "nn/layers/recurrent.py",

@@ -7,9 +7,6 @@ from functools import cached_property
 
 from mpitrain.errors import UsageError
 
-TOO_GOOD = "scores on that are too good"
-"""Ends each note that a stored run trains on test data. `eval` repeats such notes."""
-
 
 def counted(count: int, thing: str) -> str:
     """Return such as "1 row" or "1,200 rows"."""

@@ -85,16 +85,13 @@ def test_two_axes_of_time_need_a_choice(tmp_path):
 
 
 @thorough
-def test_a_named_first_axis_is_taken_for_the_time_with_a_warning(tmp_path):
+def test_a_named_first_axis_that_may_be_no_time_is_refused(tmp_path):
     import xarray as xr
 
     for step in range(12):
         saved(tmp_path / f"ocean.{step}.nc", xr.Dataset({"u": (("k", "j", "i"), np.full((5, 3, 4), float(step)))}))
-    assumed = load(tmp_path, **LEAD)
-    assert assumed.report.notes[0] == (
-        "the axis k of u, of shape (5, 3, 4), is taken for the time, though nothing says so; if k is the time, "
-        "add --axes k=time; if each file is one step, --axes file=time"
-    )
+    assert refused(load, tmp_path, **LEAD).endswith("add --axes k=time; if each file is one step, --axes file=time")
+    assumed = load(tmp_path, **LEAD, edition=3)
     assert not any("--axes" in note for note in load(tmp_path, **LEAD, axes="k=time").report.notes)
     assert everything(tmp_path, **LEAD, axes="file=time").test_targets[:][:, 0, 0, 0, 0].tolist() == [*range(1, 12)]
     released = load(tmp_path, **LEAD, edition=2)
@@ -135,7 +132,7 @@ def test_files_of_levels_and_of_variables_are_joined(tmp_path, options, is_scala
 @pytest.mark.parametrize("options", [LEAD, {"inputs": "u", "target": "v"}], ids=str)
 def test_samples_and_parts_are_no_tiles(tmp_path, options):
     for part, labels in (("train", [4, 3, 2, 1, 0]), ("valid", [5, 6])):
-        dataset = along("trajectory_id", labels).assign(v=lambda one: -one.u)
+        dataset = along("trajectory_id", labels).assign(v=lambda one: -one.u, time=np.arange(24.0))
         for name, some in (("a", slice(None)),) if part == "valid" else (("a", slice(2)), ("b", slice(None, 1, -1))):
             saved(
                 tmp_path / part / f"{name}.nc",
@@ -174,7 +171,7 @@ def test_a_run_reads_frames_again_as_in_its_training(tmp_path, options, count, f
     for file in range(count):
         u = ("frame", "y", "x"), np.random.default_rng(file).normal(size=(12, 4, 4))
         saved(tmp_path / f"{file}.nc", xr.Dataset({"u": u, "v": u}, {"frame": frames(file)}))
-    trained = load(tmp_path, **options)
+    trained = load(tmp_path, **options, edition=3)
     again = reader_of(trained)[0](schema=trained.schema, purpose="train")
     assert (again.count, again.test_count) == (trained.count, trained.test_count)
     np.testing.assert_array_equal(again.batch(np.arange(again.count)), trained.batch(np.arange(trained.count)))
@@ -269,7 +266,7 @@ def test_members_and_regions_do_not_continue_each_other(tmp_path):
 def test_beside_valid_test_is_unused_except_in_an_older_run(tmp_path):
     for phase, part in enumerate(("train", "valid", "test")):
         saved(tmp_path / part / "a.nc", waves(10, phase=phase))
-    assert load(tmp_path, **LEAD).test_count == 9
+    assert load(tmp_path, **LEAD, edition=3).test_count == 9
     assert load(tmp_path, **LEAD, edition=2).test_count == 18
 
 
@@ -356,15 +353,13 @@ def test_an_axis_is_turned_by_its_direction_and_not_by_its_ends(tmp_path, option
 
 
 @thorough
-def test_columns_in_another_order_are_refused_and_another_unit_is_noted(tmp_path):
+def test_columns_in_another_order_and_another_unit_are_refused(tmp_path):
     rows = waves().isel(lon=0, drop=True)
     schema = load(saved(tmp_path / "a.nc", rows), inputs="u", target="v").schema
     falling = saved(tmp_path / "b.nc", rows.isel(lat=slice(None, None, -1)))
     assert "lat is in another order than in the run" in refused(load, falling, schema=schema)
     rows.u.attrs["units"] = "km/h"
-    assert (
-        "u is in 'km/h', and in the run in 'm/s'" in load(saved(tmp_path / "c.nc", rows), schema=schema).report.notes[0]
-    )
+    assert "u in 'km/h', expected 'm/s' as in the run" in refused(load, saved(tmp_path / "c.nc", rows), schema=schema)
 
 
 @thorough
@@ -509,9 +504,14 @@ def test_xarray_is_needed_neither_by_ranks_nor_by_older_runs(tmp_path):
     program = """
 import sys
 from mpitrain import data
+from mpitrain.errors import UsageError
 if sys.argv[1] == "absent":
     sys.modules["xarray"] = None
-samples = data.load("a.nc", target="u", lead=1)
+    try:
+        data.load("a.nc", target="u", lead=1)
+    except UsageError as error:
+        print(error)
+samples = data.load("a.nc", target="u", lead=1, edition=2 if sys.argv[1] == "absent" else 4)
 if sys.argv[1] == "absent":
     data.load("a.nc", schema=samples.schema).test_batch(slice(2))
 samples.test_batch(slice(2))
@@ -521,6 +521,7 @@ print(sys.modules.get("xarray") is not None, samples.schema.field_axes is not No
     def start(how):
         return subprocess.Popen([sys.executable, "-c", program, how], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
 
-    assert start("absent").communicate()[0].startswith("False False without xarray the coordinates are not read")
+    refusal, older = start("absent").communicate()[0].splitlines()
+    assert "reading its coordinates" in refusal and "xarray" in refusal and older.startswith("False False")
     ranks = [start("there") for _ in range(3)]
     assert sorted(one.communicate()[0][:10] for one in ranks) == ["False True", "False True", "True True "]

@@ -94,28 +94,27 @@ def test_files_are_for_what_tables_of_their_names_are_for(tmp_path, options, nam
 @thorough
 @both_ways
 @pytest.mark.parametrize("names", [("era5_train", "era5_test"), ("train/a", "test/a", "later/a")], ids=str)
-def test_a_run_of_0_6_0_keeps_its_split_and_warns(tmp_path, options, names):
+def test_a_run_of_0_6_0_keeps_its_split(tmp_path, options, names):
     samples = load(save(tmp_path, **{name: numbered(12 * at) for at, name in enumerate(names)}), **options)
     old, own = (
         reader_of(samples)[0](schema=schema, purpose="train")
         for schema in (replace(samples.schema, _field_rules=0), samples.schema)
     )
-    assert max(steps_in(old.train_inputs)) > 12 > max(steps_in(own.train_inputs)) and "keeps" not in said(own)
-    assert f"the run keeps its split, and trains on {names[-1].partition('/')[0]}" in said(old)
+    assert max(steps_in(old.train_inputs)) > 12 > max(steps_in(own.train_inputs))
 
 
 @thorough
 @both_ways
-@pytest.mark.parametrize(
-    ("names", "note"),
-    [
-        (("train/a", "more/a"), "nothing beside train is named val or test, so more is trained on"),
-        (("flask", "test_tube"), "nothing is named train, so test_tube.nc is trained on"),
-    ],
-)
-def test_names_that_settle_nothing_get_a_note(tmp_path, options, names, note):
-    samples = load(save(tmp_path, **{name: numbered(12 * at) for at, name in enumerate(names)}), **options)
-    assert max(steps_in(samples.train_inputs)) > 12 and note in said(samples)
+def test_files_beside_train_are_trained_on_but_never_one_that_is_named_test(tmp_path, options):
+    def loaded(*names):
+        files = {name: numbered(12 * at) for at, name in enumerate(names)}
+        return load(save(tmp_path / names[0][:4], **files), **options)
+
+    samples = loaded("train/a", "more/a")
+    assert max(steps_in(samples.train_inputs)) > 12 and "so more is trained on" in said(samples)
+    samples = loaded("era5", "era5_test")
+    assert max(steps_in(samples.train_targets)) == 11 < min(steps_in(samples.test_inputs))
+    assert "are all named to be held out" in refused(loaded, "a_val", "a_test")
 
 
 @thorough
@@ -172,25 +171,28 @@ def test_a_forcing_that_comes_split_decides_also_if_it_is_longer(tmp_path):
 
 @thorough
 @pytest.mark.parametrize("what", ["unit", "level", "grid"])
-def test_a_held_out_part_that_differs_gets_a_note(tmp_path, what):
+def test_a_held_out_part_may_have_another_grid_but_no_other_unit_or_level(tmp_path, what):
     test = at_level(numbered(12), 850 if what == "level" else 500)
     test = test.assign_coords(lon=test.lon + 90 * (what == "grid"))
     train = at_level(numbered(0), 500)
     train.u.attrs["units"], test.u.attrs["units"] = "K", "degC" if what == "unit" else "kelvin"
-    note = said(load(save(tmp_path, train=train, test=test), **MAPS))
-    assert "the parts differ" in note and {"unit": "degC", "level": "along level", "grid": "lon runs"}[what] in note
+    save(tmp_path, train=train, test=test)
+    assert load(tmp_path, **MAPS, edition=4 if what == "grid" else 3).test_count == 12
+    if what != "grid":
+        assert {"unit": "degC", "level": "along level"}[what] in refused(load, tmp_path, **MAPS)
 
 
 @thorough
-def test_eval_says_that_a_run_of_0_6_0_has_trained_on_its_test_file(tmp_path, here, monkeypatch):
+def test_eval_refuses_the_test_file_that_a_run_of_0_6_0_has_trained_on(tmp_path, here, monkeypatch):
     save(tmp_path / "set", era5_train=numbered(0), era5_test=numbered(12))
     for run, rules in (("new", 1), ("old", 0)):
         with monkeypatch.context() as patch:
             patch.setattr("mpitrain.data.loading.request.FIELD_RULES", rules)
             options = f"--data set --target u --lead 1 --channels 2 --steps 1 --global-batch 2 --folder {run}"
             assert here(*options.split())[0] == 0
-        for more in ((), ("--data", "set/era5_test.nc")):
-            assert ("trains on era5_test.nc" in here("eval", run, *more)[2]) == (run == "old")
+        code, _, error = here("eval", run, "--data", "set/era5_test.nc")
+        assert (code, "has trained on many" in error) == ((2, True) if run == "old" else (0, False))
+        assert here("eval", run)[0] == 0
 
 
 def test_arrays_that_name_their_parts_keep_them(tmp_path):
@@ -208,10 +210,19 @@ def test_the_words_for_blocks_give_their_true_share(tmp_path, count, words):
 
 @thorough
 @pytest.mark.parametrize("options", [LEAD, MAPS | {"axes": "time=time"}], ids=["lead", "maps"])
-def test_members_with_the_same_dates_may_flatter(tmp_path, options):
-    save(tmp_path, members=waves().expand_dims(member=range(5)), alone=waves())
-    assert "the score may flatter" in said(load(tmp_path / "members.nc", **options))
-    assert "flatter" not in said(load(tmp_path / "alone.nc", **options))
+@pytest.mark.parametrize("layout", ["members", "named", "overlapping"])
+def test_no_held_out_date_is_trained_on(tmp_path, options, layout):
+    files = {
+        "members": {"all": numbered(0, 25).expand_dims(member=range(5))},
+        "named": {"train": numbered(0, 24), "val": numbered(0, 24) + 0.5},
+        "overlapping": {"train": numbered(0, 24), "val": numbered(16, 24) + 0.5},
+    }[layout]
+    save(tmp_path, **files)
+    for edition in (3, 4):
+        samples = load(tmp_path, **options, edition=edition)
+        trained = steps_in(samples.train_inputs) | steps_in(samples.train_targets)
+        assert trained.isdisjoint(steps_in(samples.test_inputs) | steps_in(samples.test_targets)) == (edition == 4)
+        assert trained >= {*range(16)}
 
 
 # Without a lead.
@@ -401,13 +412,14 @@ def test_a_target_is_written_with_its_own_level_and_unit(tmp_path, predicted, le
 
 @thorough
 @both_ways
-def test_another_level_gets_a_note_and_another_spelling_does_not(tmp_path, options):
+def test_another_level_is_refused_and_another_spelling_is_not(tmp_path, options):
     same = at_level(waves(), 85000, "Pa")
     same.u.attrs["units"] = "m s**-1"
     save(tmp_path, run=at_level(waves(), 850).expand_dims("level", 1), same=same, other=at_level(waves(), 200))
     schema = load(tmp_path / "run.nc", **options).schema
-    notes = [said(load(tmp_path / name, schema=schema)) for name in ("same.nc", "other.nc")]
-    assert "in the run" not in notes[0] and "u is at level 200 hPa, and in the run at level 850 hPa" in notes[1]
+    assert "u at level 200 hPa, expected level 850 hPa" in refused(load, tmp_path / "other.nc", schema=schema)
+    save(tmp_path, dropped=at_level(waves(), 200).drop_vars("level"))
+    assert all(load(tmp_path / name, schema=schema).test_count for name in ("same.nc", "dropped.nc"))
 
 
 SPELLINGS = [

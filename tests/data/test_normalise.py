@@ -1,10 +1,16 @@
 """Mean and deviation of each channel against NumPy, whole or looked at in part."""
 
+from contextlib import suppress
+from itertools import product
+
 import numpy as np
 import pytest
+from refusals import refused
 
+from mpitrain.data import Features, Images, load
 from mpitrain.data.samples import normalise
 from mpitrain.data.samples.normalise import Statistics
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
 
 
@@ -79,22 +85,49 @@ def test_tiny_units_and_small_changes_keep_their_deviation(mean, deviation):
     np.testing.assert_allclose(Statistics.of(rows).normalised(rows), signs, rtol=1e-6)
 
 
-def test_a_stored_rounding_error_is_named_once_where_it_spoils_results(caplog):
-    normalise._warn_once.cache_clear()
-    rows = np.full((1003, 2), 0.1)
-    stored = Statistics(rows.mean(axis=0), rows.std(axis=0))
-    assert abs(stored.normalised(rows)) == pytest.approx(1) and not caplog.messages
-    stored.normalised(rows + 0.1)
-    assert len(caplog.messages) == 1 and "a variable that was 0.1 in training" in caplog.text
-
-
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
-@pytest.mark.parametrize("constant", [lambda x: (x + 0.1) - x, lambda x: (x + 0.1) - x - 0.1])
-def test_so_is_the_noise_of_a_computed_constant(constant, dtype, caplog):
-    normalise._warn_once.cache_clear()
-    rows = constant(np.linspace(1, 20, 101, dtype=dtype))[:, None]
-    statistics = Statistics.of(rows)
-    statistics.normalised(rows)
-    assert not caplog.messages
-    statistics.normalised(rows + 0.01)
-    assert "results for these samples are unreliable" in caplog.text
+@pytest.mark.parametrize("shape", [(200, 1), (20, 6, 5, 1)], ids=["rows", "fields"])
+def test_another_value_of_a_nearly_constant_input_is_small_or_refused(shape, dtype):
+    for size, noise in product([0, 0.1, 300, 101_325], [0, 1e-15, 1e-7, 1e-6, 1e-5, 1e-4]):
+        rows = (size + noise * (size or 0.01) * np.random.default_rng(0).normal(size=shape)).astype(dtype)
+        samples = (Features if len(shape) == 2 else Images)("a", None, rows, rows, rows[:9], rows[:9])
+        scaling = Scaling(samples.statistics, None, len(shape) - 1)
+        assert abs(scaling.inputs(rows)).max() < 5
+        with suppress(UsageError):
+            assert abs(scaling.inputs(rows + (size or 0.1))).max() < 1.01
+
+
+def test_a_stored_rounding_error_normalises_as_in_training_and_refuses_other_values():
+    rows = np.full((1003, 2), 0.1)
+    stored = Scaling(Statistics(rows.mean(axis=0), rows.std(axis=0)), None, 1)
+    assert abs(stored.inputs(rows)) == pytest.approx(1)
+    line = refused(stored.inputs, rows + np.array([0, 0.1]))
+    assert line.startswith("predict: input channel 1 is 0.2, expected about 0.1")
+
+
+def test_a_pulse_on_a_steady_field_and_a_rare_row_of_the_training_are_accepted():
+    field = np.full((4, 256, 256, 1), 1e5)
+    field[:, 7, 7] += 10
+    rows = np.full((200_000, 1), 0.1)
+    rows[77] = 0.05
+    for inputs in (field, rows):
+        statistics = Statistics.of(inputs).for_inputs(inputs)
+        statistics.check(inputs, "predict")
+        assert statistics.normalised(inputs).std() > 0.1
+
+
+def test_a_far_value_among_the_held_out_is_refused_when_it_is_read(tmp_path):
+    x = np.random.default_rng(0).normal([0, 0.1], [1, 1e-6], (100, 2))
+    x[-1, 1] = 0.05
+    np.savez(path := tmp_path / "a.npz", x=x, y=x[:, 0] / 3)
+    assert "held out: input channel 1 is 0.05, expected about 0.1" in refused(load, path)
+    assert load(path, edition=3).count == 90
+
+
+def test_new_data_in_a_far_unit_are_refused_but_not_an_outlier(tmp_path):
+    x = np.random.default_rng(0).normal(9, 2, (100, 2))
+    for name, factor in (("kg", 1), ("g", [1, 1000]), ("outlier", np.where(x == x.max(), 1000, 1))):
+        np.savez(tmp_path / name, x=x * factor, y=x[:, 0] / 3)
+    schema = load(tmp_path / "kg.npz").schema
+    assert "convert it to the run's unit" in refused(load, tmp_path / "g.npz", schema=schema)
+    assert load(tmp_path / "outlier.npz", schema=schema).test_count == 100

@@ -15,7 +15,17 @@ import numpy as np
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import Chunked, chunked_in
 from mpitrain.data.loading.fitting import check_kind, fitted_classes, fitted_inputs
-from mpitrain.data.loading.holdout import BLOCKS, Chosen, Split, Subset, by_class, class_counts, tenth_is_fair
+from mpitrain.data.loading.holdout import (
+    BLOCKS,
+    Chosen,
+    Split,
+    Subset,
+    all_dates_are_shared,
+    by_class,
+    class_counts,
+    first_held_date,
+    tenth_is_fair,
+)
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
@@ -43,11 +53,12 @@ MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
 class Part(NamedTuple):
     """Inputs with their targets: numbers of classes (n,), or numbers to predict (n, values). None: there are none.
 
-    Targets for each pixel or step have those axes after the first.
+    Targets for each pixel or step have those axes after the first. Fields may have `dates`, one for each sample.
     """
 
     inputs: Rows
     targets: Rows | None
+    dates: np.ndarray | None = None
 
 
 class Found(NamedTuple):
@@ -87,15 +98,30 @@ def assemble(request: Request, found: Found) -> Labelled:
     chunked, bounds = chunked_in(parts[0].inputs), None
     if len(parts) == 1:
         split, how = _split(request, found, parts[0], counts)
-        train, test = (Part(*(Subset(rows, split, held) for rows in _both(parts[0]))) for held in (False, True))
+        if (dates := _varying_dates(request, parts)) is not None:
+            trained, held_out = split.train(np.arange(split.train_count)), split.test(np.arange(split.test_count))
+            if np.isin(dates[held_out], dates[trained]).any():
+                split, how = Chosen.at(len(dates), np.flatnonzero(dates >= first_held_date(dates))), "the last dates"
+        train, test = (_subset(parts[0], split, held) for held in (False, True))
         if chunked is not None:
             bounds = split.train_before(chunked.bounds)
             test = test._replace(inputs=_copied(request, found, test.inputs, chunked))
     else:
         (train, test), how = parts, "as the data come"
         bounds = None if chunked is None else chunked.bounds
+        if (dates := _varying_dates(request, parts)) is not None:
+            own, held = np.split(dates, [len(train.inputs)])
+            if (is_unused := np.isin(own, held)).mean() > 0.5:
+                is_unused, is_late = own >= (first := first_held_date(held)), held >= first
+                test = _subset(test, Chosen.at(len(held), np.flatnonzero(is_late)), True)
+                how = "the last dates of the held-out files"
+            if is_unused.all():
+                raise all_dates_are_shared(request)
+            if is_unused.any():
+                split, how = Chosen.at(len(own), np.flatnonzero(is_unused)), f"{how}; their dates are not trained on"
+                train, bounds = _subset(train, split, False), None if bounds is None else split.train_before(bounds)
     if schema is None:
-        schema = _measured(request, found, train, bounds)
+        schema = _measured(request, found, train, test.inputs, bounds)
     order = None if chunked is None or bounds is None else partial(order_by_chunks, bounds, chunked.lanes)
     return _class_of(schema)(
         request.name,
@@ -108,6 +134,19 @@ def assemble(request: Request, found: Found) -> Labelled:
         from_path=request.rules.computes_order,
         unlabelled=found.has_gaps or _some_unlabelled(parts, counts),
     )
+
+
+def _subset(part: Part, split: Split | Chosen, held_out: bool) -> Part:
+    inputs, targets = _both(part)
+    return Part(Subset(inputs, split, held_out), Subset(targets, split, held_out))
+
+
+def _varying_dates(request: Request, parts: Sequence[Part]) -> np.ndarray | None:
+    """Return the dates of all parts' samples, if held-out ones must not be trained on; None if all have one date."""
+    dates = [part.dates for part in parts if part.dates is not None]
+    if not request.rules.holds_out_dates or len(dates) < len(parts):
+        return None
+    return joined if np.ptp(joined := np.concatenate(dates)) else None
 
 
 def _class_of(schema: Schema) -> type[Labelled]:
@@ -254,7 +293,7 @@ def _copied(request: Request, found: Found, held_out: Rows, chunked: Chunked) ->
     return request.prepared(what, lambda draft: draft.copy(*copy)).arrays["inputs"]
 
 
-def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | None) -> Schema:
+def _measured(request: Request, found: Found, train: Part, held_out: Rows, bounds: np.ndarray | None) -> Schema:
     """Return the reader's schema with the statistics of the part to train on. `bounds` are those of its chunks."""
     inputs, targets = _both(train)
 
@@ -262,12 +301,18 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
         measured: dict[str, list[Any]] = {}
         if found.schema.kind != "texts" and found.schema.preprocessing is None:
             some = sampled(inputs, bounds) if request.rules.samples_statistics else inputs
-            mean, deviation = _statistics(request, some)
+            statistics = _statistics(request, some)
+            if request.rules.tames_constants:
+                is_quick = bounds is None and len(inputs.shape) == 2  # to look at all rows, of which one may be odd
+                trained, others = (inputs, held_out) if is_quick else (some, sampled(held_out, None))
+                statistics = statistics.for_inputs(trained, others)
             may_be_missing = found.schema.kind == "images" and request.rules.computes_order
             if may_be_missing and any(np.isnan(band[:1]).any() for band in bands(some)):
                 request.note("the images have NaN: these pixels count as missing, and become the mean")
             plain = np.array([not name for name in found.channels] or False)
-            mean, deviation = np.where(plain, 0, mean), np.where(plain, 1, deviation)
+            mean, deviation = np.where(plain, 0, statistics.mean), np.where(plain, 1, statistics.deviation)
+            if request.rules.tames_constants:
+                Statistics(mean, deviation).check_all(others, f"{request.path}, held out", found.channels)
             measured |= {"mean": mean.tolist(), "deviation": deviation.tolist(), "value_range": spread(some)}
         if not found.schema.classes and request.rules.scales_targets:
             mean, deviation = _statistics(request, sampled(targets, None))

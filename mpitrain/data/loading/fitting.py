@@ -25,6 +25,9 @@ FAR = 5
 NARROW = 20
 """New inputs whose deviation is so many times larger or smaller than the run's are named."""
 
+BEYOND = 300
+"""New inputs of which most are so many deviations away are refused. Of 65,536 measured rows, none can be."""
+
 COMPARED = 1 << 24  # bytes of new inputs
 
 
@@ -112,7 +115,7 @@ def _factor(request: Request, schema: Schema, images: Rows) -> float:
 
 
 def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Sequence[str]) -> None:
-    """Note the channels whose numbers are far from those of the training."""
+    """Note the channels whose numbers are far from those of the training. Raise `UsageError` if they are `BEYOND`."""
     if len(parts := bands(inputs)) > 1:  # of a large field, a line from the middle of each band
         inputs = Joined([window_of(part, 1, range(part.shape[1] // 2, part.shape[1] // 2 + 1)) for part in parts])
     row_bytes = max(1, math.prod(inputs.shape[1:]) * inputs.dtype.itemsize)
@@ -127,7 +130,15 @@ def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Seq
     varied = (present >= 20) & (np.fmax.reduce(values) - np.fmin.reduce(values) > ROUNDING * abs(mean))
     far = (present > 0) & (abs(mean - was_mean) > FAR * was_deviation)
     far |= varied & (abs(np.log(deviation / was_deviation)) > math.log(NARROW))
-    names = channels or [f"channel {number}" if len(mean) > 1 else "the inputs" for number in range(len(mean))]
+    names = channels or [f"channel {number}" if len(mean) > 1 else "the input" for number in range(len(mean))]
+    Statistics(was_mean, was_deviation).check(some, request.path, names)
+    beyond = (abs(values - was_mean) > BEYOND * was_deviation).sum(axis=0) > present / 2
+    for place in (place for place in np.flatnonzero(beyond).tolist() if names[place]):
+        raise UsageError(
+            f"{request.path}: {names[place]} is about {np.nanmedian(values[:, place]):.4g}, expected numbers as in "
+            f"training, with the mean {was_mean[place]:.4g} and the deviation {was_deviation[place]:.4g}; convert it "
+            f"to the run's unit, or train on such data"
+        )
     if odd := [place for place in np.flatnonzero(far).tolist() if names[place]]:
         first = odd[0]
         request.note(

@@ -10,7 +10,8 @@ Of every `period` of them the last `held` are held out, also of what is left at 
     period 40, held 4 of 400            36 . 4 x 36 . 4 x ...                               blocks all along the way
 
 Blocks are for what is recorded in one go, such as frames of a drive: neighbours look alike, and a frame held out
-between two others would be known.
+between two others would be known. So would a date that another member of an ensemble has: then the last dates are
+held out in all.
 """
 
 import math
@@ -24,6 +25,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.protocols import Indices, Rows, bands, in_files, positions, window_of
 from mpitrain.data.samples.shuffle import hashed
+from mpitrain.errors import UsageError
 
 BLOCKS = 10
 AT_ONCE = 1 << 18  # labels
@@ -79,6 +81,11 @@ class Chosen(NamedTuple):
     before: np.ndarray
 
     @classmethod
+    def at(cls, samples: int, places: np.ndarray) -> "Chosen":
+        """Return the split that holds out some rising `places`."""
+        return cls(samples, places - np.arange(len(places)))
+
+    @classmethod
     def of(cls, request: Request, what: object, samples: int, held: Callable[[], Iterable[np.ndarray]]) -> "Chosen":
         """Return the split that holds out the rising places which `held` yields. A long list goes to the cache."""
 
@@ -117,6 +124,19 @@ class Chosen(NamedTuple):
             earlier = self.test(middle) < places
             low, high = np.where(earlier, middle + 1, low), np.where(earlier, high, middle)
         return places - low
+
+
+def first_held_date(dates: np.ndarray) -> float:
+    """Return the date from which on a tenth of the samples is held out; the first date only if it is the only one."""
+    return float(max(np.sort(dates)[-max(1, len(dates) // 10)], np.unique(dates)[:2][-1]))
+
+
+def all_dates_are_shared(request: Request) -> UsageError:
+    """Return the error for data that have nothing to train on, once the held-out dates are left out."""
+    return UsageError(
+        f"{request.path}: all samples to train on share dates with held-out ones, expected some on other dates; give "
+        f"such samples, or if the simulations are independent, give their times as durations, in units such as 'hours'"
+    )
 
 
 def class_counts(labels: Rows, classes: int, step: int = 1) -> np.ndarray:

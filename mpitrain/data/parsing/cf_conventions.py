@@ -28,6 +28,9 @@ DEFAULT_FILLS = {
 }
 """What NetCDF stores where nothing was written, if a variable has no _FillValue. Bytes have no number to spare."""
 
+EVIDENT_FILL = 99
+"""A fill value of this size or more, such as -9999, is a code. A small one, such as 1, may be a usual number."""
+
 MARKS = ("_FillValue", "missing_value")
 CODING_ATTRIBUTES = (*MARKS, "scale_factor", "add_offset", "_Unsigned", "valid_range", "valid_min", "valid_max")
 ATTRIBUTES = (*CODING_ATTRIBUTES, "units")
@@ -69,6 +72,14 @@ class Coding(NamedTuple):
         return values * self.scale + self.offset if self.scale != 1 or self.offset != 0 else values
 
 
+class Doubt(NamedTuple):
+    """Cells that may be missing: a `coding` that finds them, a `text` for the user, and whether that `is_evident`."""
+
+    coding: Coding
+    text: str
+    is_evident: bool = False
+
+
 class Described(NamedTuple):
     """What a file says of an array of numbers. `fill` is what its library gives where nothing was written."""
 
@@ -101,13 +112,15 @@ class Described(NamedTuple):
         missing = tuple(mark for name in MARKS for mark in found.get(name, ()) if not np.isnan(mark))
         return Coding(self.dtype, missing, found.get("scale_factor", [1])[0], found.get("add_offset", [0])[0])
 
-    def doubts(self) -> Iterator[tuple[Coding, str]]:
-        """Yield what can be meant in two ways: a coding that finds these cells missing, and what to say of them."""
+    def doubts(self) -> Iterator[Doubt]:
+        """Yield what can be meant in two ways."""
         coding = self.coding()
         if valid := self._valid(coding.dtype):
             how = "count as missing, as in netCDF4; without that attribute they are read as numbers"
             how = how if coding.valid else "are read as numbers, as in xarray"
-            yield Coding(coding.dtype, valid=valid), f"cells outside the valid range {valid[0]} to {valid[1]} {how}"
+            yield Doubt(
+                Coding(coding.dtype, valid=valid), f"cells outside the valid range {valid[0]} to {valid[1]} {how}"
+            )
         fill = DEFAULT_FILLS[self.dtype.str[1:]] if self._has_default_fill() else self.fill
         if fill is None or (typed := self._typed(fill, coding.dtype)) is None:
             return
@@ -115,12 +128,15 @@ class Described(NamedTuple):
         if typed not in coding.missing:
             usual = typed == 0 or (coding.dtype == np.uint8 and typed == 255)  # black, or white
             if not usual and not any(name in self.attributes for name in MARKS):
-                how = "if they are missing, give the array the attribute missing_value"
-                yield found, f"cells with the fill value {typed} are read as numbers; {how}"
+                how = f"if they are missing, give the array the attribute missing_value = {typed}; if not, = NaN"
+                text = f"cells with the fill value {typed} are read as numbers; {how}"
+                yield Doubt(found, text, is_evident=abs(float(typed)) >= EVIDENT_FILL)
         elif self._has_default_fill() and typed not in self._numbers("missing_value"):
-            yield found, f"cells with NetCDF's default fill value {typed} count as missing, as in netCDF4"
+            yield Doubt(found, f"cells with NetCDF's default fill value {typed} count as missing, as in netCDF4")
         elif self.convention == "xarray's Zarr 2" and typed == 0:
-            yield found, "cells with the fill value 0 count as missing, as in xarray; if they are not, set it to null"
+            yield Doubt(
+                found, "cells with the fill value 0 count as missing, as in xarray; if they are not, set it to null"
+            )
 
     def _has_default_fill(self) -> bool:
         return (

@@ -346,8 +346,10 @@ def decoded(request: Request, name: str, rows: Rows, described: Described) -> Ro
 
     def look() -> None:
         some = some_cells(rows, small)
-        for found, text in doubts:
+        for found, text, is_evident in doubts:
             if (np.isnan(found.decode(some)) & ~np.isnan(some) & ~_marked(today, found, some)).any():
+                if is_evident and request.rules.refuses_doubts:
+                    raise UsageError(f"{request.path}: {name}: {text}")
                 request.note(f"{name}: {text}")
         if coding != today and not np.allclose(coding.decode(some), today.decode(some), equal_nan=True):
             request.note(

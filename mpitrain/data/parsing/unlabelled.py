@@ -31,7 +31,11 @@ def without(request: Request, parts: dict[str, Part], places: dict[str, np.ndarr
     A held-out part that is then empty goes. Raise `UsageError` if nothing is left to train on, or to score.
     """
     kept = {
-        name: Part(*(_without(request, name, rows, places[name]) for rows in part if rows is not None))
+        name: Part(
+            _without(request, name, part.inputs, places[name]),
+            None if part.targets is None else _without(request, name, part.targets, places[name]),
+            None if part.dates is None else np.delete(part.dates, places[name]),
+        )
         for name, part in parts.items()
         if len(places[name]) < len(part.inputs)
     }
@@ -45,7 +49,7 @@ def without(request: Request, parts: dict[str, Part], places: dict[str, np.ndarr
 def _without(request: Request, target: str, rows: Rows, places: np.ndarray) -> Rows:
     if not len(places):
         return rows
-    kept = Subset(rows, Chosen(len(rows), places - np.arange(len(places))), held_out=False)
+    kept = Subset(rows, Chosen.at(len(rows), places), held_out=False)
     if (chunked := chunked_in(rows)) is None or rows.dtype.kind in "OT":
         return kept
     copy = ("rows", "copying the samples that have a target", kept)

@@ -170,7 +170,7 @@ def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
             stacked, wanted = len(inputs) > 1, () if target is None else rows[target].shape[1:]
             kind = kind or _kind(request, part[inputs[0]], inputs[0], joined, stacked, wanted)
             shaped = _with_axes(request, part[inputs[0]], inputs[0], joined, stacked, kind)
-        parts.append(Part(shaped, None))
+        parts.append(Part(shaped, None, files.dates(part[main]) if isinstance(files, JoinedFiles) else None))
         if shaped.shape[1:] != (expected_shape := parts[0].inputs.shape[1:]):
             raise UsageError(
                 f"{request.path}: {part[inputs[0]]} of shape {shaped.shape}, expected {(-1, *expected_shape)}"
@@ -483,7 +483,7 @@ def _with_targets(
     labelled = _labelled(request, dict(zip(arrays, parts, strict=True)), per_position)
     arrays = {name: part.targets for name, part in labelled.items() if part.targets is not None}
     targets, classes, has_gaps = _targets(request, base, arrays, view, shift)
-    parts = [Part(part.inputs, own) for part, own in zip(labelled.values(), targets, strict=True)]
+    parts = [part._replace(targets=own) for part, own in zip(labelled.values(), targets, strict=True)]
     return parts, classes, per_position, has_gaps
 
 

@@ -214,7 +214,10 @@ def _factors(request: Request, folder: ClassFolder, depths: list[str]) -> dict[s
             request.note(f"{found}, and are taken for 8 bits")
         elif usual and (low < 0 or high > full or (depth != "floats" and high * 255 < DARK * full)):
             how = "the model sees them almost black" if published else "the other images have another range"
-            request.note(f"{found}, where {full} is white: {how}; scale them to that range")
+            fault = f"{found}, expected 0 to {full}, where {full} is white: {how}; scale them to that range"
+            if request.rules.refuses_doubts or (request.purpose != "train" and not published):
+                raise UsageError(f"{request.path}: {fault}")
+            request.note(fault)  # an older run may have learnt just such images
     return factors
 
 

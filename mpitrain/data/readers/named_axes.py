@@ -21,7 +21,7 @@ from mpitrain.data.readers.simulations.axis_roles import (
 )
 from mpitrain.data.readers.simulations.file_sets import File, FileArray
 from mpitrain.data.readers.simulations.units import units_differ
-from mpitrain.data.readers.simulations.variables import field_axes, note_other_levels
+from mpitrain.data.readers.simulations.variables import check_levels, field_axes
 from mpitrain.data.samples.axes import Axis, FieldAxes
 from mpitrain.data.samples.protocols import Converted, Rows, SampleKind
 from mpitrain.data.wording import listed
@@ -145,15 +145,17 @@ class NamedAxes(NamedTuple):
                 )
 
     def _compare_with_run(self, every: Sequence[Axis]) -> None:
-        """Note other units and levels than the run's. Raise `UsageError` for another order of unlabelled channels."""
+        """Raise `UsageError` for other units or levels than the run's, and for another order of unlabelled channels."""
         request, schema = self.request, self.request.schema
         if schema is None or schema.field_axes is None:
             return
         units = dict(schema.field_axes.units)
         for name, in_run in zip(self.sides, (*schema.inputs, *schema.targets), strict=False):
-            note_other_levels(request, name, in_run, self.arrays[name])
+            check_levels(request, name, in_run, self.arrays[name])
             if units_differ(unit := self.units.get(name, ""), units.get(in_run, "")):
-                request.note(f"{name} is in {unit!r}, and in the run in {units[in_run]!r}: convert it, if these differ")
+                raise UsageError(
+                    f"{request.path}: {name} in {unit!r}, expected {units[in_run]!r} as in the run; convert it"
+                )
         for axis in (axis for axis in schema.field_axes.with_role("channel") if not axis.entries):
             for own in (one for one in every if one.name == axis.name or one.direction == (axis.direction or None)):
                 axis_roles.check_order(request, axis, own, may_turn=False)

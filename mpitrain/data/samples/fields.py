@@ -52,6 +52,6 @@ class Forecasts(Labelled):
     def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
         assert self.schema is not None
         scales = Statistics(np.array(self.schema.target_mean), np.array(self.schema.target_deviation))
-        inputs = Scaling(self.statistics, None, len(self.shape), self.schema).inputs(rows)
+        inputs = Scaling(self.statistics, None, len(self.shape), self.schema).normalised(rows)
         pair = inputs, scales.normalised(targets, gaps=True)
         return pair if self.complete else Batch(*pair, target_mask=self.schema._masked(rows, ~np.isnan(targets), False))

@@ -10,9 +10,10 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
+from mpitrain.data.editions import rules_of
 from mpitrain.data.samples.augment import crop_and_flip, reflect_and_flip
 from mpitrain.data.samples.batch import IGNORED, Batch
-from mpitrain.data.samples.normalise import Statistics
+from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import BAND, Indices, Rows, SampleKind, bands, in_files, sides_of, window_of
 from mpitrain.data.samples.report import Report
@@ -163,7 +164,14 @@ class Labelled:
     def test_batch(self, indices: Indices) -> tuple[Any, ...]:
         """Return the inputs and targets of the held-out samples at `indices`, normalised as in training."""
         inputs, targets = self._sources[2:]
-        return self._batch(inputs[indices], self._targets(targets[indices]))
+        self._check_steady_inputs(rows := inputs[indices])
+        return self._batch(rows, self._targets(targets[indices]))
+
+    def _check_steady_inputs(self, rows: Rows) -> None:
+        """Raise `UsageError` if an input that was nearly constant in training is far off in some held-out `rows`."""
+        if self.statistics is not None:
+            is_tamed = self.schema is None or rules_of(self.schema.edition, by_name=False).tames_constants
+            self.statistics.check_all(rows, self.name, least=0 if is_tamed else HUGE)
 
     @cached_property
     def _sources(self) -> tuple[Rows, ...]:
@@ -193,7 +201,7 @@ class Labelled:
             return self.normalisation
         if self.schema is not None and self.schema.mean:
             return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
-        return Statistics.of(self.train_inputs)
+        return Statistics.of(self.train_inputs).for_inputs(self.train_inputs, self.test_inputs)
 
     def normalised_by(self, statistics: Statistics) -> Self:
         """Return the same data, normalised for a model that was trained on others.

@@ -3,17 +3,19 @@
 They are taken from at most LOOKED_AT bytes: of a larger part, from samples evenly spaced, so that no rank reads
 through a file of which it needs a share. Every rank finds the same numbers. Values that are missing (NaN) do not
 count.
+
+An input that hardly varies may be a small signal, or a constant with rounding errors. Its deviation is kept either way.
+Another value of it would be a huge number for the model, and is refused.
 """
 
 from collections.abc import Iterator, Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.base.files.tensor_files import release_pages
 from mpitrain.base.memory import empty
-from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
 
@@ -23,12 +25,17 @@ AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larg
 ROUNDING = 16 * 2.0**-52
 """Numbers that differ by at most this share of their size count as equal, such as 0.3 and 0.1 + 0.2."""
 
+STEADY = 1e-3
+"""An input whose deviation is below this share of its mean is nearly constant."""
+
 NOISE = 1e-5
-"""A deviation below this share of the mean, or of 1, may come from a few steps in float32."""
+"""An input whose deviation is below this may be 0 with rounding errors."""
+
+LARGE = 100
+"""Deviations by which a nearly constant input may be off in a sample, on average over its pixels or steps."""
 
 HUGE = 10_000
-"""Deviations from the mean. Of n numbers none is more than sqrt(n) away, so the measured floats stay below."""
-
+"""The same for a single value, and for what may be noise around 0. Of n numbers none is more than sqrt(n) away."""
 
 KEPT_FACTORS = 1 << 13
 """The longest row of factors that is kept. For a small batch, to compute them takes longer than to apply them."""
@@ -51,6 +58,57 @@ class Statistics(NamedTuple):
     def of(cls, rows: Rows) -> "Statistics":
         return _of_bytes(rows) if rows.dtype == np.uint8 else _of_numbers(rows)
 
+    def for_inputs(self, train: Rows, held_out: Rows | None = None) -> "Statistics":
+        """Return the statistics with deviations that keep constant and nearly constant inputs small.
+
+        A constant gets its own size, since the model learns nothing of it. The others are widened until `check`
+        accepts the rows to `train` on, of which these statistics may have seen only some.
+        """
+        mean, deviation = self
+        if not (np.isfinite(self.limits()) | (deviation == 1)).any():
+            return self
+        rounding = 4 * 2.0**-23 if train.dtype == np.float32 else ROUNDING
+        reach = _reach(train, mean)
+        is_constant = reach <= np.minimum(rounding * abs(mean), 0.25)
+        if held_out is not None and len(held_out) and is_constant.any():
+            reach = _reach(held_out, mean)
+        varies = np.isfinite(self.limits()) & ~is_constant
+        excess = np.max([self._excess(some) for some in samples_of(train)], axis=0) if varies.any() else 0
+        size = np.maximum(np.maximum(abs(mean), reach), 1)
+        return Statistics(mean, np.where(is_constant, size, np.where(excess > 1, 2 * excess * deviation, deviation)))
+
+    def limits(self) -> np.ndarray:
+        """Return the deviations by which each channel may be off in a sample; infinity unless it hardly varies."""
+        mean, deviation = self
+        return np.where(deviation < STEADY * abs(mean), LARGE, np.where(deviation < NOISE, HUGE, np.inf))
+
+    def _excess(self, rows: np.ndarray, least: float = 0) -> np.ndarray:
+        """Return for each channel by what factor some rows exceed its limits, of which none is below `least`."""
+        limits, excess = np.maximum(self.limits(), least), np.zeros(len(self.mean))
+        if rows.size and len(at := np.flatnonzero(np.isfinite(limits))):
+            values = rows[..., at].reshape(len(rows), -1, len(at))
+            off = np.nan_to_num(abs(values - self.mean[at]), posinf=0) / self.deviation[at]
+            excess[at] = np.maximum(off.mean(axis=1).max(axis=0) / limits[at], off.max(axis=(0, 1)) / HUGE)
+        return excess
+
+    def check(self, rows: np.ndarray, where: object, names: Sequence[str] = (), least: float = 0) -> None:
+        """Raise `UsageError` if an input that hardly varied in training is beyond its `limits`, and beyond `least`."""
+        if (excess := self._excess(rows, least)).max(initial=0) > 1:
+            at = int(excess.argmax())
+            values, mean = rows[..., at].ravel(), self.mean[at]
+            raise UsageError(
+                f"{where}: {names[at] if len(names) else f'input channel {at}'} is "
+                f"{values[np.nanargmax(abs(values - mean))]:.7g}, expected about {mean:.7g}: it was nearly constant in "
+                f"training, with a deviation of {self.deviation[at]:.1e}; leave out such samples, or train anew "
+                f"without that input, or on data in which it varies"
+            )
+
+    def check_all(self, rows: Rows, where: object, names: Sequence[str] = (), least: float = 0) -> None:
+        """Do `check` for rows that may be in files. Read none unless some input hardly varies."""
+        if len(rows) and np.isfinite(self.limits()).any():
+            for some in samples_of(rows):
+                self.check(some, where, names, least)
+
     def normalised(self, rows: np.ndarray, gaps: bool = False) -> np.ndarray:
         """As float32, in new memory; with `gaps`, NaN is what is missing, and becomes 0, the mean.
 
@@ -61,8 +119,6 @@ class Statistics(NamedTuple):
         compute = _factors if repeats * len(mean) <= KEPT_FACTORS else _factors.__wrapped__
         factors = compute((mean.tobytes(), mean.dtype), (deviation.tobytes(), deviation.dtype), repeats)
         normalised = self._scaled(rows, factors)
-        if factors.may_be_constant:
-            warn_of_constants(self, normalised)
         if rows.dtype.kind in "biu":
             return normalised
         if gaps:
@@ -93,11 +149,10 @@ class Statistics(NamedTuple):
 
 
 class Factors(NamedTuple):
-    """What normalises rows in float32. `scale` is None if it would overflow. A tiny deviation `may_be_constant`."""
+    """What normalises rows in float32. `scale` is None if it would overflow."""
 
     shift: np.ndarray
     scale: np.ndarray | None
-    may_be_constant: bool
 
 
 @lru_cache(8)
@@ -107,33 +162,14 @@ def _factors(means: tuple[bytes, Any], deviations: tuple[bytes, Any], repeats: i
     with np.errstate(over="ignore", divide="ignore"):
         shift, scale = (np.tile(one, repeats).astype(np.float32) for one in (mean, 1 / deviation))
     overflows = deviation.min(initial=1) < np.finfo(np.float32).tiny
-    return Factors(shift, None if overflows else scale, bool(_are_tiny(mean, deviation).any()))
+    return Factors(shift, None if overflows else scale)
 
 
-def _are_tiny(mean: np.ndarray, deviation: np.ndarray) -> np.ndarray:
-    return np.asarray(deviation < NOISE * np.maximum(abs(mean), 1))
-
-
-def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
-    """Warn if a deviation that may be a rounding error has made values huge.
-
-    The noise of a computed constant looks like a small signal, until other values come. Runs up to 0.5.0 have such a
-    deviation for exact constants, too. It cannot be replaced: the model was trained with it.
-    """
-    mean, deviation = statistics
-    is_tiny = _are_tiny(mean, deviation)
-    if is_tiny.any() and (is_huge := abs(normalised) > HUGE).any():
-        for channel in np.flatnonzero(is_tiny & is_huge.reshape(-1, len(mean)).any(axis=0))[:1]:
-            _warn_once(
-                f"a variable that was {mean[channel]:.7g} in training, with a deviation of {deviation[channel]:.1e}, "
-                f"is over {HUGE:,} deviations away here, so the results for these samples are unreliable; if it was "
-                f"a constant, round or omit it, and train anew without --init-weights"
-            )
-
-
-@cache
-def _warn_once(text: str) -> None:
-    logger.warning(text)
+def _reach(rows: Rows, mean: np.ndarray) -> np.ndarray:
+    """Return for each channel how far its farthest finite value is from the `mean`."""
+    return np.asarray(
+        np.max([np.nan_to_num(abs(part - mean), posinf=0).max(axis=0) for part in parts_of(rows)], axis=0)
+    )
 
 
 def evenly_spaced(rows: Rows, count: int) -> np.ndarray:
@@ -157,15 +193,20 @@ def spread(rows: Rows) -> list[float]:
     return [float(np.nan_to_num(extreme)) for extreme in (low, high)]
 
 
-def parts_of(rows: Rows) -> Iterator[np.ndarray]:
-    """Yield the rows to look at as (values, channels): some at a time, or a large field in bands."""
+def samples_of(rows: Rows) -> Iterator[np.ndarray]:
+    """Yield the rows to look at: some at a time, or a large field in bands."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
     few = min(len(rows), max(1, LOOKED_AT // row_bytes))
     looked_at = np.arange(few) * len(rows) // few
     step = max(1, AT_ONCE // row_bytes)
     for band in bands(rows):
         for start in range(0, few, step):
-            yield band[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
+            yield band[looked_at[start : start + step]]
+
+
+def parts_of(rows: Rows) -> Iterator[np.ndarray]:
+    """Yield what `samples_of` does as (values, channels)."""
+    return (some.reshape(-1, rows.shape[-1]) for some in samples_of(rows))
 
 
 def missing_together(rows: Rows, inputs: int, candidates: Sequence[int]) -> list[int | None]:
@@ -224,3 +265,8 @@ def _of_numbers(rows: Rows) -> Statistics:
 
 def _deviation(variance: np.ndarray) -> np.ndarray:
     return np.sqrt(np.where(variance > 0, variance, 1.0))
+
+
+def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
+    """Do `Statistics.check` for the normalised features of ratings."""
+    statistics.check(normalised * statistics.deviation + statistics.mean, "ratings", least=HUGE)

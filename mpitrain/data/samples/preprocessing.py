@@ -73,7 +73,6 @@ class Preprocessing:
         labels: the tags or the letters of the model's head, with which those of the data begin. Empty in a schema.
         task: what the model learns; empty if the data are to tell. Empty in a schema.
         assumed: the model has no file that says all this, so the usual values are taken.
-        doubts: notes on settings that transformers may follow in another way. Empty in a schema.
         refusals: pairs of a use and the reason why the model's files do not serve for it. A use is "inputs" (its
             tokenizer or processor), "chats", or a task. Empty in a schema.
         released: `tokenizer` and `special_tokens` as release 0.3.0 read them. Empty in a schema.
@@ -105,7 +104,6 @@ class Preprocessing:
     labels: tuple[str, ...] = ()
     task: str = ""
     assumed: bool = False
-    doubts: tuple[str, ...] = ()
     refusals: tuple[tuple[str, str], ...] = ()
     released: tuple[Any, ...] = field(default=(), repr=False)
 
@@ -199,7 +197,6 @@ def _of_text(files: TokenizerFiles, takes: Takes, longest: int, vocabulary: int)
         tool_template=tool_template,
         longest=longest or (int(most) if 0 < most < 1e9 else 0),
         vocabulary=vocabulary,
-        doubts=files.doubts(),
         refusals=files.refusals(),
         released=files.as_released(),
     )
@@ -425,4 +422,4 @@ def for_schema(preprocessing: Preprocessing | None) -> Preprocessing | None:
     """Return a preprocessing as a schema keeps it: without the tokenizer, which is large and has a field of its own."""
     if preprocessing is None:
         return None
-    return replace(preprocessing, tokenizer="", doubts=(), refusals=(), released=(), labels=(), task="")
+    return replace(preprocessing, tokenizer="", refusals=(), released=(), labels=(), task="")

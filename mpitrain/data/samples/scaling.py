@@ -50,7 +50,7 @@ class Scaling(NamedTuple):
         return Statistics(self.of_inputs.mean[places], self.of_inputs.deviation[places])
 
     def inputs(self, raw: Any) -> Any:
-        """Return a batch as the network got it in training. NaN is missing, and becomes the mean."""
+        """Return a batch as the network got it in training. Raise `UsageError` if the model cannot take it."""
         if self.of_inputs is None or isinstance(raw, tuple):
             return raw
         statistics = self.for_channels(raw.shape[-1])
@@ -59,7 +59,12 @@ class Scaling(NamedTuple):
                 f"predict: inputs of shape {raw.shape[1:]} for each sample, expected {self.axes} "
                 f"ax{'i' if self.axes == 1 else 'e'}s with {len(statistics.mean)} on the last, as in training"
             )
-        normalised = statistics.normalised(raw, gaps=True)
+        statistics.check(raw, "predict")
+        return self.normalised(raw)
+
+    def normalised(self, raw: np.ndarray) -> np.ndarray:
+        """Return a batch with the scale of the training. NaN is missing, and becomes the mean."""
+        normalised = self.for_channels(raw.shape[-1]).normalised(raw, gaps=True)
         return normalised if self.forecast is None else self.forecast.marked(raw, normalised)
 
     def outputs(self, scaled: Any) -> Any:

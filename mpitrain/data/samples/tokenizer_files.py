@@ -105,21 +105,22 @@ class TokenizerFiles:
         found, model = CLASSES.get(self._class_name), self._file.get("model", {}, is_a(dict), "an object")
         return found if found is not None and model.get("type", found.model) == found.model and model else None
 
-    def doubts(self) -> tuple[str, ...]:
-        """Return notes on the settings that are not followed."""
-        if self.config.content.get("sanitize_control_tokens"):
-            return ("sanitize_control_tokens is not followed: a special token in a message stays one",)
-        return ()
-
     def refusals(self) -> tuple[tuple[str, str], ...]:
-        """Return `Preprocessing.refusals`: one if transformers would build a tokenizer that is not implemented."""
-        if not self._text or self._class_name in ("", *CLASSES):
-            return ()
-        why = (
-            f"{self.folder}: the tokenizer class {shortened(self._class_name)} is not supported, and may give "
-            f"other ids than tokenizer.json; to use that file as it is, give a copy of it as --tokenizer"
-        )
-        return (("inputs", why),)
+        """Return `Preprocessing.refusals`, for what transformers would do with these files that is not implemented."""
+        found = []
+        if self._text and self._class_name not in ("", *CLASSES):
+            why = (
+                f"{self.folder}: the tokenizer class {shortened(self._class_name)} is not supported, and may give "
+                f"other ids than tokenizer.json; to use that file as it is, give a copy of it as --tokenizer"
+            )
+            found.append(("inputs", why))
+        if self.config.content.get("sanitize_control_tokens"):
+            why = (
+                f"{self.config.path}: sanitize_control_tokens is not supported, expected false: a special token in a "
+                f"message would stay one; if your messages have none, remove that setting from a copy of the model"
+            )
+            found.append(("chats", why))
+        return tuple(found)
 
     def fits_class(self) -> bool:
         """Return False if the class is for another kind of vocabulary. Then tokenizer.json is used as it is."""

@@ -253,8 +253,6 @@ def tokenizer_for(request: Request, for_text: bool = True) -> Bytes:
             preprocessing = replace(preprocessing, special_tokens=tuple(filter(all, preprocessing.special_tokens)))
         return _tokenizer(definition, f"--tokenizer {name}", preprocessing, rows)
     if preprocessing is not None and preprocessing.tokenizer:
-        for doubt in preprocessing.doubts if for_text else ():
-            request.note(doubt)
         rows = preprocessing.vocabulary if for_text else rows  # it grows only if a text needs that: see catalogue.py
         return ModelTokenizer(preprocessing.tokenizer, "the model's tokenizer", preprocessing, rows)
     if preprocessing is not None and for_text:

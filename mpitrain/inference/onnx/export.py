@@ -16,7 +16,7 @@ from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.loading.extras import library
 from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.forecast import Forecast
-from mpitrain.data.samples.normalise import HUGE, NOISE
+from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
@@ -216,7 +216,7 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
         x = x if scaling.forecast is None else scaling.forecast.marked(raw, x)
     found = _named("output", scaling.masked(raw, scaling.outputs(through(model, x))))
     if scaling.of_inputs is not None and not isinstance(raw, tuple):
-        found = _without_unreliable(found, raw, *scaling.for_channels(inputs.shape[-1]))
+        found = _without_unreliable(found, raw, scaling.for_channels(inputs.shape[-1]))
     if graph.refusal is not None:  # the network's code has caught it
         raise graph.refusal
     if given.keys() & found.keys():
@@ -226,18 +226,17 @@ def _record(model: Layer, scaling: Scaling, inputs: Any) -> tuple[OnnxGraph, dic
     return graph, given, {name: (value_of(y, TYPES[y.dtype.kind]), y.local) for name, y in found.items()}
 
 
-def _without_unreliable(
-    outputs: dict[str, Any], centred: Any, mean: np.ndarray, deviation: np.ndarray
-) -> dict[str, Any]:
-    """Return the outputs with NaN for each sample in which an input that was constant in training has another value.
-
-    Its deviation is a rounding error, so the model would get a huge number, and a file has no other way to say that.
-    """
-    is_constant = deviation < NOISE * abs(mean)
-    if not is_constant.any():
+def _without_unreliable(outputs: dict[str, Any], centred: Any, statistics: Statistics) -> dict[str, Any]:
+    """Return the outputs with NaN for each sample that `Statistics.check` refuses: a file cannot raise an error."""
+    limits, deviation = statistics.limits(), statistics.deviation
+    if not np.isfinite(limits).any():
         return outputs
-    limits = np.where(is_constant, HUGE * deviation, np.inf).astype(np.float32)
-    marks = np.where(abs(centred) > limits, np.float32(np.nan), np.float32(0)).sum(axis=tuple(range(1, centred.ndim)))
+    off = np.where(np.isnan(centred), 0, abs(centred))
+    positions, nan, zero = tuple(range(1, centred.ndim - 1)), np.float32(np.nan), np.float32(0)
+    highest = np.where(np.isfinite(limits), HUGE * deviation, np.inf).astype(np.float32)
+    marks = np.where(off > highest, nan, zero).sum(axis=(*positions, centred.ndim - 1))
+    usual = off.mean(axis=positions) if positions else off
+    marks = marks + np.where(usual > (limits * deviation).astype(np.float32), nan, zero).sum(axis=1)
     return {
         name: y + marks[(slice(None), *[None] * (y.ndim - 1))] if y.dtype.kind == "f" else y
         for name, y in outputs.items()

@@ -185,7 +185,7 @@ def _check_text_times(request: Request, path: Path, file: File, axis: str) -> No
 def _time_by_place(
     request: Request, path: Path, file: File, name: str, roles: Mapping[str, str], is_alone: bool
 ) -> str:
-    """Return the axis of the time, if neither labels nor names tell it. Raise `UsageError` if they rule it out."""
+    """Return the axis of the time, if neither labels nor names tell it. Raise `UsageError` if it is in doubt."""
     axes, shape = list(roles), file.arrays[name].shape
     fitting = _fitting_axes(file, shape)
     place = fitting[0] if fitting else int(bool(axes) and roles[axes[0]] == "member")
@@ -196,11 +196,9 @@ def _time_by_place(
     remedies = [f"if {one} is the time, add --axes {one}=time" for one in likely]
     if not is_alone:
         remedies.append(f"if each file is one step, --axes {FILE}=time")
-    if axis in open_axes:
+    if axis in open_axes and (fitting or is_clear or not request.rules.refuses_doubts):
         assumed = f"the axis {axis} of {name}, of shape {tuple(shape)}, is taken for the time"
-        if not (fitting or is_clear):
-            request.note(f"{assumed}, though nothing says so; {'; '.join(remedies)}")
-        elif len(fitting) != 1:
+        if len(fitting) != 1:
             request.note(assumed)
         return axis
     raise UsageError(

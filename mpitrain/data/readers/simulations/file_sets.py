@@ -15,7 +15,7 @@ import numpy as np
 
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.chunked import library_faults
-from mpitrain.data.loading.extras import install_command, library
+from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.folders import ending, stores_in
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.cf_conventions import Coding, attribute_text
@@ -220,10 +220,11 @@ class FileSet:
         return store
 
     def note_doubts(self, number: int, name: str) -> None:
-        """Note what is in doubt about the missing values of a variable in one file. Collective."""
+        """Note or refuse what is in doubt about the missing values of a variable in one file. Collective."""
 
         def look() -> None:
             own = Request.alone(self.paths[number], self.request.dataset)
+            own.rules = own.rules._replace(refuses_doubts=self.request.rules.refuses_doubts)
             try:
                 open_store(own).arrays.get(name, list)()
             finally:
@@ -247,20 +248,14 @@ class FileSet:
 
 
 def reads_labels(request: Request, has_labels: bool) -> bool:
-    """Return whether axes get their roles from labels: in new runs, unless xarray is needed and missing."""
+    """Return whether axes get their roles from labels: in new runs. Raise `UsageError` if that lacks xarray."""
     if request.schema is not None and request.schema.field_axes is None and not request.options.axes:
         return False
     if request.schema is None and request.rules.edition < 3:
         return False
-    if not has_labels or find_spec("xarray") is not None:
-        return True
-    if request.schema is not None or request.options.axes:
+    if has_labels and find_spec("xarray") is None:  # an import would take long, and the cache may have the labels
         library("xarray", f"{request.path}: reading its coordinates")
-    request.note(
-        f"without xarray the coordinates are not read, and the axes are guessed from their names and places, which "
-        f"can be wrong: {install_command('xarray')}"
-    )
-    return False
+    return True
 
 
 def open_store(request: Request) -> Store:

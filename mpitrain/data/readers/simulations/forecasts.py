@@ -5,6 +5,8 @@
     held out                  7-9                      5-7 and 6-8 would share steps with both parts
 
 Of `FEWEST_SIMULATIONS` or more, a tenth is held out whole. Of fewer, the last tenth of each.
+But simulations with the same dates, as the members of an ensemble, know each other's weather: no held-out date is
+trained on.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,6 +19,7 @@ import numpy as np
 
 from mpitrain.data.loading.chunked import KEPT, MOST_LANES
 from mpitrain.data.loading.fitting import compare_ranges
+from mpitrain.data.loading.holdout import all_dates_are_shared, first_held_date
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles, scales
 from mpitrain.data.readers.simulations.calendars import Clock
@@ -28,7 +31,6 @@ from mpitrain.data.readers.simulations.timeline import (
     Timeline,
     has_half_days,
     months_of,
-    note_shared_dates,
     note_unread_dates,
     steps_at,
     stretches,
@@ -37,14 +39,14 @@ from mpitrain.data.readers.simulations.timeline import (
     usual_step,
 )
 from mpitrain.data.readers.simulations.units import units_differ
-from mpitrain.data.readers.simulations.variables import Simulations, note_other_levels, simulations_in, surveyed
+from mpitrain.data.readers.simulations.variables import Simulations, check_levels, simulations_in, surveyed
 from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.fields import Forecasts
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, order_by_chunks
-from mpitrain.data.wording import TOO_GOOD, counted, in_order_of, listed, resolved
+from mpitrain.data.wording import counted, in_order_of, listed, resolved
 from mpitrain.errors import UsageError
 
 FEWEST_SIMULATIONS = 5
@@ -73,7 +75,6 @@ def read_forecasts(request: Request) -> Forecasts:
         )
     elif request.purpose == "train":
         train, test, how = _split(request, _held_steps(file_set, found), timeline, starts, span)
-        note_shared_dates(request, timeline.clock, timeline.times[train + span], timeline.times[test + span])
     if request.schema is None:
         schema = _measured(file_set, windows, forecast, train, span)
     else:
@@ -209,7 +210,7 @@ def _sources(request: Request, found: Simulations, what: str, names: Sequence[st
         unit, expected = _unit(found, name), dict(run)[axes.entries(array)[0]]
         if units_differ(unit, expected):
             raise UsageError(f"{request.path}: {name} in {unit!r}, expected {expected!r} as in the run; convert it")
-        note_other_levels(request, name, array, found.variables[name].arrays.values())
+        check_levels(request, name, array, found.variables[name].arrays.values())
         theirs, ours = axes.channel_axes(array), found.axes.channel_axes(name)
         if len(ours) != len(theirs) or (len(ours) > 1 and axis_roles.matched_axes(request, theirs, ours) != ours):
             has, wanted = (listed(axis.name for axis in some) or "none" for some in (ours, theirs))
@@ -391,6 +392,30 @@ def _split(
     request: Request, held_steps: np.ndarray, timeline: Timeline, starts: np.ndarray, span: int
 ) -> tuple[np.ndarray, np.ndarray, str]:
     """Return the starts of the samples to train on and of those held out, and how they were chosen in words."""
+    train, test, how = _split_by_steps(request, held_steps, timeline, starts, span)
+    if not (request.rules.holds_out_dates and timeline.clock.has_dates):
+        return train, test, how
+    times = timeline.times
+    shared = np.cumsum([0, *np.isin(times, times[_steps_of(test, span, 1)])])
+    is_free = shared[train + span + 1] == shared[train]
+    if is_free.all() or not np.ptp(times[starts]):
+        return train, test, how
+    is_named = held_steps[test].all()
+    if is_named and is_free.mean() >= 0.5:
+        return train[is_free], test, f"{how}; their dates are not trained on"
+    if not is_named:
+        train = test = starts[~held_steps[starts] & ~held_steps[starts + span]]
+    first = first_held_date(times[test])
+    train, test = train[times[train + span] < first], test[times[test] >= first]
+    if not len(train):
+        raise all_dates_are_shared(request)
+    return train, test, "the last dates of the held-out files" if is_named else "the last dates"
+
+
+def _split_by_steps(
+    request: Request, held_steps: np.ndarray, timeline: Timeline, starts: np.ndarray, span: int
+) -> tuple[np.ndarray, np.ndarray, str]:
+    """Return what `_split` does, whatever dates the simulations have."""
     held = np.cumsum([0, *held_steps])
     held = held[starts + span + 1] - held[starts]  # steps of each sample
     if (held == 0).any() and (held > span).any():
@@ -403,8 +428,6 @@ def _split(
     if held_steps.any() and request.field_rules:
         request.note(f"the held-out files have fewer than {span + 1:,} steps in a row, and are not used")
         starts = starts[held == 0]
-    elif held.any():
-        request.note(f"the run keeps its split, and may train on the held-out files: {TOO_GOOD}")
     own = [some for some in np.split(starts, np.searchsorted(starts, timeline.bounds[1:-1])) if len(some)]
     if short := len(timeline.bounds) - 1 - len(own):
         request.note(f"{counted(short, 'simulation')} left out, without {span + 1:,} even steps in a row")
@@ -473,7 +496,7 @@ def _measured(file_set: FileSet, windows: _Windows, forecast: Forecast, train: n
         steps = steps[steps >= 0] if (steps >= 0).any() else windows.steps_of(name, train[:1], 0)
         arrays[name] = Picked(windows.channels(source, uncached), steps)
     what = [list(arrays), list(windows.targets), found.axes.axes, forecast.lead, forecast.history, forecast.rollout]
-    numbers = scales.scales_of(request, ["statistics", what], arrays)
+    numbers = scales.scales_of(request, ["statistics", what], arrays, windows.targets)
     scale = {
         entry: pair for name, own in numbers.items() for entry, pair in zip(found.axes.entries(name), own, strict=True)
     }

@@ -43,7 +43,7 @@ from mpitrain.data.readers.simulations.output_labels import Labelling, output_ar
 from mpitrain.data.readers.simulations.pairing import paired
 from mpitrain.data.readers.simulations.steps import Steps, copied
 from mpitrain.data.readers.simulations.survey import survey
-from mpitrain.data.readers.simulations.timeline import Timeline, check_times, joined, note_shared_dates, steps_at
+from mpitrain.data.readers.simulations.timeline import Timeline, check_times, joined, steps_at
 from mpitrain.data.readers.simulations.variables import (
     check_alike,
     like_reference,
@@ -220,11 +220,12 @@ class JoinedFiles:
                 check_alike(self.file_set, files, own, numbers, self.sources[first][1][0], self._axes(name)[1:])
                 self._timelines[name] = self._timeline(name, first, files)
         self._compare_parts(parts, files)
-        if request.purpose == "train":
-            trained, *held = (self._timelines[part[self.main]] for part in parts)
-            times = np.sort(trained.times)
-            note_shared_dates(request, trained.clock, times, held[0].times if held else times[1:][np.diff(times) == 0])
         return True
+
+    def dates(self, name: str) -> np.ndarray | None:
+        """Return the time of each sample of an array; None unless these are dates."""
+        timeline = self._timelines[name]
+        return timeline.times if timeline.clock.has_dates else None
 
     def _kinds(self, parts: Parts, inputs: Sequence[str]) -> tuple[str, list[str], list[str]]:
         """Return the main input, those without time, and those with a single step, as ERA5's constants have."""
@@ -262,7 +263,7 @@ class JoinedFiles:
         )
 
     def _compare_parts(self, parts: Parts, files: Sequence[File]) -> None:
-        """Note other units, levels or coordinates in a later part. Raise `UsageError` for other samples."""
+        """Raise `UsageError` for other units, levels or samples in a later part. It may be of another region."""
         for part, base in product(parts[1:], parts[0]) if self.file_set.by_labels else ():
             (own, numbers), (other, expected) = self.sources[part[base]], self.sources[parts[0][base]]
             times, earlier = (self._timelines[one[base]].times for one in (part, parts[0]))
@@ -277,13 +278,9 @@ class JoinedFiles:
                         f"{self.paths[numbers[0]]}: {own} would serve the same times in two parts, expected it in each "
                         f"part; split it as the other variables are"
                     )
-            elif own == other:
-                try:
-                    check_alike(
-                        self.file_set, files, own, expected[:1] + numbers[:1], expected[0], self._axes(part[base])[1:]
-                    )
-                except UsageError as fault:  # 0.6.0 has accepted it
-                    self.request.note(f"the parts differ, so the score may mislead: {fault}")
+            elif own == other and (self.request.rules.refuses_doubts or self.request.purpose != "train"):
+                both, space = expected[:1] + numbers[:1], self._axes(part[base])[1:]
+                check_alike(self.file_set, files, own, both, expected[0], space, any_grid=True)
 
     def _timeline(self, name: str, first: str, files: Sequence[File]) -> Timeline:
         """Return the samples of an array. Raise `UsageError` unless they are those of the `first` one of its part."""
@@ -312,7 +309,7 @@ class JoinedFiles:
             return self._at_times(name, timeline, first)
         if numbers != expected:
             main = self._timelines[first]
-            timeline = paired(self.paths, timeline, main, self.request.note)
+            timeline = paired(self.request, self.paths, timeline, main)
             check_times(self.request, own, timeline, other, main)
             pairs = zip(*(one.places[one.bounds[:-1], 0].tolist() for one in (timeline, main)), strict=True)
             for number, partner in pairs if not files[numbers[0]].times else ():

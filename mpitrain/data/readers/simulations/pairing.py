@@ -5,24 +5,27 @@ run10.nc   run10_forcing.nc     So simulations are paired by their marks: the wo
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from os.path import commonpath, relpath
 from pathlib import Path
 
 import numpy as np
 
+from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations.timeline import Timeline
+from mpitrain.data.wording import listed
+from mpitrain.errors import UsageError
 
 Marks = tuple[tuple[int, str], ...]
 """Words as (-1, word), and numbers as (number, "")."""
 
 
-def paired(paths: Sequence[Path], own: Timeline, main: Timeline, note: Callable[[str], None]) -> Timeline:
+def paired(request: Request, paths: Sequence[Path], own: Timeline, main: Timeline) -> Timeline:
     """Return the `own` timeline of a variable, with its simulations in the order of those of `main`.
 
-    If their marks do not match, they are paired in the order of their counters, or else as text. That gets a `note`,
-    unless folders, times or members confirm it.
+    Raise `UsageError` if their marks do not match, unless folders, times or members confirm their order. An older run
+    pairs them in the order of their counters, or else as text.
     """
     files, expected = _first_files(own), _first_files(main)
     if len(files) != len(expected) or files == expected or len({*files}) == len({*expected}) == 1:
@@ -38,11 +41,12 @@ def paired(paths: Sequence[Path], own: Timeline, main: Timeline, note: Callable[
         order[sorted(range(len(files)), key=theirs.__getitem__)] = sorted(range(len(files)), key=ours.__getitem__)
         found = _reordered(own, order)
         own = own if _labels(own) == labels != _labels(found) else found
-    if not marks_match and not (_labels(own) == labels and len(set(labels)) == len(labels)):
+    is_confirmed = marks_match or (_labels(own) == labels and len(set(labels)) == len(labels))
+    if request.rules.refuses_doubts and not is_confirmed:
         pairs = [f"{one} with {other}" for one, other in zip(_names(paths, own), names[1], strict=True)]
-        note(
-            f"the names do not say which simulations belong together, so they are paired in their order: "
-            f"{', '.join(pairs[:3])}{' ...' * (len(pairs) > 3)}; if that is wrong, give them the same numbers"
+        raise UsageError(
+            f"{request.path}: the names do not say which simulations belong together, perhaps {listed(pairs, 3)}; "
+            f"expected the same numbers or words in the names of each; rename them so"
         )
     return own
 

@@ -5,7 +5,7 @@
     era5_test.nc    test/*.nc     not used, since another part is held out
     static.nc       std_dev.nc    their variables do not come split, and so serve all parts
 
-Each variable is judged by the names of the files that hold it.
+Each variable is judged by the names of the files that hold it. If none is named train, those without a part are.
 Up to 0.6.0 a name had to be only a part, as train.nc is, and all other files were trained on. Stored runs keep that.
 """
 
@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 from mpitrain.data.loading.folders import HELD, chosen_parts, is_only_a_part, part_named, root_of, shared_folders
 from mpitrain.data.loading.request import Request
-from mpitrain.data.wording import TOO_GOOD, listed
+from mpitrain.data.wording import listed
+from mpitrain.errors import UsageError
 
 Naming = Mapping[int, tuple[str, str]]
 """For the number of each file: train, one of `HELD`, or ""; and its path up to the name that says so."""
@@ -55,10 +56,13 @@ def parts_of(
     @cache
     def naming_of(numbers: tuple[int, ...]) -> Naming:
         loose, own = _loose_parts({at: relative[at] for at in numbers}), {at: strict[at] for at in numbers}
+        if is_new and request.rules.holds_out_dates:
+            loose = _with_training_part(request, loose)
         if is_new and _comes_split(loose):
             return loose
-        if request.purpose == "train":
-            _note_unsettled(request, own, loose)
+        if is_new and {part for part, _ in loose.values()} == {"train", ""}:
+            train, others = (_places(one for one in loose.values() if one[0] == part) for part in ("train", ""))
+            request.note(f"nothing beside {train} is named val or test, so {others} is trained on, too")
         return own
 
     namings = {name: naming_of(tuple(at for at, own in enumerate(names) if name in own)) for name in wanted}
@@ -103,6 +107,19 @@ def _loose_parts(paths: Mapping[int, Path]) -> Naming:
     return last if _comes_split(last) and not _comes_split(first) else first
 
 
+def _with_training_part(request: Request, naming: Naming) -> Naming:
+    """Return a naming in which the files without a part are trained on, if all others are named to be held out."""
+    parts = {part for part, _ in naming.values()}
+    if "train" in parts or len(parts) < 2:
+        return naming
+    if "" not in parts:
+        raise UsageError(
+            f"{request.path}: {_places(naming.values())} are all named to be held out, expected a part to train on, "
+            f"too; add one, or name one of them train"
+        )
+    return {number: (part or "train", place) for number, (part, place) in naming.items()}
+
+
 def _comes_split(naming: Naming) -> bool:
     parts = {part for part, _ in naming.values()}
     return "train" in parts and not parts.isdisjoint(HELD)
@@ -116,20 +133,3 @@ def _kept_parts(request: Request, naming: Naming) -> set[str]:
 
 def _places(named: Iterable[tuple[str, str]]) -> str:
     return listed(dict.fromkeys(place for _, place in named), 3)
-
-
-def _note_unsettled(request: Request, used: Naming, loose: Naming) -> None:
-    """Say so if files are `used` for training, though the words of their `loose` names do not ask for that."""
-    said = {part for part, _ in loose.values()}
-    trained = [one for number, one in loose.items() if used[number][0] == "train"]
-    if len(said) < 2:
-        return
-    if "train" not in said:
-        if tests := _places(one for one in trained if one[0]):
-            request.note(f"nothing is named train, so {tests} is trained on, too; to hold it out, name the others so")
-    elif others := _places(one for one in trained if one[0] != "train"):
-        if said == {"train", ""}:
-            train = _places(one for one in loose.values() if one[0])
-            request.note(f"nothing beside {train} is named val or test, so {others} is trained on, too")
-        else:
-            request.note(f"the run keeps its split, and trains on {others}, too: {TOO_GOOD}")

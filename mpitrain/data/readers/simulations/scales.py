@@ -1,7 +1,7 @@
 """What is measured of the steps to train on: the scale of each variable and of its changes, and where it is missing."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,14 +26,18 @@ def some_of(steps: np.ndarray, step_bytes: int, most: int = MEASURED) -> np.ndar
     return np.sort(steps[epoch_order(len(steps), 0, 0)[: max(1, min(most, LOOKED_AT // step_bytes))]])
 
 
-def scales_of(request: Request, what: Any, arrays: Mapping[str, Rows]) -> dict[str, list[tuple[float, float]]]:
+def scales_of(
+    request: Request, what: Any, arrays: Mapping[str, Rows], targets: Collection[str]
+) -> dict[str, list[tuple[float, float]]]:
     """Return the mean and the deviation of each channel of each array (steps, *space, channels). Collective."""
 
     def measure(name: str) -> list[tuple[float, float]]:
         try:
-            mean, deviation = Statistics.of(arrays[name])
+            mean, deviation = found = Statistics.of(arrays[name])
         except Infinite as error:
             raise UsageError(f"{request.path}: {name}: {error}") from None
+        if request.rules.tames_constants and name not in targets:
+            mean, deviation = found.for_inputs(arrays[name])
         return list(zip(mean.tolist(), deviation.tolist(), strict=True))
 
     found = request.prepared(what, lambda draft: draft.team.map("measuring the variables", measure, list(arrays)))

@@ -211,15 +211,6 @@ def check_times(request: Request, name: str, own: Timeline, other: str, theirs: 
     )
 
 
-def note_shared_dates(request: Request, clock: Clock, trained: np.ndarray, held: np.ndarray) -> None:
-    """Say so if some `held`-out times are dates that are `trained` on, in another simulation."""
-    if clock.has_dates and len(shared := np.intersect1d(trained, held)):
-        request.note(
-            f"held-out samples have dates that are trained on in other members or files, the first "
-            f"{clock.text(shared[0])}: the score may flatter; to avoid that, give val.nc dates that train.nc lacks"
-        )
-
-
 def note_unread_dates(request: Request, timeline: Timeline) -> None:
     """Say so if the times of a forecast seem to be dates in digits, and count as plain numbers."""
     clock, times = timeline.clock, timeline.times

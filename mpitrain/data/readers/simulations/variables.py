@@ -198,7 +198,7 @@ def simulations_in(
         timelines[name] = same or joined(file_set, files, opened, name, having[name])
     main = next((name for name in varying if name not in forcings), varying[0])
     for name in varying:
-        timelines[name] = paired(paths, timelines[name], timelines[main], request.note)
+        timelines[name] = paired(request, paths, timelines[name], timelines[main])
         if name not in forcings:
             check_times(request, name, timelines[name], main, timelines[main])
         elif len(timelines[name].bounds) == len(timelines[main].bounds):
@@ -246,15 +246,18 @@ def field_axes(
     return FieldAxes((*others, *every), names, levels=tuple(levels))
 
 
-def note_other_levels(request: Request, name: str, in_run: str, arrays: Iterable[FileArray]) -> None:
-    """Say so if a variable is on a single level, and its counterpart `in_run` was on another."""
+def check_levels(request: Request, name: str, in_run: str, arrays: Iterable[FileArray]) -> None:
+    """Raise `UsageError` if a variable is on a single level, and its counterpart `in_run` was on another."""
     axes = request.schema and request.schema.field_axes
     run = [level[1:] for level in (axes.levels if axes else ()) if level[0] == in_run]
     known = {in_basic_unit(*level[1:]) for level in run}
     for array in arrays if run else ():
         if array.levels and known.isdisjoint(in_basic_unit(*level[1:]) for level in array.levels):
             found, expected = ("{} {:g} {}".format(*some[0]).rstrip() for some in (array.levels, run))
-            return request.note(f"{name} is at {found}, and in the run at {expected}: the model has not learnt this")
+            raise UsageError(
+                f"{request.path}: {name} at {found}, expected {expected} as in the run; select that level, or to use "
+                f"the model here all the same, drop the coordinate, as xarray's drop_vars does"
+            )
 
 
 def _constants_of_run(request: Request) -> list[str]:
@@ -408,9 +411,18 @@ def with_members(file: File, array: FileArray, members: Sequence[str]) -> FileAr
 
 
 def check_alike(
-    file_set: FileSet, files: Sequence[File], name: str, numbers: Sequence[int], first: int, space: Collection[str]
+    file_set: FileSet,
+    files: Sequence[File],
+    name: str,
+    numbers: Sequence[int],
+    first: int,
+    space: Collection[str],
+    any_grid: bool = False,
 ) -> None:
-    """Raise `UsageError` unless a variable is the same in these files, and has the coordinates of the `first` file."""
+    """Raise `UsageError` unless a variable is the same in these files, and has the coordinates of the `first` file.
+
+    With `any_grid`, the axes of `space` may cover another region.
+    """
     paths, own, grid = file_set.paths, files[numbers[0]], files[first].grid
     known = axis_roles.known_roles(file_set.request)
     expected = own.arrays[name]
@@ -455,7 +467,7 @@ def check_alike(
                     f"select them in that order, as xarray's sel does"
                 )
         for axis, values in file.grid.items():
-            ends = grid.get(axis, values) if axis in space else values
+            ends = grid.get(axis, values) if axis in space and not any_grid else values
             if values != ends and not np.allclose(values, ends, 1e-6, 1e-5 * np.ptp(ends), equal_nan=True):
                 raise UsageError(
                     f"{path}: {axis} runs from {values[0]:g} over {values[2]:g} to {values[3]:g}, expected "
