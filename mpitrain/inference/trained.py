@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, overload
 
 import numpy as np
 
-from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
@@ -48,7 +47,7 @@ from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.initial import schema_of_run
-from mpitrain.training.upgrade.tables import resize
+from mpitrain.training.upgrade.tables import other_sizes
 from mpitrain.training.upgrade.weights import with_marks
 from mpitrain.world import World
 
@@ -200,13 +199,11 @@ def _with_weights(
     if (
         config is None
         and schema is not None
-        and resize(model, {key: np.shape(weights[key]) for key in weights}, schema)
+        and other_sizes(model, {key: np.shape(weights[key]) for key in weights}, schema)
     ):
-        logger.warning(
-            "%s: the model gets the run's numbers of inputs and classes in the place of its own; an earlier "
-            "release may have read the table otherwise, and load(..., edition=%d) reads it by the run's rules",
-            run,
-            schema.edition,
+        raise UsageError(
+            f"{run}: its table was read with other inputs or classes than the model has, expected the run's; build the "
+            f"model for data.load(..., edition={schema.edition}), which reads the table by the run's rules"
         )
     adapt_network(model, weights)
     Layout.of(model).check(weights, str(run if config is None else checkpoint.path))

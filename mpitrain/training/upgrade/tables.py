@@ -1,6 +1,6 @@
 """Programs whose table was read with other inputs or classes when their run began.
 
-A program sizes its layers by its samples before `fit` or `load` sees the run. So these layers get the stored sizes.
+A program sizes its layers by its samples before `fit` sees the run. So these layers get the stored sizes.
 """
 
 from collections.abc import Mapping
@@ -34,19 +34,24 @@ def has_same_options(options: Options, schema: Schema) -> bool:
     )
 
 
-def resize(model: Layer, shapes: Shapes, schema: Schema | None) -> bool:
-    """Give a network the stored `shapes`, if they differ only by the inputs or the classes of an older run's table.
+def other_sizes(model: Layer, shapes: Shapes, schema: Schema | None) -> dict[int, int]:
+    """Return the stored size for each other one of a model, if an older table's inputs or classes explain them all.
 
-    A size may be a multiple of these. Return True if any layer has changed.
+    `shapes` are the stored ones. A size may be a multiple of these.
     """
     if schema is None or not schema.columns or (schema.options is not None and schema.edition == Schema.edition):
-        return False
+        return {}
     pairs = ((own, shapes.get(name, own)) for name, own in Layout.of(model).shapes.items())
     sizes = {(now, was) for own, stored in pairs for now, was in zip(own, stored, strict=False) if now != was}
     of_data = [(now, was) for now, was in sizes if was in (*schema.shape[-1:], len(schema.classes))]
-    if not sizes or not all(any(now * then == was * today for today, then in of_data) for now, was in sizes):
-        return False
-    return any([_resize_layer(layer, path, shapes, dict(sizes)) for path, layer in leaves(model)])
+    fits = all(any(now * then == was * today for today, then in of_data) for now, was in sizes)
+    return dict(sizes) if fits else {}
+
+
+def resize(model: Layer, shapes: Shapes, schema: Schema | None) -> bool:
+    """Give a model the stored `shapes`, if it has `other_sizes`. Return True if any layer has changed."""
+    sizes = other_sizes(model, shapes, schema)
+    return bool(sizes) and any([_resize_layer(layer, path, shapes, sizes) for path, layer in leaves(model)])
 
 
 def _resize_layer(layer: Layer, path: str, shapes: Shapes, sizes: Mapping[int, int]) -> bool:
