@@ -9,8 +9,7 @@ from cyclopts import Parameter
 
 from mpitrain.base.messages.spelling import as_flags
 from mpitrain.cli.options import with_other_data
-from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.editions import EDITION
+from mpitrain.data.catalogue import notes_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
@@ -18,11 +17,6 @@ from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
 
 DEFAULTS = FileFlags()
-
-CHANGED_DATA = (
-    "the run's data have changed since it was saved, and are split anew: it may have trained on samples that are now "
-    "held out; give --data only samples that it has not seen"
-)
 
 
 @as_flags()
@@ -49,7 +43,7 @@ def eval(
         Folder of a run.
     data
         A file or folder, all of whose samples are scored; or a name, whose held-out samples are. They are read through
-        the schema of the run. Default: the held-out samples of the run.
+        the schema of the run. Of the run's own data, which are the default, only the held-out samples are scored.
     data_dir
         Folder or file, if the data are given by a name.
     best
@@ -59,7 +53,6 @@ def eval(
     precision
         int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
-    from mpitrain.data.wording import TOO_GOOD
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.inference.frozen_network import placement_of
@@ -68,11 +61,11 @@ def eval(
     from mpitrain.nn.predict import check_precision
     from mpitrain.parallel.mesh import shown as shown_mesh
     from mpitrain.training.command.build import build
-    from mpitrain.training.command.reading import samples_for, schema_of
+    from mpitrain.training.command.reading import schema_of
+    from mpitrain.training.command.unseen import unseen_samples
     from mpitrain.training.pretrained.config import with_model
     from mpitrain.training.store.checkpoint import newest
     from mpitrain.training.trainer.devices import on_device
-    from mpitrain.training.trainer.same_data import data_differ
 
     check_precision(precision, on_host=device == "cpu")
     folder = RunFolder(run)
@@ -84,7 +77,8 @@ def eval(
         folder.config,
     )
     config = with_other_data(own, data, data_dir, options)
-    whole = data is not None and data not in NAMES
+    moved = own if data is None else replace(own, data=data, data_dir=None)
+    as_own = with_other_data(moved, None, data_dir, options)
     with init() as hosts, on_device(hosts, device) as (world, own_device):
         found = newest(world, folder)
         if found is None:
@@ -94,14 +88,9 @@ def eval(
         schema = schema_of(world, own, run, found)
         if schema is None and other_data:
             print("the run's own data are gone: the given data are normalised by their own mean and deviation instead")
-        samples = samples_for(
-            world, config, run, schema, "score" if whole and schema else "train", edition=EDITION if schema else 1
-        )
-        notes = [note for note in notes_of(samples) if other_data or TOO_GOOD in note]
-        if whole and schema and not schema._field_rules and agreed(world, lambda: _is_among_fields(data, own.data)):
-            of_run = samples_for(world, own, run, schema, "train", edition=EDITION)
-            notes += [note for note in notes_of(of_run) if TOO_GOOD in note]
-        for note in notes if world.rank == 0 else ():
+        as_own = config if data is None else with_model(world, as_own, run)
+        config, samples = unseen_samples(world, run, found, schema, own, config, as_own)
+        for note in notes_of(samples) if other_data and world.rank == 0 else ():
             print(note, file=sys.stderr)
         weights, step = agreed(world, lambda: weights_of(run, found, best))
         couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
@@ -114,9 +103,6 @@ def eval(
             config, global_batch=batch, optimiser="sgd", momentum=0.0, microbatches=1 if config.stages > 1 else None
         )
         trainer = build(world, config, samples, own_device, weights, learns)
-        changed = not other_data and data_differ(world, samples, trainer.shown, found.origin.data, trainer.options)
-        if changed and world.rank == 0:
-            print(CHANGED_DATA, file=sys.stderr)
         held_out, score = trainer.evaluate(), trainer.task.score
         details = held_out.details(trainer)
         if world.rank == 0:
@@ -150,11 +136,3 @@ KEPT = frozenset((
     *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
 """Options of the run that say what its network, its loss and its data are."""
-
-
-def _is_among_fields(data: str | None, of_run: str | None) -> bool:
-    """Return whether some `data` are one of the files of fields that a run was given as a folder or a pattern."""
-    from mpitrain.data.loading.folders import stores_in
-
-    given, own = Path(data or "").resolve(), Path(of_run or "").resolve()
-    return bool(of_run) and given != own and any(path.resolve().is_relative_to(given) for path in stores_in(own))

@@ -80,10 +80,12 @@ def test_a_table_is_learnt_scored_and_predicted_without_the_training_file(told, 
 @pytest.mark.thorough
 @pytest.mark.parametrize("target", ["price", "price,tax"])
 def test_numbers_come_back_in_their_own_unit(told, tmp_path, target):
-    areas = np.random.default_rng(0).uniform(30, 200, 200).round(1)
+    areas = np.random.default_rng(0).uniform(30, 200, 400).round(1)
     truth = np.c_[3000 * areas, -20 * areas][:, : 1 + target.count(",")]
-    write_table(tmp_path / "a.csv", [["area", *target.split(",")], *np.c_[areas, truth].tolist()])
-    told("--data", "a.csv", "--target", target, "--folder", "run", "--epochs", 15)
+    for name, rows in zip(("old.csv", "a.csv"), np.split(np.c_[areas, truth], 2), strict=True):
+        write_table(tmp_path / name, [["area", *target.split(",")], *rows.tolist()])
+    truth = truth[200:]
+    told("--data", "old.csv", "--target", target, "--folder", "run", "--epochs", 15)
     found = np.array([line.split() for line in told("predict", "run", "a.csv").splitlines()], float)
     assert (np.sqrt(np.mean((found - truth) ** 2, axis=0)) < 0.1 * truth.std(axis=0)).all()
     assert score(told("eval", "run", "--data", "a.csv")) == pytest.approx(

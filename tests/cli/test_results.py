@@ -13,12 +13,13 @@ RARE = "<b>[red]rare"
 
 @pytest.fixture
 def table(tmp_path):
-    """Write a table with a rare class, which its input shows only vaguely, and a price."""
+    """Write a table with a rare class, which its input shows only vaguely, and a price; and new rows like it."""
     generator = np.random.default_rng(0)
     x, noise = generator.normal(size=(2, 1500))
     classes, prices = np.where(x + noise > 2.4, RARE, "usual"), np.round(5000 + 900 * x + 300 * noise)
     lines = [f"{a:.4f},{b},{c}\n" for a, b, c in zip(x, classes, prices, strict=True)]
     (tmp_path / "table.csv").write_text("x,kind,price\n" + "".join(lines))
+    (tmp_path / "new.csv").write_text("x,kind,price\n" + "".join(line.replace(",", "1,", 1) for line in lines))
     return classes, prices
 
 
@@ -49,9 +50,9 @@ def test_an_imbalanced_table_is_told_from_guessing(here, table, tmp_path):
 def test_class_weights_find_the_rare_class_and_eval_shows_it(here, table, tmp_path):
     out = here(*OPTIONS, "--target", "kind", "--inputs", "x", "--class-weights", "balanced", "--virtual", 2)[1]
     assert "  comm " in out and rows_of(out)["best"].startswith("balanced_accuracy")
-    truth, predicted = table[0], here("predict", "run", "table.csv")[1].splitlines()
+    truth, predicted = table[0], here("predict", "run", "new.csv")[1].splitlines()
     precision, recall, f1, count = (one[0] for one in metrics.precision_recall_fscore_support(truth, predicted))
-    lines = [line.split() for line in here("eval", "run", "--data", "table.csv")[1].splitlines()]
+    lines = [line.split() for line in here("eval", "run", "--data", "new.csv")[1].splitlines()]
     assert recall > 0.6 and [RARE, f"{precision:.1%}", f"{recall:.1%}", f"{f1:.1%}", str(count)] in lines
     assert lines[1] == f"baseline: {1 - count / 1500:.2%} (always class usual)".split()
     assert [line[1:] for line in lines[-2:]] == [
@@ -66,8 +67,8 @@ def test_numbers_are_judged_in_their_own_unit(here, table, tmp_path):
     line = "mpitrain: --class-weights balanced: expected classes to predict, found numbers in table.csv"
     assert here(*options, "--class-weights", "balanced")[::2] == (2, f"{line}; omit it\n")
     assert "warning" not in rows_of(here(*options)[1])
-    truth, predicted = table[1], np.array(here("predict", "run", "table.csv")[1].split(), float)
-    out = here("eval", "run", "--data", "table.csv")[1]
+    truth, predicted = table[1], np.array(here("predict", "run", "new.csv")[1].split(), float)
+    out = here("eval", "run", "--data", "new.csv")[1]
     found = {name: float(value) for name, value in re.findall(r"^([\w .]+): ([\d.]+)", out, re.MULTILINE)}
     mae, r2 = metrics.mean_absolute_error(truth, predicted), metrics.r2_score(truth, predicted)
     assert found == pytest.approx({"baseline": truth.std(), "mean abs. error": mae, "R squared": r2}, rel=1e-3)

@@ -183,9 +183,10 @@ def test_masks_from_the_first_look_to_the_export(here, tmp_path):
 def test_numbers_are_predicted_in_their_own_unit(here, tmp_path, x, y, expected):
     np.savez(tmp_path / "own.npz", x=x, y=y)
     assert here("--data", "own.npz", *TINY, "--epochs", 1, "--folder", "run")[0] == 0
-    assert here("predict", "run", "own.npz", "-o", "out.npy")[0] == 0
+    np.savez(tmp_path / "new.npz", x=x + 0.01, y=y)
+    assert here("predict", "run", "new.npz", "-o", "out.npy")[0] == 0
     rmse = np.sqrt(np.mean((np.load(tmp_path / "out.npy") - expected) ** 2))
-    said = here("eval", "run", "--data", "own.npz")[1]
+    said = here("eval", "run", "--data", "new.npz")[1]
     assert float(said.split("RMSE ")[1].split()[0]) == pytest.approx(rmse, rel=1e-3)
 
 

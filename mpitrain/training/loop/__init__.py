@@ -117,7 +117,7 @@ def fit(
         )
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
         if folder.saved is None and folder.trials is not None:
-            refuse_seen_samples(trainer, folder.held_out)
+            refuse_seen_samples(trainer, folder.split.get("held_out", ""))
         folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
         if (summary := _ended_before(run, folder, changes, is_quiet)) is None:
@@ -125,7 +125,7 @@ def fit(
             folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
             summary = run.run_to_end(signals, periods, keep, progress, profile)
         if summary is not None and folder.trials is not None:
-            note_training(trainer, folder.held_out)
+            note_training(trainer, folder.split.get("held_out", ""))
         folder.files.is_interrupted = summary is None
         if summary is not None and given is None:
             folder.end_after_signal(world, signals, run.step, summary)

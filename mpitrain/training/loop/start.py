@@ -37,7 +37,7 @@ from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.training.trainer.held_out import held_out_checksum
+from mpitrain.training.trainer.held_out import holds_out_others, split_of
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
@@ -64,7 +64,7 @@ class OpenFolder:
     new_data: bool = False  # they have changed since the checkpoint
     experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
     trials: ProgramTrials | None = None
-    held_out: str = ""  # a checksum of the held-out samples, whatever their normalisation
+    split: dict[str, Any] = field(default_factory=dict)  # see `held_out.split_of`
 
     @property
     def is_branching(self) -> bool:
@@ -237,9 +237,14 @@ def _checksum(checkpoint: Path) -> str:
 def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
-    folder.held_out = from_rank_0(world, lambda: held_out_checksum(trainer.samples))
-    if saved is None:
-        return []
+    changed = [] if saved is None else _load(trainer, folder, saved)
+    folder.split = from_rank_0(world, lambda: split_of(trainer.samples, with_marks=folder.options is not None))
+    return changed
+
+
+def _load(trainer: BaseTrainer, folder: OpenFolder, saved: Checkpoint) -> list[str]:
+    """Do what `resume` does for a folder that has a checkpoint."""
+    world = trainer.world
     if (was := saved.origin.description).get("caller") != (now := folder.description_of(trainer))["caller"]:
         agreed(world, lambda: folder.allowed(changes(was, now)))  # no upgrade makes that fit
     notes = notes_of(world, saved)
@@ -273,13 +278,16 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     left = agreed(world, load)
     if left and world.rank == 0:
         logger.warning("%s: not carried over, since this strategy has none that fits: %s", saved.path, ", ".join(left))
-    if data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options):
-        if not folder.is_branching and notes.get("held_out") not in (None, "", folder.held_out):
-            raise UsageError(
-                f"{folder.files.path}: other samples are held out than before, and the run may have trained on them: "
-                f"expected the same; split the data as before, with one seed, or choose another folder",
-                agreed=True,
-            )
+    have_changed = data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
+    if not folder.is_branching and from_rank_0(
+        world, lambda: holds_out_others(trainer.samples, notes.get("split", {}), have_changed)
+    ):
+        raise UsageError(
+            f"{folder.files.path}: the data have changed: other samples are held out than before, and the run may have "
+            f"trained on them; expected the same data, split as before; restore them, or train anew in another folder",
+            agreed=True,
+        )
+    if have_changed:
         changed.append("the data have changed since")
         folder.new_data = True
     return changed + _edits(folder, readings, [] if folder.new_data else of_steps)

@@ -191,7 +191,7 @@ class TrainingLoop(Run):
             if self._hooks.has_custom_code and (changed := changed_settings(self.trainer, self._description)):
                 due |= {"last_settings": changed}
             due |= {"seeded": True} if self.trainer.options.reproducible else {}
-            due |= {"inputs": notes_on(self.trainer.model).input_shapes, "held_out": self._opened.held_out}
+            due |= {"inputs": notes_on(self.trainer.model).input_shapes, "split": self._opened.split}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
             text = json.dumps(plain | due | known).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}

@@ -22,9 +22,10 @@
          the attributes of custom layers, and each rank's state of callbacks, streams and generators (rank_states.py);
          those of custom optimisers and strategies; the steps that each parameter has missed
 
-The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs, a
-checksum of the held-out samples, and a mark that the data were read with seeded generators. A run may have
-mpitrain.json (experiment.py). Readers need none of these, and pass over what they do not know.
+The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs,
+checksums of the held-out and of some training samples (trainer/held_out.py), and a mark that the data were read with
+seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass over what they do
+not know.
 
 upgrade/migrations.py turns each into the next, and tests/released/ has stored samples of each.
 """

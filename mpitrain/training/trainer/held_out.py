@@ -1,6 +1,8 @@
 """Which samples are held out. A run, or a second trainer, must not score those that its model has trained on."""
 
+import math
 import zlib
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -9,7 +11,9 @@ import numpy as np
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import as_batch
-from mpitrain.engines.agreement import from_rank_0
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.report import Report
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import Generators, reachable
@@ -17,9 +21,16 @@ from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches import name_of
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.same_data import LARGE_FIELD
+from mpitrain.training.trainer.same_data import LARGE_FIELD, with_middle_rows
+from mpitrain.world import World
 
 SAMPLES, COLUMNS = 16, 8
+
+COMPARED, COMPARED_NUMBERS = 1 << 16, 1 << 22
+"""The most held-out samples of a file, and numbers in them, that a checksum covers."""
+
+MARKS = 256
+"""The most training samples whose checksums a run stores."""
 
 SEARCHED = 4096
 """The most held-out samples among which those of an earlier training are looked for."""
@@ -36,30 +47,139 @@ class Trained(NamedTuple):
 _TRAINED = WeakKeyDictionary[Layer, Trained]()
 
 
-def held_out_checksum(samples: Any) -> str:
-    """Return a checksum of how the first held-out inputs compare in some columns, which no normalisation changes.
+def _is_loaded(samples: Any) -> bool:
+    """Return whether `load` has made the samples. Then the same files give the same bits."""
+    report = vars(samples).get("report") if hasattr(samples, "__dict__") else None  # not that of wrapped samples
+    return isinstance(report, Report) and bool(report.reader)
 
-    It is "" for a stream, for samples that are too large, and for those that are drawn or augmented at random.
+
+def _blocks(samples: Any, count: int, most: int) -> list[slice]:
+    """Return stretches from all over `count` samples, with about `most` samples together; fewer of large ones."""
+    most = max(4, min(most, COMPARED_NUMBERS // _numbers_in(samples)))
+    length, blocks = -(-min(count, most) // SAMPLES), min(SAMPLES, count, most)
+    starts = np.linspace(0, count - length, blocks).astype(int).tolist()
+    return [slice(start, start + length) for start in starts]
+
+
+def _numbers_in(samples: Any) -> int:
+    """Return how many numbers `_inputs` reads of one sample."""
+    shape = samples._sources[2].shape[1:] if isinstance(samples, Labelled) else getattr(samples, "shape", ())
+    return max(1, math.prod(shape))
+
+
+def _inputs(samples: Any, part: slice, is_held_out: bool = True) -> np.ndarray:
+    """Return some inputs that `load` has read, a row for each sample; of arrays, without their normalisation."""
+    if isinstance(samples, Labelled):
+        rows = np.asarray(samples._sources[2 * is_held_out][part])
+    else:
+        read = samples.test_batch if is_held_out else samples.batch
+        arrays = flattened(as_batch(read(np.arange(part.start, part.stop)), name_of(samples)).inputs)[0]
+        rows = np.column_stack([array.reshape(len(array), -1) for array in arrays])
+    rows = rows.reshape(len(rows), -1)
+    if samples.kind in ("text", "texts"):
+        return rows.astype(np.int64)
+    with np.errstate(over="ignore"):  # a file that is saved again may have another type, or other last digits
+        return np.nan_to_num(rows.astype(np.float32), nan=np.inf) + np.float32(0)
+
+
+def held_out_checksum(samples: Any, count: int | None = None) -> str:
+    """Return a checksum of the inputs of the first `count` held-out samples; by default, of all.
+
+    A program may compute its samples with other rounding, or scale them otherwise. So of those it covers only how they
+    compare in some columns. It is "" for a stream, for huge samples, and for those that are drawn at random.
     """
-    if isinstance(samples, Stream) or (
-        getattr(samples, "streamed", False) and np.prod(getattr(samples, "shape", 1)) > LARGE_FIELD
-    ):
+    if isinstance(samples, Stream) or not samples.test_count:
+        return ""
+    count = samples.test_count if count is None else min(count, samples.test_count)
+    if _is_loaded(samples):
+        samples, found = with_middle_rows(samples), 0
+        for part in _blocks(samples, count, COMPARED):
+            found = zlib.crc32(_inputs(samples, part).tobytes(), found)
+        return f"{found:08x}"
+    if getattr(samples, "streamed", False) and np.prod(getattr(samples, "shape", 1)) > LARGE_FIELD:
         return ""
 
-    def read() -> int:
-        inputs = as_batch(samples.test_batch(slice(0, min(SAMPLES, samples.test_count))), name_of(samples)).inputs
+    def read(part: slice) -> int:
+        inputs = as_batch(samples.test_batch(part), name_of(samples)).inputs
         found = 0
         for array in flattened(arrays_of(inputs) if isinstance(inputs, Graph) else inputs)[0]:
             if array.size and array.dtype.kind in "biuf":
                 rows = array.reshape(len(array), -1)
-                some = rows[:, np.linspace(0, rows.shape[1] - 1, COLUMNS + 2, dtype=int)[1:-1]]
+                some = rows[:, np.linspace(0, rows.shape[1], COLUMNS + 2)[1:-1].astype(int)]
                 found = zlib.crc32((some[1:] > some[:-1]).tobytes(), found)
         return found
 
+    length = min(SAMPLES, count)
+    parts = [slice(start, start + length) for start in np.unique(np.linspace(0, count - length, 4, dtype=int)).tolist()]
     generators = Generators(reachable(samples, through_all=True))
-    is_steady = (first := read()) == read() and not generators.have_drawn()
+    sums = list(map(read, parts))
+    is_steady = sums[0] == read(parts[0]) and not generators.have_drawn()
     generators.put_back()
-    return f"{first:08x}" if is_steady else ""
+    return f"{zlib.crc32(str(sums).encode()):08x}" if is_steady else ""
+
+
+def split_of(samples: Any, with_marks: bool) -> dict[str, Any]:
+    """Return what a run stores of its samples: their counts, the `held_out_checksum`, and perhaps `marks_of` them.
+
+    Raise `UsageError` for held-out samples that the first evaluation would refuse.
+    """
+    if isinstance(samples, Labelled):
+        samples._check_steady_inputs(with_middle_rows(samples)._sources[2])
+    if not (held_out := held_out_checksum(samples)):
+        return {}
+    marks = {"marks": marks_of(samples)} if with_marks else {}
+    return {"held_out": held_out, "count": samples.count, "test_count": samples.test_count, **marks}
+
+
+def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool) -> bool:
+    """Return whether samples may be held out that a run with a stored `split` has trained on.
+
+    `have_changed` says whether the data have another fingerprint. Up to 0.7.0, a run stored only that.
+    """
+    is_loaded = _is_loaded(samples)
+    if not split:
+        return is_loaded and have_changed
+    if not (is_loaded or have_changed):
+        return False
+    has_taken_from_training = samples.test_count > split["test_count"] and samples.count < split["count"]
+    return has_taken_from_training or held_out_checksum(samples, split["test_count"]) != split["held_out"]
+
+
+def _marks(samples: Any, part: slice, is_held_out: bool) -> Iterator[int]:
+    """Yield a checksum of each of some samples' inputs, without the padding of a text."""
+    is_text = samples.kind in ("text", "texts")
+    for row in _inputs(samples, part, is_held_out):
+        end = np.flatnonzero(row != row[-1]).max(initial=-1) + 1 if is_text else len(row)
+        yield zlib.crc32(row[:end].tobytes())
+
+
+def marks_of(samples: Any) -> list[int]:
+    """Return the checksums of some training samples that `load` has read; none if new samples may well equal them."""
+    samples = with_middle_rows(samples)
+    parts = _blocks(samples, samples.count, SEARCHED if isinstance(samples, Labelled) else MARKS)
+    found = {at: mark for part in parts for at, mark in enumerate(_marks(samples, part, False), part.start)}
+    marks, counts = np.unique(list(found.values()), return_counts=True)
+    unique = marks[counts == 1]  # sorted by their checksums, and so in no order of the file
+    return list(unique[:MARKS].tolist()) if len(unique) > 0.8 * len(found) else []
+
+
+def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool:
+    """Return whether a run with this `split` has trained on a good part of some held-out samples. Collective."""
+    if not (marks := split.get("marks")):
+        return False
+    samples, count = with_middle_rows(samples), samples.test_count
+    step = max(1, min(SEARCHED, COMPARED_NUMBERS // _numbers_in(samples), -(-count // world.size)))
+
+    def search() -> np.ndarray:
+        found = np.zeros(len(marks), np.int64)
+        for start in range(world.rank * step, count, world.size * step):
+            found |= np.isin(marks, list(_marks(samples, slice(start, min(start + step, count)), True)))
+        return found
+
+    hits = world.allreduce(agreed(world, search), "max").sum()
+    if_all_were_trained = len(marks) * min(1, count / split["count"])
+    by_chance = len(marks) * count / 2**32
+    return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, 10 * by_chance))
 
 
 def _rows_in(batch: Any, name: str) -> set[int]:

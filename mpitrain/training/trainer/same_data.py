@@ -79,13 +79,19 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     return tuple(own.tolist())
 
 
+def with_middle_rows(samples: Any) -> Any:
+    """Return samples of large fields so that only their middle row is read; others as they are."""
+    if isinstance(samples, Labelled) and math.prod(samples.shape) > LARGE_FIELD:
+        return samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
+    return samples
+
+
 def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole: bool = False) -> str:
     """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over.
 
     Of large fields only the middle row is read. Runs of 0.4.0 and before have read them `whole`.
     """
-    if not whole and isinstance(samples, Labelled) and math.prod(samples.shape) > LARGE_FIELD:
-        samples = samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
+    samples = samples if whole else with_middle_rows(samples)
     digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
     if not isinstance(samples, Stream):
         spread = np.arange(0, samples.count, math.ceil(samples.count / 256))
