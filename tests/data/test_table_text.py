@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 from refusals import refused
 
+from mpitrain.cli import main
 from mpitrain.data import load
 from mpitrain.data.editions import Rules
 from mpitrain.data.readers.tables import delimited, lines
@@ -160,3 +161,22 @@ def test_a_piece_has_the_cells_and_the_lines_that_csv_finds(tmp_path, separator)
             batch = read(piece, dict.fromkeys(range(3), Column("", "text")))
             columns = [[values[code] for code in codes] for codes, values in map(as_coded, batch.cells.values())]
             assert list(zip(map(batch.place, range(batch.rows)), *columns, strict=True)) == expected
+
+
+@pytest.mark.thorough
+def test_a_run_whose_encoding_was_guessed_resumes_once_it_is_named(tmp_path, capsys):
+    """Its options are those of a run on the same text in UTF-8."""
+
+    def train(*words):
+        with pytest.raises(SystemExit) as end:
+            main([*words, "--progress", "none"])
+        return end.value.code
+
+    text = pd.DataFrame({"rain": NUMBERS[:, 0], "label": TOWNS["cp1252"] * 60}).to_csv(index=False)
+    (path := tmp_path / "a.csv").write_text(text)
+    assert train("--data", str(path), "--epochs", "1", "--folder", run := str(tmp_path / "run")) == 0
+    path.write_text(text, "cp1252")
+    assert train("--resume", run, "--epochs", "2") == 2 and "--encoding" in capsys.readouterr().err
+    assert train("--resume", run, "--epochs", "2", "--encoding", "cp1251") == 2
+    assert train("--resume", run, "--epochs", "2", "--encoding", "windows-1252") == 0
+    assert train("--resume", run, "--epochs", "3") == 0
