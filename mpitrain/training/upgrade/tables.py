@@ -20,7 +20,8 @@ Shapes = Mapping[str, tuple[int, ...]]
 def has_same_options(options: Options, schema: Schema) -> bool:
     """Return whether a run's data were read with these `options`. Of an older run, whether its `schema` allows that."""
     if schema.options is not None:
-        return schema.options == options.chosen()
+        differing = {*schema.options} ^ {*options.chosen()}
+        return all(one.startswith("encoding=") for one in differing)  # earlier releases have guessed that
     kinds = {folded(column.name): column.kind for column in schema.columns}
     stored = set(map(folded, schema.targets))
     inputs, targets = set(map(folded, options.inputs)), set(map(folded, options.target))
