@@ -30,7 +30,7 @@ from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, roles_of
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.tally import Tally
-from mpitrain.data.samples.normalise import Statistics, warn_of_constants
+from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.protocols import Converted, Indices, Rows, SampleKind, in_files, positions
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Column, Schema
@@ -346,8 +346,9 @@ class RatingsEncoder:
 
     def __call__(self, cells: np.ndarray) -> np.ndarray:
         ids = [self.ids(cells, at) for at in self.lookups]
-        features = np.nan_to_num((self.features(cells, ids) - self.schema.mean) / self.schema.deviation)
-        warn_of_constants(Statistics(np.array(self.schema.mean), np.array(self.schema.deviation)), features)
+        raw, statistics = self.features(cells, ids), Statistics(*np.array([self.schema.mean, self.schema.deviation]))
+        statistics.check(raw, "ratings", least=HUGE)
+        features = np.nan_to_num((raw - statistics.mean) / statistics.deviation)
         liked = cells[:, -1] >= self.schema.liked if self.labelled else np.zeros(len(cells))
         return np.column_stack([features, *ids, liked])
 
