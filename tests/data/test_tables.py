@@ -194,7 +194,7 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
         ("7,1,1,clay, wet,alder",
          "line 202 has 6 cells ('7,1,1,clay,wet,alder'), expected 5; put a cell that holds ',' in quotes, or give "
          "--separator or --header"),
-        ('7,1,1,"clay,alder',
+        ('7,1,1,"clay,alder\n8,1,1,5" deep,alder',
          'line 202 has a quote that does not end its cell, expected quotes around whole cells, and "" for a quote '
          "inside of one"),
     ],

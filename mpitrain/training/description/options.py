@@ -159,7 +159,7 @@ class FileOptions:
     )
     decimal: str | None = option(FILES, None, "Decimal mark of the numbers in a table.", choices=(".", ","))
     encoding: str | None = option(
-        FILES, None, "Encoding of a text file that is not UTF-8, such as cp1251 or shift_jis."
+        FILES, None, "Encoding of a text file that is not UTF-8, such as windows-1252 or cp1251.", resume=OnResume.FREE
     )
     header: int | None = option(
         FILES,
