@@ -1,6 +1,6 @@
 """How fast data of a path are ready, and what they cost a rank.
 
-    python benchmarks/reading.py [csv] [wide] [memory] [photos] [--folder FOLDER]
+    python benchmarks/reading.py [csv] [first] [wide] [memory] [photos] [--folder FOLDER]
 
 Needs pandas, and the extras tables and images. The made-up files take about 1 GB in FOLDER, and are kept there.
 """
@@ -49,6 +49,23 @@ def table(folder: Path, name: str, rows: int) -> Path:
         }
     pd.DataFrame(columns).to_csv(path, index=False)
     return path
+
+
+def solver_output(folder: Path, spaces: bool) -> Path:
+    """Write a million rows of ten numbers, as CSV or in columns with spaces, unless they are there."""
+    path, names = folder / f"solver.{'dat' if spaces else 'csv'}", [*"abcdefghi", "y"]
+    if not path.exists():
+        numbers = np.random.default_rng(0).normal(size=(1_000_000, len(names)))
+        format, separator = ("%15.7e", " ") if spaces else ("%.5f", ",")
+        np.savetxt(path, numbers, format, separator, header=separator.join(names), comments="")
+    return path
+
+
+def processor_seconds(folder: Path, code: str) -> float:
+    """Return the CPU time of a new process that runs some code, with its imports."""
+    environment = os.environ | {"MPITRAIN_CACHE": str(folder / "cache"), "OPENBLAS_NUM_THREADS": "1"}
+    command = [sys.executable, "-c", f"{code}; import time; print(time.process_time())"]
+    return float(subprocess.run(command, env=environment, check=True, capture_output=True).stdout)
 
 
 def genes(folder: Path, columns: int) -> Path:
@@ -193,6 +210,16 @@ def main(parts: list[str], folder: Path) -> None:
             print(
                 f"  {ranks} ranks: {first:.2f} s, {ratio:.2f} times as long; from the cache {again:.2f} s", flush=True
             )
+    for spaces in (False, True) if "first" in parts else ():
+        path, turns = solver_output(folder, spaces), []
+        separator = r"\s+" if spaces else ","
+        ours = f"from mpitrain.data import load; load({str(path)!r})"
+        for _ in range(TURNS):
+            shutil.rmtree(folder / "cache", ignore_errors=True)
+            codes = (f"import pandas; pandas.read_csv({str(path)!r}, sep={separator!r})", ours, ours)
+            turns.append([processor_seconds(folder, code) for code in codes])
+        theirs, first, again = np.median(turns, axis=0)
+        print(f"{path.name}, CPU time: pandas {theirs:.2f} s; a first load {first:.2f} s, a later one {again:.2f} s")
     for columns in (2000, 20_000) if "wide" in parts else ():
         turns = [job(1, folder, "ready", "--data", genes(folder, columns))["seconds"] for _ in range(3)]
         print(f"200 rows of {columns:,} columns, 1 rank: {statistics.median(turns):.2f} s", flush=True)
@@ -214,7 +241,7 @@ if __name__ == "__main__":
         as_rank(*sys.argv[2:])
     else:
         parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-        parser.add_argument("parts", nargs="*", default=["csv", "wide", "memory", "photos"])
+        parser.add_argument("parts", nargs="*", default=["csv", "first", "wide", "memory", "photos"])
         parser.add_argument("--folder", type=Path, default=Path(tempfile.gettempdir()) / "mpitrain-data")
         asked = parser.parse_args()
         main(asked.parts, asked.folder)

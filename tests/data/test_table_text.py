@@ -47,7 +47,6 @@ COMMENTED = {
     "a restart": [f"# {HEADER}", *ROWS[:60], "# restart from step", "", f"  # {HEADER}", *ROWS[60:], "# end"],
     "rows that are switched off": [HEADER, "#1 2 3 4", *ROWS[:60], "# 1 2 3 4", "#5 6 7 8", *ROWS[60:]],
     "quotes": [HEADER, '# a "short run', *ROWS[:60], '# "restart', *ROWS[60:70], "# it's 5\" wide", *ROWS[70:]],
-    "at the end of a row": [HEADER, *ROWS[:60], f"{ROWS[60]} # the hottest", *ROWS[61:]],
 }
 
 
@@ -65,6 +64,8 @@ def test_a_row_may_begin_with_the_sign_of_a_comment(tmp_path, any_size, tags):
     rows = [f"{tags[n % 2]},{x},{y}" for n, (x, y, *_) in enumerate(NUMBERS)]
     (path := tmp_path / "a.csv").write_text("\n".join(["tag,x,energy", *rows[:50], "# a remark", *rows[50:]]))
     assert [row[-2:] for row in cells(path)[1]] == NUMBERS[:, :2].tolist()
+    path.write_text("\n".join(["tag,x,energy", *rows[:50], "#a,b,1,2", *rows[50:]]))
+    assert "has 4 cells" in refused(cells, path)
 
 
 def test_a_commented_header_in_another_order_is_refused(tmp_path, any_size):
@@ -131,8 +132,11 @@ def test_utf16_without_a_mark_must_be_named(tmp_path):
     assert cells(path, encoding="utf-16-le") == EXPECTED
 
 
-def test_columns_with_spaces_are_those_of_numpy(tmp_path, any_size):
-    np.savetxt(path := tmp_path / "a.out", NUMBERS, "%14.6e", "\t ", " \r\n", header=HEADER)
+@pytest.mark.parametrize(("separator", "end"), [("\t ", " "), (" ", " "), (" ", " # of a cell")])
+def test_columns_with_spaces_are_those_of_numpy(tmp_path, any_size, separator, end):
+    np.savetxt(path := tmp_path / "a.out", NUMBERS, "%14.6e", separator, "\r\n", header=HEADER)
+    text = path.read_bytes().split(b"\r")
+    path.write_bytes(b"\r".join(line + end.encode() * (n % 9 == 5) for n, line in enumerate(text)))
     assert cells(path) == (NAMES[:3], np.loadtxt(path).tolist())
 
 

@@ -176,7 +176,7 @@ def _workbook(path: Path) -> None:
 
 
 def _in_pieces(path: Path, target: str = "species") -> None:
-    """Read a small CSV file as a large one is: by pyarrow."""
+    """Read a small CSV file as a large one is: in pieces."""
     with mock.patch.object(lines, "PIECE", 300), mock.patch.object(delimited, "WHOLE", 0):
         _own(path, target=target)
 
@@ -219,11 +219,9 @@ ARFF = "% made up\n@relation a\n@attribute x numeric\n@attribute class {a,b}\n@d
 LIBSVM = "+1 1:0.5 3:2 # one\n-1 qid:2 2:1e-3\n" * 15
 
 
-def _text(
-    name: str, text: str, pack: Callable[[bytes], bytes] = bytes, encoding: str = "utf-8", **options: object
-) -> Reader:
+def _text(name: str, text: str, pack: Callable[[bytes], bytes] = bytes, **options: object) -> Reader:
     """The reader of one file with this text."""
-    return _file(name, lambda path: path.write_bytes(pack(text.encode(encoding))), **options)
+    return _file(name, lambda path: path.write_bytes(pack(text.encode())), **options)
 
 
 def _parquet_of_many_types(path: Path) -> None:
@@ -238,6 +236,14 @@ def _parquet_of_many_types(path: Path) -> None:
         "label": numbers % 2,
     }
     parquet.write_table(pa.table(columns), path, compression="zstd")
+
+
+def _arrow(new_writer: Callable, path: Path) -> None:
+    table = pa.table(
+        {"vector": [[n / 7, n % 5] for n in range(30)], "word": ["a", "bc", "d"] * 10, "label": [0, 1] * 15}
+    )
+    with new_writer(path, table.schema) as writer:
+        writer.write_table(table, max_chunksize=20)
 
 
 def _spark(folder: Path) -> None:
@@ -535,9 +541,13 @@ READERS = {
         lambda folder: _in_pieces(folder / "a.csv", "label"),
     ),
     "csv with units and dates": _text("a.csv", as_csv(REPORT), target="species"),
-    "csv, windows-1252": _text(
-        "a.csv.bz2", as_csv(COUNTS).replace("n1", "„groß“"), bz2.compress, "windows-1252", target="label"
+    "csv, bz2": _text("a.csv.bz2", as_csv(COUNTS).replace("n1", "„groß“"), bz2.compress, target="label"),
+    "csv, zstd": _text("a.csv.zst", as_csv(COUNTS), partial(pa.compress, codec="zstd", asbytes=True), target="label"),
+    "csv with comments": _text(
+        "a.dat", "# " + as_csv(COUNTS, " ").replace("\nn3", '\n# a "remark\nn3'), target="label"
     ),
+    "arrow file": _file("a.arrow", partial(_arrow, pa.ipc.new_file), target="label"),
+    "arrow stream": _file("a.arrow", partial(_arrow, pa.ipc.new_stream), target="label"),
     "csv, xz": _text("a.csv.xz", as_csv(COUNTS), lzma.compress, target="label"),
     "arff": _text("a.arff", ARFF),
     "libsvm": _text("a.txt", LIBSVM),

@@ -108,7 +108,7 @@ class Piece:
         """Remove the spaces before each cell; if spaces are the separator, leave one between cells."""
         cell = rb"(?<![^%b\r\n]) *(%b)?" % (re.escape(self.separator), QUOTED if self.has_quotes else b"")
         if self.layout.separator != SPACES:
-            is_padded = self.separator + b" " in content or b"\n " in content or content.startswith(b" ")
+            is_padded = content.startswith(b" ") or any(end + b" " in content for end in (self.separator, b"\n", b"\r"))
             return re.sub(cell, rb"\1", content) if is_padded else content
         content = content.replace(b"\t", b" ")
         if self.has_quotes:
@@ -216,8 +216,9 @@ class Piece:
     def _of_width(self, text: bytes, count: int, before: int) -> bytes:
         """Return the last line of a row of `count` cells with the table's width, if only its end is to be changed."""
         last = text.splitlines()[-1]
-        bare = re.sub(rb"%b *#[^\"]*$" % re.escape(self.separator), b"", last) if count > self.width else last
-        bare = bare.rstrip(self.separator + b" ")
+        first, *extra = last.rsplit(self.separator, max(0, count - self.width))
+        has_comment = self.layout.separator == SPACES and extra and extra[0].startswith(b"#")
+        bare = (first if has_comment else last).rstrip(self.separator + b" ")
         filled = count - last.count(self.separator, len(bare))
         if filled <= self.width and not any(self.layout.names[count:]):
             return bare + self.separator * (self.width - filled) + b"\n"

@@ -63,10 +63,9 @@ def is_value(cell: str) -> bool:
 def is_comment(line: str, layout: Layout) -> bool:
     """Return whether a line that begins with # is a comment, and no row that begins with such as #ff0000 or #N/A."""
     cells = next((row.cells for row in _rows(line.strip(" \r\n"), layout.separator, layout.quoted)), [])
-    if not cells:  # a quote may begin a cell of several lines
-        return 0 in layout.values or line.startswith(("# ", "##"))
-    if any(layout.names[len(cells) :]) or not is_empty(cells[len(layout.names) :]):
-        return True
+    if not cells or any(layout.names[len(cells) :]) or not is_empty(cells[len(layout.names) :]):
+        is_tag = 0 not in layout.values and not line.startswith(("# ", "##"))  # of a row that is broken, or has lines
+        return not (is_tag and (not cells or (layout.separator != SPACES and any(map(is_value, cells)))))
     if 0 in layout.values:
         return not re.fullmatch(r"#(N/A|[A-Z0-9/]+[!?]|#+)", cells[0].strip())  # as a spreadsheet shows an error
     return bool(layout.values) and not any(is_value(cells[at]) or is_missing(cells[at]) for at in layout.values)

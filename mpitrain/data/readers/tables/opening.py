@@ -15,7 +15,7 @@ from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.columnar import Arrow, Parquet
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.json_lines import JsonLines
-from mpitrain.data.readers.tables.partitions import files_in_use
+from mpitrain.data.readers.tables.partitions import DELTA_LOG, files_in_use
 from mpitrain.data.readers.tables.source import Findings, TableFile
 from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.errors import UsageError
@@ -39,6 +39,9 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
     """
     key, source = cache_key(request, request.reader), request.path
     request.path = root_of(source) if is_pattern(source) else source
+    request.cache.depends_on(
+        lambda: [log for one in source.absolute().parents if os.path.isdir(log := one / DELTA_LOG)]
+    )
     known = _known_names(request)
 
     def opened(name: str, kind: str, found: Findings) -> TableFile:
