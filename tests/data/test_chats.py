@@ -416,11 +416,11 @@ def test_a_column_that_marks_bad_answers_is_named(ending, read):
     records = [
         {"prompt": "Q", "completion": "A", "label": at > 0, "weight": at // 2 * 0.5, "seen": True} for at in range(3)
     ]
-    assert len(read(CHATML, *records, ending=ending)) == 3
+    assert "column label may mark some rows as wrong" in refused(read, CHATML, *records, ending=ending)
+    assert len(read(CHATML, *(record | {"label": True} for record in records), ending=ending)) == 3
     assert read.notes[1:] == [
-        f"column {name} ({values}) has no effect: all rows are learnt, whatever it says; remove those that it marks as "
-        f"wrong; --ignore {name} confirms"
-        for name, values in (("label", "False, True"), ("weight", "0 to 0.5"))
+        "column weight (0 to 0.5) has no effect: all rows are learnt, whatever it says; remove those that it marks as "
+        "wrong; --ignore weight confirms"
     ]
 
 

@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 from published import write_model
+from refusals import refused
 from task_data import write_jsonl, write_task_data
 
 from mpitrain.data import load
@@ -84,7 +85,19 @@ def test_a_reader_that_forgets_a_column_fails(read, monkeypatch):
 
 
 @pytest.mark.parametrize(("model", "rows"), [("bert", PAIRS), ("llama", CHATS)])
-@pytest.mark.parametrize("values", [[0, 1], ["yes", "no"], [0.25, 0.5, 1], ["good", "fair", "bad"], ["x", None], [-1]])
+@pytest.mark.parametrize("values", [[0, 1], ["yes", "no"], [True, False], [-1, 1]])
+def test_a_column_that_says_yes_or_no_is_refused_until_it_is_ignored(read, model, rows, values):
+    rows = with_column(rows, "verdict", values)
+    assert refused(read, rows, model).endswith("remove those, or learn all with --ignore verdict")
+    assert "verdict" not in " ".join(read(rows, model, ignore="verdict").report.notes)
+
+
+def test_pairs_with_scores_are_refused(read):
+    assert "--ignore similarity" in refused(read, with_column(PAIRS, "similarity", [0.25, 0.5, 1]), "bert")
+
+
+@pytest.mark.parametrize(("model", "rows"), [("bert", PAIRS), ("llama", CHATS)])
+@pytest.mark.parametrize("values", [["good", "fair", "bad"], ["x", None], [-1]])
 def test_a_column_that_may_mark_rows_as_wrong_gets_a_warning_until_it_is_ignored(read, model, rows, values):
     rows = with_column(rows, "verdict", values)
     (warning,) = (note for note in read(rows, model).report.notes if "has no effect" in note)

@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -55,12 +56,12 @@ class Extent:
         self.low, self.high = min(self.low, low), max(self.high, high)
         return size
 
-    def to_list(self) -> list[object]:
+    def to_list(self) -> list[Any]:
         """Return the extent in a form that JSON holds."""
         return [self.low, self.high, list(self.codes.items())]
 
     @classmethod
-    def of_lists(cls, parts: Iterable[list]) -> "Extent":  # type: ignore[type-arg]
+    def of_lists(cls, parts: Iterable[list[Any]]) -> "Extent":
         """Return the extent of a column from the `to_list` of its parts."""
         whole = cls()
         for low, high, codes in parts:

@@ -23,7 +23,7 @@ from mpitrain.data.readers.tables.rows import Finding, find_summaries, number_co
 from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.readers.tables.spelling import certain_mark, own_mark, spelling_of
 from mpitrain.data.readers.tables.survey import survey
-from mpitrain.data.readers.tables.unused import note_unused
+from mpitrain.data.readers.tables.unused import note_unused, refuse_verdicts
 from mpitrain.data.readers.tables.wrappers import Codes, LeftOut, WithoutCodes, WithoutRows, WithPoints
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.roles import Roles
@@ -77,10 +77,17 @@ class Table:
             request.note(f"{count} not used, since not in {first}: {listed(self.in_later_files)}")
         request.roles = Roles(self.names)
 
-    def account(self, inputs: Sequence[str], targets: Sequence[str], why: str | Mapping[str, str] = "") -> None:
+    def account(
+        self,
+        inputs: Sequence[str],
+        targets: Sequence[str],
+        why: str | Mapping[str, str] = "",
+        is_plain_text: bool = False,
+    ) -> None:
         """Give each column its role. `why` says of each other column why it is not used.
 
         If it is one reason for all of them, the user hears of those that hold anything, and what they may mean.
+        Raise `UsageError` for one that may mark rows as wrong, unless the table `is_plain_text` with any labels.
         """
         request = self.request
         roles = request.roles = Roles([*self.names, *self.in_later_files])
@@ -94,7 +101,11 @@ class Table:
             for name, own in why.items():
                 roles.give("unused", [name], own)
         elif why:
-            note_unused(request, {name: self._content(name) for name in roles.open}, () if targets else inputs, why)
+            unused = {name: self._content(name) for name in roles.open}
+            are_examples = request.takes in ("next token", "whole text") and len(targets) < 2 and not is_plain_text
+            if are_examples and request.schema is None and request.rules.refuses_doubts:
+                refuse_verdicts(request, unused, are_pairs=len(inputs) > 1 and not targets)
+            note_unused(request, unused, () if targets else inputs, why)
             roles.give("unused", roles.open, why)
 
     def _content(self, name: str) -> Profile | None:

@@ -199,7 +199,7 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
     columns, targets = tuple(table.column(name, "text") for name in names), target_columns(table) if labelled else []
     if both := [target.name for target in targets if target.name in names]:
         raise UsageError(f"--target {both[0]}: expected another column than those of --inputs")
-    table.account(names, [target.name for target in targets], f"the text is in {listed(names)}")
+    table.account(names, [target.name for target in targets], f"the text is in {listed(names)}", is_plain_text=True)
     conversion = Conversion(len(targets), tokenizer, ends=not labelled, pair=len(names) == 2)
     prepared = prepare_with_targets(table, columns, targets, conversion)
     for name, missing in zip(names, prepared.missing, strict=False):

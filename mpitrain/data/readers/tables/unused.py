@@ -3,13 +3,16 @@
 That is judged by their cells, never by their names.
 """
 
+import shlex
 from collections.abc import Mapping, Sequence
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.wording import few, listed, shortened
+from mpitrain.errors import UsageError
 
 FALSE = frozenset(("0", "0.0", "false", "no"))
+ANSWERS = FALSE | {"1", "1.0", "-1", "true", "yes"}
 MOST_VERDICTS = 5  # different words in a column, such as relevant, partial and irrelevant
 
 
@@ -26,6 +29,22 @@ def note_unused(request: Request, columns: Mapping[str, Profile | None], inputs:
     doubts = (_doubt(name, one, inputs) for name, one in filled.items() if one and request.schema is None)
     for note in few(filter(None, doubts), "may change the meaning, too"):
         request.note(note)
+
+
+def refuse_verdicts(request: Request, columns: Mapping[str, Profile | None], are_pairs: bool) -> None:
+    """Raise `UsageError` if an unused column says yes to some chats or pairs and no to others, or scores pairs."""
+
+    def is_verdict(profile: Profile) -> bool:
+        is_answer = {value.lower() for value in profile.values} <= ANSWERS and len(profile.values) > 1
+        is_binary = profile.whole and profile.low in (-1, 0) and profile.high == 1
+        is_score = profile.kind == "number" and not profile.whole and profile.distinct > 1
+        return is_answer or is_binary or (are_pairs and is_score)
+
+    if names := [name for name, one in columns.items() if one and is_verdict(one)]:
+        raise UsageError(
+            f"{request.path}: column {listed(names)} may mark some rows as wrong, expected only rows to learn; remove "
+            f"those, or learn all with --ignore {shlex.join([*request.options.ignore, *names])}"
+        )
 
 
 def _doubt(name: str, profile: Profile, inputs: Sequence[str]) -> str:
