@@ -526,7 +526,7 @@ def test_members_that_a_scalar_coordinate_labels_are_neither_joined_nor_mixed(tm
     folder = save(tmp_path / "c", **{f"u_r{at}": level(at, number=at) for at in (1, 2, 3)})
     save(folder, **{f"v_r{at}": level(at, name="v", number=at) for at in (1, 3, 4)})
     with pytest.raises(UsageError, match="v has the member 3 where u has 2"):
-        load(folder, target="u,v", lead=1)
+        load(folder, target="u,v", lead=1, edition=3)
 
 
 def test_starts_of_forecasts_as_the_times_get_a_note(tmp_path):
@@ -543,12 +543,14 @@ def test_the_remedy_for_files_without_an_ending_works(tmp_path):
     assert everything(str(refusal.value).split("'")[-2], **LEAD).test_count == 23
 
 
-def test_eval_warns_if_the_runs_data_have_grown(here, tmp_path):
+@thorough
+def test_eval_accepts_a_further_simulation_unless_it_moves_the_held_out_ones(here, tmp_path):
     folder = save(tmp_path / "data", **{f"run{at}": level(at) for at in range(5)})
     options = "--target u --lead 1 --channels 2 --steps 1 --folder run"
     assert here("--data", folder, *options.split())[0] == 0
-    assert "changed" not in here("eval", "run")[2]
     save(folder, run5=level(5))
+    assert here("eval", "run")[0] == 0
+    save(folder, run0=level(0, 12))
     assert "it may have trained on samples that are now held out" in here("eval", "run")[2]
 
 
@@ -566,10 +568,11 @@ def test_variables_in_files_of_their_own_are_paired_by_their_numbers(tmp_path, n
     assert np.array_equal(inputs[..., :1], other) and "paired" not in said(samples)
 
 
-def test_simulations_of_other_numbers_are_paired_with_a_note(tmp_path):
+def test_simulations_of_other_numbers_are_paired_only_in_an_older_run(tmp_path):
     save(tmp_path, **{f"u_r{at}i1": level(at) for at in (1, 2, 3)})
     save(tmp_path, **{f"v_r{at}i1": level(at, name="v") for at in (1, 3, 4)})
-    assert "v_r1i1.nc with u_r1i1.nc, v_r3i1.nc with u_r2i1.nc" in said(load(tmp_path, target="u,v", lead=1))
+    assert "v_r1i1.nc with u_r1i1.nc, v_r3i1.nc with u_r2i1.nc" in refused(load, tmp_path, target="u,v", lead=1)
+    assert load(tmp_path, target="u,v", lead=1, edition=3).count
 
 
 @both_ways
@@ -594,8 +597,7 @@ def test_the_members_of_one_file_are_paired_with_numbered_files_and_a_constants_
     save(tmp_path, forcing=stacked, bed=stacked.isel(time=0, drop=True).rename(v="bed"))
     assert values_in(everything(tmp_path, **LEAD, inputs="u,v").test_inputs) == [[at, at] for at in runs]
     save(tmp_path, unlabelled=stacked.drop_vars("run").rename(v="w"))
-    unlabelled = everything(tmp_path, **LEAD, inputs="u,w")
-    assert values_in(unlabelled.test_inputs) == [[at, at] for at in runs]
-    assert "member 2 with run10.nc" in said(unlabelled)
+    assert "member 2 with run10.nc" in refused(load, tmp_path, **LEAD, inputs="u,w")
+    assert values_in(everything(tmp_path, **LEAD, inputs="u,w", edition=3).test_inputs) == [[at, at] for at in runs]
     with pytest.raises(UsageError, match="bed has other members than the files that lack it"):
         load(tmp_path, **LEAD, inputs="u,bed")

@@ -100,6 +100,25 @@ def texts(order):
 CHANNELS = {"axes": "level=channel"}
 WITH_LAND = LEAD | {"inputs": "u,land"}
 CASES = [
+    Case(
+        "are all named to be held out",
+        lambda: {"a_val": waves().isel(time=slice(12)), "a_test": waves().isel(time=slice(12, None))},
+        fix=lambda a_val, a_test: {"a_val": None, "a_train": a_val},
+    ),
+    Case(
+        "the names do not say which simulations belong together",
+        lambda: {
+            f"{name}_{at}": waves(phase=at)[[name]] for name, runs in (("u", (1, 2)), ("v", (1, 3))) for at in runs
+        },
+        BOTH,
+        lambda v_3, **others: {"v_3": None, "v_2": v_3},
+    ),
+    Case(
+        "select that level",
+        lambda: {"a": levels().isel(level=0)},
+        fix=lambda a: {"a": a.drop_vars("level")},
+        run=lambda: levels().isel(level=1),
+    ),
     # The roles of axes.
     Case(
         "has other members than the files that lack it",

@@ -196,9 +196,7 @@ def test_a_published_model_gets_pixels_of_0_to_255(tmp_path, pixels, expected):
     if expected == 51:
         np.testing.assert_allclose(load(folder, **options).train_inputs[:], 51, rtol=1e-5)
     else:
-        assert expected in (
-            refused(load, folder, **options) if "," in expected else load(folder, **options).report.notes[1]
-        )
+        assert expected in refused(load, folder, **options)
 
 
 def test_a_small_file_of_many_pixels_is_refused_before_it_is_decoded(tmp_path):

@@ -46,7 +46,7 @@ def paired(request: Request, paths: Sequence[Path], own: Timeline, main: Timelin
         pairs = [f"{one} with {other}" for one, other in zip(_names(paths, own), names[1], strict=True)]
         raise UsageError(
             f"{request.path}: the names do not say which simulations belong together, perhaps {listed(pairs, 3)}; "
-            f"expected the same numbers or words in the names of each; rename them so"
+            f"expected the same numbers or words in the names or labels of each; give them those"
         )
     return own
 
