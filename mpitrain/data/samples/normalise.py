@@ -265,8 +265,3 @@ def _of_numbers(rows: Rows) -> Statistics:
 
 def _deviation(variance: np.ndarray) -> np.ndarray:
     return np.sqrt(np.where(variance > 0, variance, 1.0))
-
-
-def warn_of_constants(statistics: Statistics, normalised: np.ndarray) -> None:
-    """Do `Statistics.check` for the normalised features of ratings."""
-    statistics.check(normalised * statistics.deviation + statistics.mean, "ratings", least=HUGE)
