@@ -6,7 +6,8 @@ the lines that are no rows, and the line of each row.
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from functools import cached_property, partial
+from contextlib import suppress
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from pyarrow import csv
 from mpitrain.data.editions import Rules
 from mpitrain.data.readers.tables.arrow_cells import coded_of, floats_of
 from mpitrain.data.readers.tables.cells import Cells, Coded, number
-from mpitrain.data.readers.tables.layout import BLANK, SPACES, STAND_IN, Layout, is_comment
+from mpitrain.data.readers.tables.layout import BLANK, SPACES, STAND_IN, Layout, is_comment, reader
 from mpitrain.data.readers.tables.lines import count_lines
 from mpitrain.data.readers.tables.source import Batch
 from mpitrain.data.readers.tables.stray_lines import MANY_LINES, UsualCells, name_in, swallowed_rows
@@ -25,7 +26,7 @@ from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
 
-TEXT = pa.dictionary(pa.int32(), pa.string())
+NUMBER, TEXT = pa.float64(), pa.dictionary(pa.int32(), pa.string())
 NO_NUMBER = ["", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "?", "-"]  # the usual ones of `cells.MISSING`
 QUOTED = rb'"(?:[^"]++|"")*+"'
 
@@ -40,7 +41,7 @@ class Piece:
         self, path: Path, layout: Layout, rules: Rules, content: bytes, line: Callable[[int], str], cut: bool = False
     ):
         self.path, self.layout, self.rules, self.line, self.cut = path, layout, rules, line, cut
-        self.header = [name_in(name) for name in layout.names] if layout.has_header else []
+        self.header = _folded_names(tuple(layout.names)) if layout.has_header else []
         self.notes: dict[str, str] = {}  # the first of each kind
         self.separator, self.width = layout.separator.encode(), len(layout.names)
         if b"#" in content:
@@ -65,18 +66,26 @@ class Piece:
         marks = [column.spelling for column in wanted.values() if column.kind == "number"]
         mark = "," if marks.count(",") > marks.count(".") else "."
         plain = (("number", mark, ""), ("number", mark.strip("."), ""))
-        numbers = {at: pa.float64() for at, one in wanted.items() if (one.kind, one.spelling, one.unit) in plain}
-        for types in (numbers, {}) if numbers else ({},):  # then as text, for spellings that only we know
-            try:
-                table = self._parse(content, {at: types.get(at, TEXT) for at in wanted}, mark)
-            except pa.ArrowInvalid:
-                continue
-            arrays = zip(wanted, map(_one_array, table.columns), strict=True)
-            cells = {at: floats_of(array) if at in types else coded_of(array) for at, array in arrays}
-            if (self.has_quotes and table.num_rows != count_lines(content)) or self._may_be_no_rows(cells).any():
-                break
-            return self._batch(table.num_rows, cells, lambda row: self.as_text(()).place(row))
-        return self.as_text(wanted)
+        types = {at: NUMBER if (one.kind, one.spelling, one.unit) in plain else TEXT for at, one in wanted.items()}
+        try:
+            table = self._parse_numbers(content, types, mark)
+        except pa.ArrowInvalid:  # a line has another width
+            return self.as_text(wanted)
+        arrays = zip(wanted, map(_one_array, table.columns), strict=True)
+        cells = {at: floats_of(array) if array.type == NUMBER else coded_of(array) for at, array in arrays}
+        if (self.has_quotes and table.num_rows != count_lines(content)) or self._may_be_no_rows(cells).any():
+            return self.as_text(wanted)
+        return self._batch(table.num_rows, cells, lambda row: self.as_text(()).place(row))
+
+    def _parse_numbers(self, content: bytes, types: Mapping[int, Any], mark: str) -> Any:
+        """Return pyarrow's table with these types; but with text for numbers in a spelling that only we know."""
+        with suppress(pa.ArrowInvalid):
+            return self._parse(content, types, mark)
+        own = self._parse(
+            content, {at: kind if kind is TEXT else None for at, kind in types.items()}, mark
+        ).schema.types
+        fitting = (NUMBER if kind in (NUMBER, pa.int64()) else TEXT for kind in own)
+        return self._parse(content, dict(zip(types, fitting, strict=True)), mark)
 
     def _batch(self, rows: int, cells: Mapping[int, Cells], place: Callable[[int], str]) -> Batch:
         return Batch(rows, cells, place, [f"{self.path.name}: {note}" for note in self.notes.values()])
@@ -96,7 +105,7 @@ class Piece:
                 invalid_row_handler=odd and (lambda row: odd(row) or "skip"),
             ),
             csv.ConvertOptions(
-                column_types={str(at): kind for at, kind in types.items()},
+                column_types={str(at): kind for at, kind in types.items() if kind is not None},
                 include_columns=[*map(str, types)],
                 decimal_point=mark,
                 null_values=NO_NUMBER,
@@ -109,10 +118,10 @@ class Piece:
         cell = rb"(?<![^%b\r\n]) *(%b)?" % (re.escape(self.separator), QUOTED if self.has_quotes else b"")
         if self.layout.separator != SPACES:
             is_padded = content.startswith(b" ") or any(end + b" " in content for end in (self.separator, b"\n", b"\r"))
-            return re.sub(cell, rb"\1", content) if is_padded else content
+            return b"".join(filter(None, re.split(cell, content))) if is_padded else content
         content = content.replace(b"\t", b" ")
         if self.has_quotes:
-            return re.sub(rb" (?![^\r\n])", b"", re.sub(cell, rb"\1", content))
+            return re.sub(rb" (?![^\r\n])", b"", b"".join(filter(None, re.split(cell, content))))
         text = np.frombuffer(b"\n%b\n" % content, np.uint8)  # NumPy is ten times as fast as these patterns
         text = text[1:][(text[1:] != ord(" ")) | (text[:-1] > ord(" "))]
         at_end = (text[:-1] == ord(" ")) & (text[1:] < ord(" "))
@@ -137,11 +146,11 @@ class Piece:
 
     def _may_be_no_rows(self, columns: Mapping[int, Cells]) -> np.ndarray:
         """Return for each row whether each of these columns is empty in it, or has a name of the header."""
-        names, found = {"", *self.header}, np.ones(1, bool)
+        names, around, found = {"", *self.header}, f'{BLANK}"#\ufeff', np.ones(1, bool)
         for cells in columns.values():
             if isinstance(cells, Coded):
-                bare = (text.strip(f'{BLANK}"#\ufeff') for text in cells.values)
-                found = found & np.array([name_in(text) in names for text in bare], bool)[cells.codes]
+                fits = [text.strip(around).casefold() in names for text in cells.values]
+                found = found & np.array(fits, bool)[cells.codes]
             else:
                 found = found & (np.isnan(cells) | np.isin(cells, self._numbers_in_header))
             if not found.any():
@@ -167,14 +176,15 @@ class Piece:
         last = len(heights) - 1  # it may have a quote that nothing ends
         doubtful = {*widths, *tall, last, *even[self._may_be_no_rows(dict(enumerate(columns)))].tolist()}
         texts = {at: b"".join(lines[starts[at] : starts[at] + heights[at]]) for at in sorted(doubtful)}
-        if self.cut:
+        if self.cut and self.has_quotes:
             texts[last] = b""
         usual = UsualCells([_row(columns, at) for at in np.flatnonzero(heights[even] == 1)[:50] if tall])
         mended = self._swallowed({int(starts[at]): texts[at] for at in tall}, usual)
         for at, text in texts.items():
             if (start := int(starts[at])) in mended:
                 continue
-            if not self._is_row(text, [] if at in widths else _row(columns, int(np.searchsorted(even, at))), start):
+            self._check_quotes(text, start)
+            if (heights[at] == 1 and not self._is_row(text, start)) or not text:
                 starts[at] = -1
             elif at in widths:
                 mended[start] = [*text.splitlines(keepends=True)[:-1], self._of_width(text, widths[at], start)]
@@ -182,8 +192,8 @@ class Piece:
             lines[start : start + len(own)] = own
         return self._rows(b"".join(lines)) if mended else (columns, starts[even])
 
-    def _is_row(self, text: bytes, cells: list[str], before: int) -> bool:
-        """Return False for the text of an empty row or of the header. Refuse a quote that does not end its cell."""
+    def _check_quotes(self, text: bytes, before: int) -> None:
+        """Refuse a row that has several lines, or a quote left open, unless each quote ends its cell."""
         separator = re.escape(self.separator)
         cell = rb'(?:%b *|(?!")[^%b\r\n]*)' % (QUOTED, separator)
         is_open = self.has_quotes and (text.count(b'"') % 2 or len(text.splitlines()) > 1)
@@ -192,7 +202,10 @@ class Piece:
                 f"{self.path}: {self.line(before)} has a quote that does not end its cell, expected quotes around "
                 f'whole cells, and "" for a quote inside of one'
             )
-        cells = cells or text.decode().replace('"', "").split(self.separator.decode())
+
+    def _is_row(self, text: bytes, before: int) -> bool:
+        """Return False for a line that is an empty row, or the header."""
+        cells = next(reader(text.decode(), self.separator.decode(), self.has_quotes, strict=False), [])
         if not "".join(cells).strip(f"{BLANK}\r\n"):
             return False
         if not self._is_header(cells, partial(self.line, before)):
@@ -247,6 +260,11 @@ class Piece:
             at: [['"{}"'.format(one.replace('"', '""')) for one in row] for row in own] for at, own in found.items()
         }
         return {at: [f"{layout.separator.join(row)}\n".encode() for row in own] for at, own in quoted.items()}
+
+
+@lru_cache(maxsize=1)
+def _folded_names(names: tuple[str, ...]) -> list[str]:
+    return [*map(name_in, names)]
 
 
 def _one_array(column: Any) -> Any:

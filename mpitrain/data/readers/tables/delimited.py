@@ -11,7 +11,7 @@ from mpitrain.base.files import size
 from mpitrain.base.files.unpack_limit import COLUMN, check_room
 from mpitrain.data.loading.request import Options, Request
 from mpitrain.data.parsing.text_files import utf8_text
-from mpitrain.data.readers.tables.cells import Cells, as_coded, is_missing, plain_numbers
+from mpitrain.data.readers.tables.cells import is_missing
 from mpitrain.data.readers.tables.layout import SPACES, Layout, layout_of
 from mpitrain.data.readers.tables.lines import Lines, read_bytes, text_start, utf8_file
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Findings, TableFile, pieces_of, sampled
@@ -180,12 +180,13 @@ class Delimited(TableFile):
 
     def _sampled(self, start: int, content: bytes, cut: bool = False) -> Batch:
         """Return the rows of a part of the sample. `cut`: its `content` ends in a row."""
-        batch = self._piece(start, _whole_lines(content) if cut else content, cut).as_text(range(len(self.names)))
+        rows, places = self._piece(start, _whole_lines(content) if cut else content, cut), range(len(self.names))
         if (mark := self._plain_mark(content)) is None:
-            return batch
-        # The first columns stay text, and tell the table's decimal mark.
-        cells = {at: some if at < 50 else _numbers_or_text(some, mark) for at, some in batch.cells.items()}
-        return batch._replace(cells=cells)
+            return rows.as_text(places)
+        # The first and last columns stay text: they tell the decimal mark, and often hold labels.
+        return rows.as_columns(
+            {at: Column("", "number" if at in places[50:-50] else "category", mark) for at in places}
+        )
 
     def _plain_mark(self, content: bytes) -> str | None:
         """Return the decimal mark of a table so wide that its sample should be numbers, if it is certain."""
@@ -200,9 +201,3 @@ class Delimited(TableFile):
 
 def _whole_lines(content: bytes) -> bytes:
     return content[: max(content.rfind(b"\n"), content.rfind(b"\r")) + 1]
-
-
-def _numbers_or_text(cells: Cells, mark: str) -> Cells:
-    codes, texts = as_coded(cells)
-    found = plain_numbers(["" if text == "NA" else text for text in texts] if "NA" in texts else texts, mark)
-    return cells if found is None else found[codes]

@@ -37,8 +37,8 @@ class Layout(NamedTuple):
     values: Sequence[int] = ()  # the places of some columns of numbers or dates, by which a comment is told from a row
 
 
-def reader(text: str, separator: str, quoted: bool) -> Any:
-    """Return Python's CSV reader for a text."""
+def reader(text: str, separator: str, quoted: bool, strict: bool = True) -> Any:
+    """Return Python's CSV reader for a few lines, in which a header or notes are sought."""
     csv.field_size_limit(max(csv.field_size_limit(), 1 << 28))
     if separator == SPACES:
         text = re.sub(r"(?m)^[ \t]+|[ \t]+(?=\r?$)", "", text).replace("\t", " ")
@@ -46,7 +46,7 @@ def reader(text: str, separator: str, quoted: bool) -> Any:
         text, separator = text.replace(separator, STAND_IN), STAND_IN
     quoting: Any = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
     lines = io.StringIO(text, newline="")
-    return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True)
+    return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=strict)
 
 
 def is_empty(row: Sequence[str]) -> bool:
@@ -136,7 +136,7 @@ def layout_of(
     body = rows[len(rows) // 2 :]
     width = Counter(len(row.cells) for row in body).most_common(1)[0][0]
     columns = _columns(body, width) if rules.skips_comments else {}
-    values = [at for at, cells in columns.items() if cells and all(map(is_value, cells[:20]))]
+    values = [at for at, cells in columns.items() if cells and all(map(is_value, cells[:5] + cells[-5:]))]
     layout = Layout(separator, quoted, [str(place) for place in range(1, width + 1)], False, 0, (), values)
     if bare != text:
         rows = _with_commented_rows(rows, text, layout, names, options.header)

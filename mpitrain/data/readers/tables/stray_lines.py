@@ -101,6 +101,8 @@ def swallowed_rows(lines: Sequence[str], layout: Layout, usual: UsualCells) -> l
     That happens where nothing is quoted, one cell begins with a quote, and a later one ends with one.
     """
     own, width = [line.rstrip("\r\n").split(layout.separator) for line in lines], len(layout.names)
+    if sum(len(cells) == width for cells in own) < max(2, 0.8 * sum(map(any, own))):
+        return []
     filled = [cells for cells in own if not is_empty(cells)]
 
     def is_row(cells: Sequence[str]) -> bool:
