@@ -282,10 +282,10 @@ def test_new_data_are_read_through_the_schema(tmp_path):
     path = write_table(tmp_path / "b.csv", [row[::-1] for row in (HEADER, *(ROWS[number] for number in kept))])
     for found, right in zip(load(path, schema=schema).test_batch(slice(None)), expected, strict=True):
         np.testing.assert_array_equal(found, right)
-    write_table(path, [HEADER, *([n, h * 100, w, "peat", kind.upper()] for n, h, w, _, kind in ROWS)])
+    write_table(path, [HEADER, *([n, h + 100, w, "peat", kind.upper()] for n, h, w, _, kind in ROWS)])
     category, unit = load(path, schema=schema).report.notes[1:]
     assert category == "column soil: 300 cells of a category that the run does not know, taken as missing: 'peat'"
-    assert unit.startswith("another range than in training, in column height: mean 29")
+    assert unit.startswith("another range than in training, in column height: mean 129")
     write_table(path, [HEADER, *ROWS, [300, 1.0, 1.0, "clay", "oak"]])
     assert refused(load, path, schema=schema) == (
         f"{path}: 1 sample of the unknown class 'oak', expected those of the run: alder, birch, cedar; remove these "
