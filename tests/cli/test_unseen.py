@@ -9,7 +9,8 @@ import pytest
 
 import mpitrain
 from mpitrain import nn
-from mpitrain.data import load
+from mpitrain.data import Features, load
+from mpitrain.data.samples.normalise import Statistics
 from mpitrain.errors import UsageError
 from mpitrain.models import NUMBERS
 
@@ -92,3 +93,17 @@ def test_a_program_goes_on_with_appended_rows_but_not_after_late_rows_have_moved
     with pytest.raises(UsageError, match="other samples are held out"):
         fit([*range(270), *range(299, 269, -1)], 2)
     assert fit(range(400), 2) == 1
+
+
+def test_a_program_of_0_7_0_keeps_the_scale_of_its_rounding_errors(tmp_path):
+    x = np.c_[X[:, 0], np.where(Y, np.float32(0.1), np.nextafter(np.float32(0.1), 1))].astype(np.float32)
+    today = Features("a", None, x[80:], x[80:, :1], x[:80], x[:80, :1])
+    before = today.normalised_by(Statistics.of(x[80:]))
+
+    def fit(samples, steps, folder):
+        model = nn.Sequential(nn.Linear(2, 1))
+        trainer = mpitrain.Trainer(mpitrain.init(), model, NUMBERS, samples, lr=0.01, global_batch=8, steps=steps)
+        return mpitrain.fit(trainer, tmp_path / folder, progress="none")["parameters_sha256"]
+
+    fit(before, 1, "run")
+    assert fit(today, 2, "run") == fit(before, 2, "straight") != fit(today, 2, "new")

@@ -10,8 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
+
 from mpitrain.base.messages.log import logger
 from mpitrain.data.catalogue import notes_of, reader_of
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -165,12 +169,22 @@ def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple
     for other in (
         partial(_read_again, today, schema),
         lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)),
+        partial(_with_untamed_constants, today),
     ):
         if (samples := agreed(world, other)) is not None:
             shown = known_by(world, samples, None, trainer.options)
             if not data_differ(world, samples, shown, checksum, trainer.options):
                 return samples, shown
     return today, trainer.shown
+
+
+def _with_untamed_constants(samples: Any) -> Any:
+    """Return a program's arrays as they were normalised up to 0.7.0; None if that is as today."""
+    is_measured = isinstance(samples, Labelled) and samples.schema is None and samples.normalisation is None
+    if not is_measured or samples.statistics is None:
+        return None
+    plain = Statistics.of(samples.train_inputs)
+    return None if np.array_equal(plain, samples.statistics) else samples.normalised_by(plain)
 
 
 def _read_again(samples: Any, schema: Schema | None) -> Any:
