@@ -601,3 +601,19 @@ def test_the_members_of_one_file_are_paired_with_numbered_files_and_a_constants_
     assert values_in(everything(tmp_path, **LEAD, inputs="u,w", edition=3).test_inputs) == [[at, at] for at in runs]
     with pytest.raises(UsageError, match="bed has other members than the files that lack it"):
         load(tmp_path, **LEAD, inputs="u,bed")
+
+
+@thorough
+@pytest.mark.parametrize("options", [{"inputs": "u", "target": "v"}, LEAD], ids=["maps", "lead"])
+def test_an_evident_fill_value_is_refused_until_an_attribute_says_what_it_is(tmp_path, options):
+    values = np.random.default_rng(0).normal(size=(24, 6, 5))
+    values[:, 0, 0] = -9999
+    for name, missing in (("plain", None), ("missing", -9999.0), ("number", np.nan)):
+        with h5py.File(tmp_path / f"{name}.h5", "w") as file:
+            file["v"] = values[:, 1:, 1:].mean(axis=(1, 2))
+            attributes = file.create_dataset("u", data=values, fillvalue=-9999).attrs
+            attributes.update({} if missing is None else {"missing_value": missing})
+    assert "give the array the attribute missing_value" in refused(load, tmp_path / "plain.h5", **options)
+    assert np.isnan(load(tmp_path / "missing.h5", **options).train_inputs[:]).any()
+    for name, edition in (("number", 4), ("plain", 3)):
+        assert load(tmp_path / f"{name}.h5", **options, edition=edition).train_inputs[:].min() == -9999
