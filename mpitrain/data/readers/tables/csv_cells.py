@@ -205,7 +205,7 @@ class Piece:
 
     def _is_row(self, text: bytes, before: int) -> bool:
         """Return False for a line that is an empty row, or the header."""
-        cells = next(reader(text.decode(), self.separator.decode(), self.has_quotes, strict=False), [])
+        cells: list[str] = next(reader(text.decode(), self.separator.decode(), self.has_quotes, strict=False), [])
         if not "".join(cells).strip(f"{BLANK}\r\n"):
             return False
         if not self._is_header(cells, partial(self.line, before)):
