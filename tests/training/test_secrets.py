@@ -27,11 +27,16 @@ class Login:
 
 
 def with_secrets(word):
-    names = "token hf_token HF_TOKEN accessToken wandb-api-key apiKey key aws_secret_access_key passwd db_pass auth"
+    names = "token hf_token HF_TOKEN accessToken wandb-api-key apiKey aws_secret_access_key passwd db_pass auth"
+    names += " api_key_wandb token_hub db_pw"
     return dict.fromkeys(names.split(), word) | {
         "db": {"password": word, "host": "here"},
         "credentials": {"of_robot": word},
         "tokens": [word],
+        "key": f"{word}4f9a0c",
+        "curl": ["-H", f"Authorization: Basic {word}"],
+        "signed": f"https://example.org/data?sig={word}",
+        "db_url": f"postgresql://me:a/{word}@example.org/runs",
         "headers": {"Authorization": f"Bearer {word}"},
         "uri": f"postgresql://me:{word}@example.org/runs",
         "url": f"https://example.org/data?part=1&token={word}",
@@ -49,6 +54,12 @@ ORDINARY = {
     "token": None,
     "tokenizer": "bert-base-uncased",
     "key_heads": 2,
+    "target_key": "sentiment_label",
+    "metric_key": "val/top1_accuracy",
+    "input_keys": ["image", "depth_map"],
+    "eos_token": "<|endoftext|>",
+    "num_tokens": "10B",
+    "forward_pass": "fused",
     "keyword": "monkey",
     "monkey": "yes",
     "passes": "two",
@@ -79,12 +90,14 @@ class Fetching(nn.Module):
 
 class Telling(Callback):
     def __init__(self, token):
-        self.token = token
+        self.token, self.args = token, argparse.Namespace(hf_token=token, sent={"api_key": token, "count": 0})
 
     def on_start(self, run):
-        self.session_token = self.token
+        self.session_token, self.url = self.token, f"https://me:{self.token}@example.org"
+        self.headers = {"Authorization": f"Bearer {self.token}"}
 
     def after_evaluation(self, run, results):
+        self.args.sent["count"] += 1
         run.stop("enough")
 
 
@@ -101,6 +114,18 @@ def test_no_file_has_a_secret_and_a_new_one_is_no_change(tmp_path):
     first = train(tmp_path / "run", "opensesame")
     assert not files_with("opensesame", tmp_path) and files_with("example.org/runs", tmp_path)
     assert train(tmp_path / "run", "abracadabra") == first
+
+
+def test_a_resumed_callback_has_its_counts_and_the_secrets_of_today(tmp_path):
+    class Counting(Telling):
+        def after_evaluation(self, run, results):
+            self.args.sent["count"] += 1
+
+    for epochs, word in ((1, "opensesame"), (3, "abracadabra")):
+        trainer = Trainer(SoloWorld(), Fetching(word), CLASSES, SAMPLES, lr=0.1, global_batch=16, epochs=epochs)
+        fit(trainer, tmp_path, callbacks=[callback := Counting(word)], progress="none")
+    assert vars(callback.args) == {"hf_token": word, "sent": {"api_key": word, "count": 3}}
+    assert (callback.session_token, callback.headers) == (word, {"Authorization": f"Bearer {word}"})
 
 
 @pytest.mark.thorough

@@ -6,15 +6,19 @@ from typing import Any
 
 HIDDEN = "<secret>"
 
-PASSWORD = r"pass(?:word|wd|phrase)|secret|credential"
+PASSWORD = re.compile(r"pass(word|wd|phrase)|secret(?! (dim|size|length))|credential")
+CERTAIN = re.compile(r"authorization|cookie|webhook|(api|access|private) ?key|\b(auth|jwt|pwd?)\b|(?<!ward )\bpass$")
+"""Found in the words of a name whose text is a secret, such as `apiKey` or `db.pass`."""
 
-NAME = re.compile(
-    rf"(?i:{PASSWORD}|authorization|cookie|webhook)"
-    r"|(?i:token|(?:api|access|private|\b|_)(?:key|auth|jwt|pwd|pass))s?(?![A-Za-z_])|[a-z]Keys?(?![A-Za-z_])"
+TOKEN = re.compile(r"[\w.:/+=%-]{8,}", re.ASCII)
+"""A value that is a secret under a name such as `hf_token`; `</s>` is none."""
+
+WORDS = re.compile(r"(?:(?:[A-Z]?[a-z]{1,15}|[A-Z]{1,5})?\d{0,3}(?:[ _./-]|$))*+")
+"""A value that is no secret under a name such as `target_key`."""
+
+ASSIGNMENT = re.compile(
+    r"""([\w.-]{1,60})(["']?\s*[=:]\s*|(?<=[a-z])\s+)("[^"]*"|'[^']*'|(?:Bearer |Basic )?[^\s,;&)}\]]+)"""
 )
-"""Found in the name of a secret: `hf_token`, `apiKey` and `db.password`, but not `tokenizer` or `key_heads`."""
-
-ASSIGNMENT = re.compile(r"""([\w.-]{1,60})(["']?\s*[=:]\s*|(?<=[a-z])\s+)("[^"]*"|'[^']*'|(?:Bearer )?[^\s,;&)}\]]+)""")
 """A name and its value within a text: of a command line, the query of a URL, or an object's `repr`."""
 
 SHORTEST = 8
@@ -22,12 +26,15 @@ SHORTEST = 8
 
 
 def is_secret(name: str, value: Any) -> bool:
-    """Return whether a name says that its value is a secret. `max_tokens=64` and `use_token=True` are none."""
-    if value is None or isinstance(value, bool | float):
+    """Return whether a value is a secret by its name. `max_tokens=64` and `target_key="label"` are none."""
+    if value is None or isinstance(value, bool | float) or value == "":
         return False
-    return bool(
-        re.search(PASSWORD, name, re.IGNORECASE) if isinstance(value, int) else value != "" and NAME.search(name)
-    )
+    words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
+    if PASSWORD.search(words) or (CERTAIN.search(words) and not isinstance(value, int)):
+        return True
+    text = value.strip("\"'") if isinstance(value, str) else ""
+    is_token = bool(re.search(r"(tokens?|\bsig|signature)\b", words) and TOKEN.fullmatch(text))
+    return is_token or bool(re.search(r"\bkeys?\b", words) and len(text) >= SHORTEST and not WORDS.fullmatch(text))
 
 
 def without_secrets(value: Any, name: str = "") -> Any:
@@ -35,16 +42,16 @@ def without_secrets(value: Any, name: str = "") -> Any:
     if is_secret(name, value):
         return HIDDEN
     if isinstance(value, list):
-        flags = [one if isinstance(one, str) and re.fullmatch(r"--[\w-]+", one) else "" for one in ("", *value)]
+        flags = [one if isinstance(one, str) and re.fullmatch(r"--[\w-]+", one) else name for one in ("", *value)]
         return [without_secrets(one, flag) for flag, one in zip(flags, value, strict=False)]
     return _cleaned(value) if isinstance(value, str) and len(value) >= SHORTEST else value
 
 
 def _cleaned(text: str) -> str:
     for name, value in os.environ.items():
-        if len(value) >= SHORTEST and value in text and NAME.search(name) and not value.startswith("/"):
+        if len(value) >= SHORTEST and value in text and is_secret(name, value) and not value.startswith("/"):
             text = text.replace(value, HIDDEN)
-    text = re.sub(r"(?<=://)[^/\s]+(?=@)", HIDDEN, text)  # the login in a URL
+    text = re.sub(r"(?<=://)([^/\s]+|[^/\s:]+:(?!\d+/)[^\s@]+)(?=@)", HIDDEN, text)  # the login in a URL
     text = re.sub(r"[A-Za-z0-9]{24,}", lambda word: HIDDEN if _is_random(word[0]) else word[0], text)
     at = 0
     while found := ASSIGNMENT.search(text, at):

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
-from mpitrain.base.messages.secrets import is_secret
+from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.nn.attributes import MISSING, Attributes, Digest, Encoded, Encoder
 from mpitrain.training.loop.run import Run
 from mpitrain.training.trainer.base import BaseTrainer
@@ -41,7 +41,7 @@ class KeptAttributes:
         space = self.watch.space
         long = (name for name, one in values.items() if one.is_foreign and isinstance(space[name], list))
         lengths = {name: {"kind": "list", "shape": [len(space[name])]} for name in long}
-        return {name: one.tree for name, one in values.items()} | lengths
+        return {name: _public(one.tree, name) for name, one in values.items()} | lengths
 
     def before_start(self) -> None:
         """Note the objects that `on_start` will find."""
@@ -87,9 +87,9 @@ class KeptAttributes:
         watch, by_steps, by_start = self.watch, {}, {}
         for name, one in watch.encoded([name for name in watch.names() if not self._is_time(name)]).items():
             if (digest := one.digest()) != self._started.get(name) or name in watch.known_to_change:
-                by_steps[name] = one
-            elif digest != watch.first.get(name) and not (isinstance(one.tree, str) and is_secret(name, one.tree)):
-                by_start[name] = one
+                by_steps[name] = one._replace(tree=_public(one.tree, name))
+            elif digest != watch.first.get(name):
+                by_start[name] = one._replace(tree=_public(one.tree, name))
         return by_steps, by_start
 
     def is_untouched(self, name: str) -> bool:
@@ -100,6 +100,22 @@ class KeptAttributes:
         """Return a `stored` value without the parts that are the program's to say. It began with the tree `form`."""
         own = Encoder(self.watch.package).encode(name, self.watch.space.get(name))
         return stored._replace(tree=_merged(stored.tree, form, own.tree))
+
+
+def _public(tree: Any, name: str) -> Any:
+    """Return the tree of a value of this `name`, in which each text with a secret is left to the program."""
+    if isinstance(tree, str) and without_secrets(tree, name) != tree:
+        return {"kind": "foreign", "class": "str", "module": "builtins"}
+    if not isinstance(tree, dict):
+        return tree
+    parts: dict[str, Any] = {}
+    if "attributes" in tree:
+        parts["attributes"] = {key: _public(one, key) for key, one in tree["attributes"].items()}
+    if tree["kind"] == "dict":
+        parts["items"] = [[key, _public(one, key if isinstance(key, str) else "")] for key, one in tree["items"]]
+    elif "items" in tree:
+        parts["items"] = [_public(one, name) for one in tree["items"]]
+    return tree | parts
 
 
 def _clocks() -> tuple[float, ...]:
