@@ -99,5 +99,5 @@ def test_real_ranks_compute_what_one_rank_computes(launch):
 @pytest.mark.jobs
 def test_a_stage_whose_ranks_differ_ends_the_whole_job(launch):
     process = launch(4, "-c", ON_REAL_RANKS, "differ", SUPPORT)
-    assert "rank 0 at a.norm, rank 2 at the end of a" in process.communicate(timeout=LIMIT)[1]
+    assert "(they differ in a.rank), expected one model" in process.communicate(timeout=LIMIT)[1]
     assert process.returncode

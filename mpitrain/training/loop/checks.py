@@ -4,7 +4,6 @@ They are compared before each evaluation, checkpoint and snapshot. So no state i
 newest one is always one to go back to.
 """
 
-import time
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -13,21 +12,17 @@ import numpy as np
 from mpitrain.base.array import to_host
 from mpitrain.base.messages.log import logger
 from mpitrain.base.process.ownership import is_ours
-from mpitrain.engines.agreement import first_rank, first_text, from_rank_0
+from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.errors import UsageError, WrongBits
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.launch.times import TIMES
 from mpitrain.nn.container import descendants
 from mpitrain.training.trainer.assembly import drifting_algorithm
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.hardware import REPEATS, Comparisons, Dissent
+from mpitrain.training.trainer.hardware import MOST_BLAMED, REPEATS, Comparisons, Dissent, ask_for_restart
 from mpitrain.training.trainer.readings import is_rough
 from mpitrain.training.trainer.same_model import compare_rates
 from mpitrain.world import World
-
-MOST_BLAMED = 64
-"""Ranks. If more differ at one time, the hardware is not the cause."""
 
 SAME_START = "one model; draw them with one seed, and make each write into them on all ranks"
 
@@ -155,7 +150,7 @@ class HardwareChecks:
         if is_telling and len(found.ranks) <= MOST_BLAMED:
             if self._may_differ and found.outvoted and self._can_move_hosts:
                 self._before_end()
-                _ask_for_restart(trainer.world, "results", found, line)
+                ask_for_restart(trainer.world, "results", found.ranks, line)
             if not at_start and not (self._may_differ and found.outvoted and self._has_own_model):
                 doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
                 self._end("core", found, line + doubt, CHECK_CORES)
@@ -176,15 +171,8 @@ class HardwareChecks:
 def end_over(world: World, survives: bool, cause: str, found: Dissent, line: str, remedy: str) -> NoReturn:
     """Let `run` start the ranks again, if the job `survives`; or else raise `WrongBits`. Collective."""
     if survives and (found.outvoted or found.voters == 2) and len(found.ranks) <= MOST_BLAMED:
-        _ask_for_restart(world, cause, found, line)
+        ask_for_restart(world, cause, found.ranks, line)
     raise WrongBits(f"{line}, expected the same bits, so this state is not saved; {remedy}")
-
-
-def _ask_for_restart(world: World, cause: str, found: Dissent, line: str) -> None:
-    """Let `run` start the ranks again. Return if it does not hear them, as behind a firewall. Collective."""
-    report = f"wrong {cause} {','.join(map(str, found.ranks))} {line[:500]}"
-    if from_rank_0(world, lambda: tell(report)):
-        time.sleep(TIMES.verdict)
 
 
 def _others(found: Dissent) -> str:

@@ -214,7 +214,8 @@ def _check_place(folder: Path, descriptor: int) -> None:
             what = f"moved to {shown_path(now)}"
         elif current_attempt() is not None:  # it may be a disk that comes back
             return
-        raise UsageError(f"cannot write {shown_path(str(folder))}: the folder was {what} during the run; {remedy}")
+        error = UsageError(f"cannot write {shown_path(str(folder))}: the folder was {what} during the run; {remedy}")
+        raise error if current_attempt() is None else error._because(FILE_SYSTEM, FOLDER_GONE)  # it may be moved back
 
 
 def _words_in(path: Path) -> list[str]:

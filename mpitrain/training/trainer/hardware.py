@@ -14,6 +14,7 @@ import os
 import pickle
 import re
 import socket
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
@@ -32,6 +33,8 @@ from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.engines.agreement import differs, first_rank, from_rank_0, gathered_values, vector_from
 from mpitrain.engines.cores import blas_threads, instruction_set
 from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.lifeline import tell
+from mpitrain.launch.times import TIMES
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
@@ -51,6 +54,9 @@ ROW = 1023
 
 PREDICTIONS, MOST_SAMPLES = 256, 4
 """The size of the microbatch that cores are compared on: about so many predictions, of at most so many samples."""
+
+MOST_BLAMED = 64
+"""Ranks. If more differ at one time, the hardware is not the cause."""
 
 REPEATS = 16
 """How often a comparison of cores is repeated after a difference."""
@@ -308,3 +314,10 @@ def _rank_in_job(world: World) -> int:
     """Return the number that this rank has for its launcher; of a virtual rank, that in its world."""
     launched = environment_rank(os.environ)
     return world.rank if launched is None or world.engine == "virtual" else launched.rank
+
+
+def ask_for_restart(world: World, cause: str, ranks: Sequence[int], line: str) -> None:
+    """Blame `ranks`, and let `run` start all again. Return if it does not hear, as behind a firewall. Collective."""
+    report = f"wrong {cause} {','.join(map(str, ranks))} {line[:500]}"
+    if from_rank_0(world, lambda: tell(report)):
+        time.sleep(TIMES.verdict)

@@ -12,12 +12,15 @@ from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.wording import listed
 from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.program_state import reachable
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.training.description.changes import changes, stored
+from mpitrain.training.trainer.hardware import MOST_BLAMED, ask_for_restart
 from mpitrain.training.trainer.readings import is_same
 from mpitrain.training.trainer.trial import Trial, code_of, first_reading, first_samples, has_custom_code, worlds_among
 
@@ -82,7 +85,7 @@ def _compare_outputs(learner: "BoundLearner") -> None:
     world, trial = learner.world, Trial(learner)
     with trial.without_zeros():
         readings = trial.outputs(), trial.held_out()
-    rank = first_rank(world, False in [is_same(first_reading(world, own), own) for own in readings])
+    rank = first_rank(world, is_other := False in [is_same(first_reading(world, own), own) for own in readings])
     if rank is None or trial.communicates:
         return
     replicas = learner.mesh[learner.partition.sides.same_state]
@@ -95,11 +98,25 @@ def _compare_outputs(learner: "BoundLearner") -> None:
         where = " (they differ in their first weights)"
     else:
         return
+    if not where:
+        _suspect_hosts(learner, is_other)
     raise UsageError(
         f"rank {rank} computes other outputs than the first for the same inputs{where}, expected one model on all "
         f"ranks; {ONE_SEED}",
         agreed=True,
     )
+
+
+def _suspect_hosts(learner: "BoundLearner", is_other: bool) -> None:
+    """Under --survive, let `run` see whether a few ranks compute otherwise because of their hosts. Collective."""
+    world, attempt = learner.world, current_attempt()
+    if attempt is not None and attempt.compares_cores and attempt.names_hosts and world.node_size < world.size:
+        others = world.allreduce((np.arange(world.size) == world.rank) * np.int64(is_other))
+        few = np.flatnonzero(others == (2 * int(others.sum()) < world.size)).tolist()
+        if 2 * len(few) < world.size and len(few) <= MOST_BLAMED:
+            if world.rank == 0:  # as `fit` will, so that the program is one that may be started again
+                tell(f"fit {world.size // learner.mesh.sides['data']}")
+            ask_for_restart(world, "results", few, f"the outputs of rank {few[0]} differ from those of most ranks")
 
 
 def _compare_losses(learner: "BoundLearner") -> None:

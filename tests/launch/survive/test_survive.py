@@ -439,12 +439,15 @@ def test_what_is_no_failure_of_the_machine(tmp_path, how, codes, starts, text):
         assert job.outcome() in codes and job.output.count("the top") == starts and text in job.output, job.output
 
 
-@pytest.mark.parametrize(("how", "ranks"), [("uses the rank", 3), ("has a wrong core", 2)])
-def test_a_model_that_uses_the_rank_is_told_from_a_core_that_is_wrong_from_the_start(tmp_path, how, ranks):
+@pytest.mark.parametrize(
+    ("how", "code", "said"),
+    [("uses the rank", 2, "expected one model"), ("has a wrong core", 0, "127.0.0.2 is left out")],
+)
+def test_a_model_that_uses_the_rank_is_told_from_a_core_that_is_wrong_from_the_start(tmp_path, how, code, said):
     (tmp_path / "program.py").write_text(PROGRAM)
     with SurvivingJob(tmp_path, "program.py", how, hosts=(0, 1, 1, 1), faults=False) as job:
-        assert job.outcome() == 0 and job.summary["ranks"] == ranks, job.output
-        assert ("127.0.0.2 is left out" if ranks == 2 else "cores are no longer compared") in job.output
+        assert job.outcome() == code and said in job.output, job.output
+        assert code or job.summary["ranks"] == 2
 
 
 @pytest.mark.parametrize(
