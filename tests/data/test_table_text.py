@@ -184,3 +184,9 @@ def test_a_run_whose_encoding_was_guessed_resumes_once_it_is_named(tmp_path, cap
     assert train("--resume", run, "--epochs", "2", "--encoding", "cp1251") == 2
     assert train("--resume", run, "--epochs", "2", "--encoding", "windows-1252") == 0
     assert train("--resume", run, "--epochs", "3") == 0
+
+
+def test_a_file_named_test_is_never_trained_on(tmp_path):
+    for name, rows in {"runs.csv": ROWS[:100], "test.csv": ROWS[100:]}.items():
+        (tmp_path / name).write_text("\n".join([HEADER, *rows]).replace(" ", ","))
+    assert load(tmp_path, target="energy").test_targets[:].ravel().tolist() == NUMBERS[100:, 3].tolist()

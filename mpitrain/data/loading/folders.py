@@ -177,10 +177,16 @@ def in_parts(names: Sequence[str], note: Callable[[str], None], rules: Rules = T
                 f"rename it to val; to train on it too, move it into {train}"
             )
         note(f"all files are read as one data set: nothing beside {train} is named val or test")
-    elif others and held and not places["train"] and all(map(_is_folder_of_a_part, held)):
+    elif others and held and not places["train"] and all(_is_a_part(place, rules) for place in held):
         note(f"nothing is named train, so all that is not in {listed(held, 3)} is trained on")
         found = {name: (part or "train", place) for name, (part, place) in found.items()}
     return chosen_parts(found, note)
+
+
+def _is_a_part(place: str, rules: Rules) -> bool:
+    """Return whether a folder or a file is named as a part and nothing else, as test/ and test.csv are."""
+    stem = PurePosixPath(place).name.partition(".")[0]
+    return _is_folder_of_a_part(place) or (rules.refuses_doubts and is_only_a_part(stem) and not re.search(r"\d", stem))
 
 
 def _is_folder_of_a_part(place: str) -> bool:
