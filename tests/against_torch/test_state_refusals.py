@@ -16,7 +16,7 @@ with patch.dict(os.environ, TORCHELASTIC_RUN_ID="tests"):  # so that MPI stays o
 from torch import nn, optim  # noqa: E402
 from torch.nn.functional import cross_entropy, mse_loss  # noqa: E402
 from torch.optim import lr_scheduler as rates  # noqa: E402
-from torch.utils.data import DataLoader, Subset, TensorDataset  # noqa: E402
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset  # noqa: E402
 
 from mpitrain import virtual  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
@@ -239,7 +239,53 @@ def with_the_same_ends(seed):
     return TensorDataset(POINTS[indices], LABELS[indices])
 
 
+def balanced(seed, is_sorted=False):
+    """Return a split whose labels are the same for any seed."""
+    classes = [np.random.default_rng(seed).permutation(np.flatnonzero(one == LABELS))[:16] for one in (0, 1)]
+    indices = np.stack(classes, 0 if is_sorted else 1).ravel()
+    return TensorDataset(POINTS[indices], LABELS[indices])
+
+
+class Files(Dataset):
+    """Holds paths in a new folder each time, beside their labels."""
+
+    def __init__(self, seed, hold=list):
+        folder, self.draw = np.random.default_rng().integers(1 << 30), np.random.default_rng().random
+        self.rows = hold([(f"/{folder}/images/{index}", at % 2) for at, index in enumerate(chosen(seed))])
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        path, label = self.rows.iloc[index] if hasattr(self.rows, "iloc") else self.rows[index]
+        return POINTS[int(path.split("/")[-1])] + self.draw(), label
+
+
+class Hidden:
+    """Shows only its labels, as one that reads a database."""
+
+    def __init__(self, data):
+        self.labels, self.read = [data[index][1] for index in range(len(data))], lambda index: data[index]
+
+    def __len__(self):
+        return len(self.labels)
+
+    def __getitem__(self, index):
+        return self.read(index)
+
+
+def rarely(generator):
+    return lambda: float(generator.random() < 0.03)
+
+
 SPLITS = {
+    "balanced": balanced,
+    "balanced_hidden": lambda seed: Hidden(balanced(seed)),
+    "balanced_noise": lambda seed: Augmented(balanced(seed, is_sorted=True), np.random.default_rng().random),
+    "rare_noise": lambda seed: Augmented(balanced(seed), rarely(np.random.default_rng())),
+    "files": Files,
+    "frame": lambda seed: Files(seed, pytest.importorskip("pandas").DataFrame),
+    "joined": lambda seed: ConcatDataset([Files(1), Files(seed)]),
     "subset": lambda seed: Subset(TensorDataset(POINTS, LABELS), chosen(seed)),
     "sorted": with_the_same_ends,
     "seeded_noise": lambda seed: Augmented(SPLITS["subset"](seed), partial(torch.rand, ())),
@@ -268,14 +314,21 @@ def test_data_may_differ_on_purpose_behind_their_indices():
     assert isinstance(on(3, prepare), list)
 
 
-def test_new_inputs_with_the_old_labels_need_steps_that_are_left():
-    def doubled(own):
-        own.data = TensorDataset(2 * POINTS, LABELS)
+def test_a_new_augmentation_needs_steps_that_are_left():
+    def shifted(by):
+        return lambda own: setattr(own, "data", Augmented(balanced(0, is_sorted=True), lambda: by))
 
-    expected = on(2, lambda own: None)
-    assert "has ended at step 8, and the data have changed" in on(2, doubled)
-    assert on(3, lambda own: None) == expected
-    assert isinstance(on(2, doubled, epochs=3), list)
+    expected = on(2, shifted(0))
+    assert "has ended at step 8, and the data have changed" in on(2, shifted(1))
+    assert on(3, shifted(0)) == expected
+    assert isinstance(on(2, shifted(1), epochs=3), list)
+
+
+def test_random_samples_that_nothing_tells_apart_are_refused_until_a_subset_does():
+    data = Hidden(Augmented(TensorDataset(POINTS, LABELS), np.random.default_rng().random))
+    assert on(1, lambda own: setattr(own, "data", data)).endswith("Subset(all_samples, indices) in step 0")
+    for ranks in 2, 3:
+        assert isinstance(on(ranks, lambda own: setattr(own, "data", Subset(data, range(36))), epochs=ranks), list)
 
 
 def test_a_reproducible_run_refuses_a_generator_that_it_cannot_seed():

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from mpitrain.collectives.catalogue import full_name
-from mpitrain.engines.agreement import agreed, different_texts, from_rank_0
+from mpitrain.engines.agreement import agreed, different_texts, first_rank, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.parallel import Strategy, strategy_named
 from mpitrain.parallel.strategies.catalogue import full_strategy_name
@@ -22,6 +22,7 @@ from mpitrain.torch.loop.fingerprint import Fingerprint, differ
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
+from mpitrain.torch.loop.splits import columns_of, is_other_split
 from mpitrain.torch.loop.values import is_distributed
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed
@@ -142,27 +143,36 @@ def _check_objects(objects: Objects, options: Options) -> None:
 def _check_data(run: TorchRun, reader: PartReader, options: Options, workers: int) -> None:
     """Give the run the data's fingerprint. Raise `UsageError` if the ranks have different data sets. Collective."""
     world = run.world
+    columns = columns_of(reader.dataset)  # before a cache can fill
     hashes, found, again = reader.fingerprints(workers)
-    first = from_rank_0(world, lambda: found)
+    first, first_columns = from_rank_0(world, lambda: (found, columns))
     flags = [
         (differ(found.get(field, one), again.get(field, one)), differ(one, found.get(field, one)))
         for field, one in first.items()
     ]
     is_random, is_other = world.allreduce(np.array(flags, int), "max").T
-    if (is_other > is_random).any():
+    line = "the data set gives other samples each time, though the global generators are seeded"
+    remedy = "draw from torch, random or np.random, and not from a generator of your own"
+    if is_random.any() and not first_columns:
+        raise UsageError(
+            f"state.steps: {line}, so another split would not show; {remedy}, or give Subset(all_samples, indices)",
+            agreed=True,
+        )
+    steady = dict(compress(first.items(), is_random == 0))
+    if first_rank(world, is_other_split(steady, first_columns, found, columns)) is not None:
         raise UsageError(
             "state.steps: the ranks have different data sets, so one may train on what another holds out; expected the "
             "same on all: seed what splits or makes it. If they are meant to differ, give range(len(dataset)), and "
             "look up the samples of these indices in the loop",
             agreed=True,
         )
+    is_random |= is_other  # an augmentation may be rare
     if is_random.any():
-        line = "the data set gives other samples each time, though the global generators are seeded"
-        remedy = "draw from torch, random or np.random, and not from a generator of your own"
         if options.reproducible:
             raise UsageError(f"reproducible=True: {line}, expected the same; {remedy}", agreed=True)
         run.warn(f"{line}: a resume will have other bits; {remedy}")
-    run.take_data(Fingerprint() if is_random.any() else hashes, dict(compress(first.items(), is_random == 0)))
+    steady = dict(compress(first.items(), is_random == 0))
+    run.take_data(Fingerprint() if is_random.any() else hashes, steady, first_columns)
 
 
 def _doubts_of_model(objects: Objects, options: Options, ranks: int, has_one_model: bool) -> Iterator[str]:

@@ -14,11 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, default_collat
 from mpitrain.data import epoch_order, share
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop import randomness
-from mpitrain.torch.loop.fingerprint import INDICES, Fingerprint, Sketches, sketches_of
+from mpitrain.torch.loop.fingerprint import INDICES, Fingerprint, Sketches, sketches_of, spread_over
 from mpitrain.torch.loop.values import crc_of
-
-SPREAD = 15
-"""A data set is known by the samples at the borders of so many equal parts."""
 
 
 class BatchPart(NamedTuple):
@@ -58,7 +55,7 @@ class PartReader:
         """
         last = len(self.dataset) - 1
         ends = [BatchPart(-1, 0, [index] * 2) for index in (0, last)]
-        spread = [BatchPart(-1, 0, [index] * 2) for index in sorted({last * at // SPREAD for at in range(SPREAD + 1)})]
+        spread = [BatchPart(-1, 0, [index] * 2) for index in spread_over(last + 1)]
         parts = ends + spread * 2
         randomness.seed(self.seed, "workers")
         batches = iter(_loader(self, parts, 1) if workers else map(self.__getitem__, parts))

@@ -18,11 +18,19 @@ from mpitrain.training.trainer.hardware import hash_of
 FIELDS, LONGEST = 8, 1 << 14
 """Further fields of a sample count as part of the last one. Of a larger array only so many numbers count."""
 
+SPREAD = 15
+"""A data set is known by the samples at the borders of so many equal parts."""
+
 INDICES = "indices"
 """The field for the indices of a `Subset`."""
 
 Sketches = dict[str, list[float]]
 """For each field of a data set, the sketches of its values in some samples."""
+
+
+def spread_over(count: int) -> list[int]:
+    """Return the indices by which so many samples are known."""
+    return sorted({(count - 1) * at // SPREAD for at in range(SPREAD + 1)})
 
 
 def sketch_of(array: np.ndarray) -> list[float]:
@@ -48,16 +56,6 @@ def sketches_of(batches: Iterable[Any]) -> Sketches:
             for array in _arrays_inside(value) if (plain := _plain_array(value)) is None else [plain]:
                 row[min(field, FIELDS - 1)] += sum(sketch_of(array))
     return {str(field): column for field, column in enumerate(np.transpose(rows).tolist())}
-
-
-def is_other_split(old: Sketches, new: Sketches) -> bool:
-    """Return whether the samples of a data set have changed places, or given way to others.
-
-    They have not if one field is as before, such as the labels beside a new augmentation; unless that is sorted.
-    """
-    changed = {field: differ(old[field], new[field]) for field in old.keys() & new.keys()}
-    unsorted = (field for field in changed if sorted(new[field]) not in (new[field], new[field][::-1]))
-    return changed.get(INDICES, False) or (any(changed.values()) and all(changed[field] for field in unsorted))
 
 
 class Fingerprint(NamedTuple):

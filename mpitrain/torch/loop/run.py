@@ -26,7 +26,7 @@ from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.checks import StateChecks
 from mpitrain.torch.loop.contents import is_loader
-from mpitrain.torch.loop.fingerprint import Fingerprint, Sketches, differ, is_other_split
+from mpitrain.torch.loop.fingerprint import Fingerprint, Sketches, differ
 from mpitrain.torch.loop.first_values import follow_rank_0
 from mpitrain.torch.loop.frozen import FrozenWeights
 from mpitrain.torch.loop.leaving import fail_at_exit, forget_leaving
@@ -37,6 +37,7 @@ from mpitrain.torch.loop.omissions import Omissions
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.sections import SavedSections, share_of
 from mpitrain.torch.loop.settings import RunSettings
+from mpitrain.torch.loop.splits import Columns, is_other_split
 from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
@@ -91,6 +92,7 @@ class TorchRun:
         self.metrics = LoopMetrics(world, self.files, self.notes)
         self._data = Fingerprint()
         self._sketches: Sketches = {}
+        self._columns: Columns = []
         self.wish = ""
         self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
         self._per_rank: list[str] = []
@@ -129,13 +131,14 @@ class TorchRun:
         pairs = [(key, self.stored_options.get(key, one), one) for key, one in fixed.items()]
         self._allow([Change(f"{key}={was!r}", f"{key}={now!r}") for key, was, now in pairs if was != now])
 
-    def take_data(self, hashes: Fingerprint, sketches: Sketches) -> None:
+    def take_data(self, hashes: Fingerprint, sketches: Sketches, columns: Columns) -> None:
         """Note what the data set is known by. Raise `UsageError` if the stored run had another split. Collective."""
-        self._data, self._sketches, saved = hashes, sketches, self._saved
+        self._data, self._sketches, self._columns, saved = hashes, sketches, columns, self._saved
         if saved is None:
             return
-        old = self.notes.get("samples", {})
-        if is_other_split(old, sketches) and not self._folder.is_branching:
+        old, old_columns = self.notes.get("samples", {}), self.notes.get("columns", [])
+        is_known = (old or old_columns) and not self._folder.is_branching
+        if is_known and is_other_split(old, old_columns, sketches, columns):
             raise UsageError(
                 f"{saved.folder} has trained on other samples, which may now be held out; expected the same data set: "
                 f"seed what splits or makes it, and change it only within the loop. To train on with other data, "
@@ -434,6 +437,7 @@ class TorchRun:
             "groups": groups,
             "frozen": self._frozen.keys,
             "samples": self._sketches,
+            "columns": self._columns,
             "per_rank": per_rank,
             "averages": self._averages,
             "exchanged": [] if passes is None else list(passes.exchange.parameters),
