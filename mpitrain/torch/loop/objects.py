@@ -196,7 +196,8 @@ def _describe(one: Any) -> dict[str, Any]:
     """Return an object's kind, settings and shapes, which a resume must have, and what is only `noted`."""
     found = {"kind": _kind_of(one), "is_needed": isinstance(one, torch.nn.Module) or hasattr(one, "param_groups")}
     if not isinstance(one, torch.nn.Module):
-        return found | {"noted": {}}
+        phases = ", ".join(map(_kind_of, getattr(one, "_schedulers", ())))
+        return found | {"noted": {}} | ({"settings": {"phases": phases}} if phases else {})
     tensors = {key: tensor for key, tensor in plain_state(one).items() if isinstance(tensor, torch.Tensor)}
     layers = {path: layer for path, layer in layers_of(one).items() if path and hasattr(torch.nn, _kind_of(layer))}
     types = {key: str(tensor.dtype) for key, tensor in tensors.items()}
@@ -216,7 +217,8 @@ def _unsaved(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
             if (
                 isinstance(tensor, torch.Tensor)
                 and is_dense(tensor)
-                and not (tensor.requires_grad or tensor.is_meta or hasattr(layer, f"{name}_orig"))
+                and not (tensor.requires_grad or tensor.is_meta)
+                and not any(hasattr(layer, name + end) for end in ("_orig", "_g"))  # each forward computes it anew
             ):
                 yield f"{path}.{name}".lstrip("."), tensor
 
