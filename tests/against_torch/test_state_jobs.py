@@ -315,12 +315,52 @@ unclosed.write("written")
         ((2, "--survive"), "loop('True')", 1),
         ((0,), "loop('True'); loop('state.stop()')", 0),
         ((0,), "caught('1 / 0', tqdm.tqdm)", 0),
+        ((0,), "loop('state.stop() or True')", 1),  # before any update
     ],
 )
 def test_a_program_that_has_left_its_loop_without_an_exception_does_not_end_with_0(ranks, line, code):
     Path("endings.py").write_text(ENDINGS.format(line))
     said = run(*ranks, "endings.py", codes=(code,)).stderr
     assert said.count("run has not ended") == bool(code) and Path("after").read_text() == "written", said
+
+
+BREAKS = """
+import sys, torch, mpitrain.torch
+
+try:
+    1 / 0
+except ZeroDivisionError as error:
+    kept = error
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+state = mpitrain.torch.State("run", model=model, optimiser=(optimiser := torch.optim.SGD(model.parameters())))
+for number, step in zip(range(1, 6), state.steps(torch.ones(20, 2), global_batch=4)):
+    for batch in step:
+        step.backward(model(batch).mean())
+    optimiser.step()
+    if number == 3:
+        {}
+{}
+"""
+
+
+@pytest.mark.parametrize(
+    ("ranks", "inside", "after", "code", "steps"),
+    [
+        (0, "pass", "", 0, 5),
+        (2, "state.stop(); break", "", 0, 3),
+        (0, "state.stop(); sys.exit()", "", 0, 3),
+        (0, "break", "", 1, 0),
+        (0, "break", "sys.exit(75)", 75, 0),
+        (0, "sys.exit(0)", "", 1, 0),
+        (0, "state.stop(); sys.exit(3)", "", 3, 0),
+    ],
+)
+def test_the_exit_code_is_0_only_if_the_run_has_ended(ranks, inside, after, code, steps):
+    Path("breaks.py").write_text(BREAKS.format(inside, after))
+    run(ranks, "breaks.py", codes=(code,))
+    assert [one.name for one in Path().glob("run/checkpoints/*")] == [str(steps)] * bool(steps)
+    assert Path("run/weights.safetensors").exists() == bool(steps)
 
 
 def test_a_rank_that_leaves_while_the_others_wait_in_gloo_ends_the_job(monkeypatch):

@@ -2,6 +2,7 @@
 
 import os
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -131,7 +132,10 @@ def temperature(own):
 @pytest.mark.parametrize("make", [each_epoch, plateau_beside_a_warm_up, custom, scaled, second_optimiser, temperature])
 def test_what_state_lacks_is_refused_at_once(make):
     found = on(3, make)
-    assert "State does not have" in found and found.endswith(("in step 1", "in step 2"))
+    assert "State does not have" in found and found.endswith(
+        ("in step 4",) if make is each_epoch else ("step 1", "step 2")
+    )
+    assert not [*Path().glob("run/checkpoints/*")]
     if make is not temperature:  # which no optimiser has
         assert_resumes(lambda own: own.kept.update(more=make(own)))
 
@@ -148,7 +152,33 @@ def test_a_tensor_that_joins_late_is_refused_also_on_ranks_without_samples():
 
         own.after = after
 
-    assert on(8, prepare, epochs=9).endswith("make it anew each time in step 11")
+    assert on(8, prepare, epochs=9).endswith("make it anew each time in step 10")
+
+
+@pytest.mark.parametrize(("period", "first"), [(2, 0), (2, 1), (11, 0)])
+def test_a_head_that_learns_in_some_steps_is_refused(period, first):
+    def prepare(own):
+        head, plain, numbers = nn.Linear(4, 4).double(), own.loss, [1]
+        second = optim.Adam(head.parameters())
+        own.loss = lambda x, y: plain(head(x) if numbers[-1] % period == first else x, y)
+        own.after = lambda step: (step.number % period == first and second.step(), numbers.append(step.number + 1))
+
+    assert "that State does not have" in on(2, prepare, epochs=9)
+
+
+def test_a_scheduler_that_is_made_in_the_loop_is_refused_beside_another():
+    def prepare(own):
+        schedulers = [rates.LinearLR(own.optimiser, total_iters=2)]
+        own.kept["warm_up"] = schedulers[0]
+
+        def after(step):
+            if step.number == 3:
+                schedulers.append(rates.CosineAnnealingLR(own.optimiser, 9))
+            schedulers[-1].step()
+
+        own.after = after
+
+    assert "does not have the CosineAnnealingLR" in on(2, prepare)
 
 
 def test_with_its_own_loader_a_loop_must_give_all_that_it_optimises():
@@ -185,7 +215,27 @@ def phases(own):
     own.after = lambda step: own.kept["scheduler"].step()
 
 
-@pytest.mark.parametrize("prepare", [by_hand, inputs_and_a_teacher, optimisers_without_a_past, phases])
+def after_a_finder(own):
+    own.finder = rates.ExponentialLR(own.optimiser, 1.1)
+    own.finder.step()
+    by_hand(own)
+
+
+def with_a_new_base(own):
+    scheduler = own.kept["scheduler"] = rates.LambdaLR(own.optimiser, lambda epoch: 0.9**epoch)
+    own.after = lambda step: step.ends_epoch and (scheduler.step(), setattr(scheduler, "base_lrs", [0.01]))
+
+
+def with_a_function_of_the_state(own):
+    share = own.kept["share"] = nn.ParameterList([nn.Parameter(torch.ones(()), requires_grad=False)])
+    scheduler = own.kept["scheduler"] = rates.LambdaLR(own.optimiser, lambda _: share[0].item())
+    own.after = lambda step: (scheduler.step(), share[0].mul_(0.9))
+
+
+SCHEDULED = [by_hand, phases, after_a_finder, with_a_new_base, with_a_function_of_the_state]
+
+
+@pytest.mark.parametrize("prepare", [inputs_and_a_teacher, optimisers_without_a_past, *SCHEDULED])
 def test_a_loop_that_lacks_nothing_resumes(prepare):
     assert_resumes(prepare)
 
@@ -200,6 +250,19 @@ def random_features(own, seed=None):
 @pytest.mark.parametrize("prepare", [random_features, lambda own: own.optimiser.param_groups[0].update(lr=own.rank)])
 def test_ranks_that_begin_differently_are_refused(prepare):
     assert "expected the same on all ranks; make it with one seed" in on(3, prepare)
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm")
+def test_a_weight_that_each_forward_computes_may_differ():
+    def start(world):
+        torch.manual_seed(world.rank)
+        with torch.no_grad():
+            (model := nn.utils.weight_norm(nn.Linear(4, 4)))(torch.ones(4))
+        State("run", world=world, model=model)
+        return model(torch.ones(4)).tolist()
+
+    first, second = virtual.run(start, 2).results
+    assert first == second
 
 
 def test_a_tensor_that_is_not_saved_must_be_made_again_unless_it_changes():
@@ -346,6 +409,8 @@ MEANS = {
         cross_entropy(z, y.where(x[:, 1] > -1, -100), label_smoothing=0.1),
         (x[:, 1] > -1).sum(),
     ),
+    "scaled": lambda x, z, y: (0.5 * cross_entropy(z, y, WEIGHTS).mean() / 2, WEIGHTS[y].sum()),
+    "summed": lambda x, z, y: (cross_entropy(z, y, WEIGHTS, reduction="sum") / WEIGHTS[y].sum(), WEIGHTS[y].sum()),
     "masked": lambda x, z, y: ((z.square() * (x > 0)).sum() / (x > 0).sum(), (x > 0).sum()),
     "chosen": lambda x, z, y: (z[x > 0].square().mean(), (x > 0).sum()),
     "squares": lambda x, z, y: (mse_loss(z[x > 0], x[x > 0]), (x > 0).sum() / 4),
@@ -360,3 +425,21 @@ def test_a_wrong_count_is_refused_where_the_batch_is_cut(name):
     for ranks, options in (2, {}), (1, {"microbatches": 2}), (3, {"reproducible": True}):
         assert "not in proportion to their counts" in on(ranks, counting(1), f"wrong{ranks}", **options)
     np.testing.assert_allclose(on(3, counting(2)), on(1, counting(1), "whole"), atol=1e-12)
+
+
+def test_a_factor_may_make_a_mean_one_over_the_samples():
+    def prepare(own):
+        own.loss = lambda x, y: [cross_entropy(own.model(x), y, WEIGHTS) * WEIGHTS[y].sum() / len(y)]
+
+    np.testing.assert_allclose(on(3, prepare), on(1, prepare, "whole"), atol=1e-12)
+
+
+def test_many_divisors_may_be_rounded_to_bfloat16():
+    torch.manual_seed(0)
+    model, labels = (
+        nn.Linear(1, 2).bfloat16(),
+        torch.where(torch.arange(600) < torch.randint(257, 300, (64, 1)), 0, -100),
+    )
+    for step in State("run", model=model).steps(labels, global_batch=64, microbatches=64):
+        for (y,) in step:
+            step.backward(cross_entropy(model(torch.ones(600, 1).bfloat16()), y), (y == 0).sum())

@@ -195,7 +195,7 @@ def test_a_resume_follows_a_new_schedule_from_its_first_step(name, caplog):
     with pytest.raises(UsageError, match=r"run has ended at step 5, and .* has changed to"):
         scheduled("run", schedule, rate, 12, until=5)
     found = scheduled("run", schedule, rate, 12, until=7) + scheduled("run", schedule, rate, 12)
-    assert found == scheduled("new", schedule, rate, 12)[10:] and len(warnings(caplog)) == 1 + (name == "function")
+    assert found == scheduled("new", schedule, rate, 12)[10:] and len(warnings(caplog)) == 1
 
 
 def test_the_lines_that_followed_a_new_schedule_by_hand_may_stay():
@@ -208,6 +208,64 @@ def test_the_lines_that_followed_a_new_schedule_by_hand_may_stay():
     run = partial(scheduled, schedule=rates.CosineAnnealingLR, rate=0.1)
     run("run", steps=4)
     assert run("run", steps=9, before=before, after=after) == run("new", steps=9)[8:]
+
+
+def test_other_phases_are_another_run():
+    scheduled("run", two_phases, 0.1, 6, until=4)
+    with pytest.raises(UsageError, match="found phases='LinearLR, StepLR'"):
+        scheduled(
+            "run", lambda one, _: rates.SequentialLR(one, [rates.LinearLR(one), rates.StepLR(one, 2)], [2]), 0.1, 6
+        )
+
+
+def with_a_cut(folder, steps, rate, schedule=None, cuts=True, then=None):
+    """Return the rates of a program that cuts its own after step 3, and `then` sets one after State."""
+    optimiser, seen = torch.optim.SGD((model := nn.Linear(4, 1)).parameters(), rate), []
+    scheduler = schedule and schedule(optimiser)
+    state = State(folder, model=model, optimiser=optimiser, scheduler=scheduler)
+    if then is not None:
+        optimiser.param_groups[0]["lr"] = then
+    for step in state.steps(steps):
+        seen.append(optimiser.param_groups[0]["lr"])
+        optimiser.step()
+        optimiser.param_groups[0]["lr"] *= 0.1 if cuts and step.number == 3 else 1
+        if scheduler:
+            scheduler.step()
+    return seen
+
+
+def chained(one, steps):
+    return rates.ChainedScheduler([rates.LambdaLR(one, lambda at: 1 - at / steps), rates.ExponentialLR(one, 0.9)])
+
+
+EDITS = {
+    "rate": ({}, {"rate": 0.5}),
+    "warm_rate": ({"schedule": partial(rates.LinearLR, total_iters=2)}, {"rate": 0.5}),
+    "warm_up": tuple({"schedule": partial(rates.LinearLR, total_iters=steps)} for steps in (2, 1)),
+    "chained": tuple({"schedule": partial(chained, steps=steps), "cuts": False} for steps in (9, 12)),
+    "factor": tuple(
+        {"schedule": partial(rates.MultiplicativeLR, lr_lambda=one)} for one in (lambda _: 0.9, lambda _: 1)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", EDITS)
+def test_an_edit_is_refused_if_the_rate_does_not_follow_from_it(name):
+    old, new = EDITS[name]
+    old = {"rate": 1.0} | old
+    with_a_cut("run", 5, **old)
+    with pytest.raises(UsageError, match="after State"):
+        with_a_cut("run", 7, **old | new)
+    assert with_a_cut("run", 7, **old) == with_a_cut("whole", 7, **old)[5:]
+    if not name.startswith("warm"):
+        expected = with_a_cut("new", 11, **old | new)
+        found = with_a_cut("run", 9, **old | new, then=expected[7]) + with_a_cut("run", 11, **old | new)
+        assert found == pytest.approx(expected[7:])
+
+
+def test_a_rate_may_move_from_after_state_into_the_optimiser():
+    found = [with_a_cut("run", 1, 0.1), with_a_cut("run", 2, 0.1, then=0.01), with_a_cut("run", 3, 0.01)]
+    assert found == [[0.1], [0.01], [0.01]]
 
 
 def with_plateaus(steps, decay=0.1, betas=(0.9, 0.99), patience=0, rate=0.1, interval=9, amsgrad=False, mode="min"):

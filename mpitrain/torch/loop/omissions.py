@@ -1,11 +1,14 @@
 """Refuse a loop that trains with an optimiser, a scheduler or a scaler which its `State` does not have.
 
 An optimiser is seen when it steps. It does not know its schedulers and scalers, so these are looked for among all of
-Python's objects: once at the start, and once more if its rate changes without a scheduler of `State`.
+Python's objects: once at the start, and once more if a rate changes without a scheduler of `State`. A scheduler that
+does not step in the loop, as that of an earlier stage, is no part of it.
 """
 
 import gc
+from collections.abc import Iterable
 from itertools import compress
+from numbers import Real
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -20,39 +23,55 @@ _WATCHING: WeakSet["Omissions"] = WeakSet()
 
 
 class Omissions:
-    """Watches the optimisers in a loop over some `objects`. If it `sees_losses`, these show the other parameters.
-
-    Attributes:
-        first_steps: The step in which each optimiser of this process was first seen.
-    """
+    """Watches the optimisers in a loop over some `objects`. If it `sees_losses`, these show the other parameters."""
 
     def __init__(self, objects: Objects, sees_losses: bool):
         self._objects = objects
         self._sees_losses = sees_losses
-        self.first_steps = WeakKeyDictionary[Any, int]()
-        self._checked = WeakKeyDictionary[Any, str | None]()  # with their rates, while these are to stay
+        self._first_steps = WeakKeyDictionary[Any, int]()
+        self._checked = WeakSet[Any]()
+        self._schedulers: dict[int, tuple[Any, Any, list[str]]] = {}  # outside State, with optimisers and counters
+        self._rates = _rates_of(objects.optimisers.values())  # while these are to stay, or to be a scheduler's
+        self._search()
         _WATCHING.add(self)
+
+    def is_stranger(self, optimiser: Any) -> bool:
+        """Return whether an optimiser has no parameter of any loop."""
+        return not self._objects.has_optimiser(optimiser) and not any(one._trains(optimiser) for one in _WATCHING)
 
     def check(self, optimiser: Any, step: int) -> None:
         """Raise `UsageError` if a resume would lack something of an optimiser that is about to take a `step`."""
         is_kept = self._objects.has_optimiser(optimiser)
-        if self.first_steps.setdefault(optimiser, step) == step and not is_kept:
+        if (self._first_steps.setdefault(optimiser, step) == step and not is_kept) or optimiser in self._checked:
             return  # one that is made anew in each step has nothing to keep
-        if optimiser not in self._checked:
-            self._checked[optimiser] = None if self._objects.schedulers else _rates_of(optimiser)
-            if self._trains(optimiser):
-                if not is_kept and any(optimiser.state.values()) and not self._holds(optimiser):
-                    _refuse(optimiser, "that steps")
-                self._check_holders(optimiser)
-            elif not self._sees_losses and not any(one._trains(optimiser) for one in _WATCHING):
-                _refuse(optimiser, "that steps, nor its module")
-        elif (
-            (rates := self._checked[optimiser]) is not None
-            and rates != _rates_of(optimiser)
-            and self._trains(optimiser)
-        ):
-            self._checked[optimiser] = None
-            self._check_holders(optimiser)
+        self._checked.add(optimiser)
+        if self._trains(optimiser):
+            if not is_kept and any(optimiser.state.values()) and not self._holds(optimiser):
+                _refuse(optimiser, "that steps")
+            for scaler in self._scalers:
+                if id(optimiser) in getattr(scaler, "_per_optimizer_states", ()) and not self._holds(scaler):
+                    _refuse(scaler, f"of its {type(optimiser).__name__}")
+        elif not self._sees_losses and self.is_stranger(optimiser):
+            _refuse(optimiser, "that steps, nor its module")
+
+    def check_schedulers(self) -> None:
+        """Raise `UsageError` if a scheduler outside `State` has stepped. Call it before a step can be saved."""
+        for one, optimiser, counters in self._schedulers.values():
+            if _counters_of(one) != counters:
+                _refuse(one, f"of its {type(optimiser).__name__}")
+        if self._rates and (rates := _rates_of(self._objects.optimisers.values())) != self._rates:
+            set_last = (getattr(one, "_last_lr", rates) for one in self._objects.schedulers.values())
+            self._rates = rates
+            if not set(rates) <= {rate for some in set_last for rate in some if isinstance(rate, float)}:
+                self._rates = []
+                self._search()
+
+    def _search(self) -> None:
+        found = _objects_with_steps()
+        self._scalers = [one for one in found if isinstance(one, torch.amp.GradScaler)]
+        for optimiser in (one for one in found if _is_optimiser(one) and self._trains(one)):
+            for one in (one for one in found if _serves(one, optimiser) and not self._holds(one)):
+                self._schedulers.setdefault(id(one), (one, optimiser, _counters_of(one)))
 
     def _trains(self, optimiser: Any) -> bool:
         return not self._objects.first_parameters.isdisjoint(parameters_of(optimiser))
@@ -61,11 +80,6 @@ class Omissions:
         """Return whether an object is kept, or is part of one that is no module."""
         others = [one for one in self._objects.by_name.values() if not isinstance(one, torch.nn.Module)]
         return any(one is wanted for _, one in contents(others, stop=lambda one: one is wanted))
-
-    def _check_holders(self, optimiser: Any) -> None:
-        for one in _objects_with_steps():
-            if _serves(one, optimiser) and not self._holds(one):
-                _refuse(one, f"of its {type(optimiser).__name__}")
 
 
 def _objects_with_steps() -> list[Any]:
@@ -82,18 +96,25 @@ def _has(kind: type, method: str) -> bool:
     return any(method in vars(one) for one in kind.__mro__)
 
 
+def _is_optimiser(one: Any) -> bool:
+    return isinstance(one, torch.optim.Optimizer) and hasattr(one, "param_groups")
+
+
 def _serves(one: Any, optimiser: Any) -> bool:
-    """Return whether an object is a scheduler of an optimiser, or the scaler that is about to step it."""
-    if isinstance(one, torch.amp.GradScaler):
-        return id(optimiser) in getattr(one, "_per_optimizer_states", ())
+    """Return whether an object is a scheduler of an optimiser."""
     held = getattr(one, "__dict__", {}).values()
     if hasattr(one, "param_groups") or any(isinstance(part, torch.nn.Module) for part in (one, *held)):
         return False  # a wrapper of the optimiser, or the program's trainer
     return any(part is optimiser for part in held)
 
 
-def _rates_of(optimiser: Any) -> str:
-    return repr([rate for group in optimiser.param_groups if isinstance(rate := group.get("lr"), float)])
+def _counters_of(scheduler: Any) -> list[str]:
+    held = contents(scheduler, stop=_is_optimiser)
+    return [repr(one) for _, one in held if isinstance(one, Real | torch.Tensor)]
+
+
+def _rates_of(optimisers: Iterable[Any]) -> list[float]:
+    return [rate for one in optimisers for group in one.param_groups if isinstance(rate := group.get("lr"), float)]
 
 
 def _refuse(one: object, which: str) -> NoReturn:

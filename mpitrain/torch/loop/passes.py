@@ -44,8 +44,10 @@ from mpitrain.training.trainer.reproducible import algorithm_for
 from mpitrain.world import World
 
 LOSS_SUM, COUNT, SAMPLES, STALE, OUTSIDE, MOMENTS = range(6)
-USES = MOMENTS + 5
+USES = MOMENTS + len(moments_of(0, 1, 1))
 """Places in the row of a microbatch. From the last on it has a flag for each parameter, then the statistics' moves."""
+
+FIRST_STEPS = 8
 
 
 @dataclass
@@ -75,8 +77,8 @@ class TorchPasses:
         lr: The learning rate at which an optimiser has stepped since the step began.
         times: The exchanges of the present step.
         counts: For each pass of a step, the latest sum of its counts; only with a `GradScaler`.
-        age: The steps since the start, or since another optimiser has joined in. At powers of two, the losses are
-            searched for tensors that learn outside `State`.
+        has_stranger: Whether an optimiser has stepped tensors outside `State`. The losses are then searched for such
+            tensors in each step; else in the first steps after the start, and at powers of two.
         data_waits: From when to when it has waited for its batches.
     """
 
@@ -117,7 +119,8 @@ class TorchPasses:
         self._is_cut = (parts if self.has_one_model else microbatches) > 1
         self._changes = ForwardChanges(objects, self._is_cut)
         self.counts: dict[int, float] = {}
-        self.age = 0
+        self.has_stranger = False
+        self._age = 0
         self._scales = [1.0 for _ in self._scalers]  # in the latest pass
         self._open: OpenPass | None = None
         self._given: set[int] = set()  # the identities of the last pass's gradients
@@ -168,7 +171,7 @@ class TorchPasses:
         if step % self.batches.steps_an_epoch == 0:
             self.batches.close()
         self._step = step
-        self.age += 1
+        self._age += 1
         self.done = 0
         self.data_waits: list[tuple[float, float]] = []
         self.lr: float | None = None
@@ -258,10 +261,10 @@ class TorchPasses:
             own.unit = unit
         for name, gradient in own.gradients.items():
             self._parameters[name].grad = gradient
-        if self.age.bit_count() == 1:
+        if self.has_stranger or self._age <= FIRST_STEPS or self._age.bit_count() == 1:
             self._search_others(loss)
         row[OUTSIDE] = bool(self._changed_other)
-        divisor = divisor_of(loss, bool(self._scalers)) if self._is_cut else 0
+        divisor, factor = divisor_of(loss.grad_fn) if self._is_cut else (0, 1)
         storages = set[int]()
         early = self.exchange if own.is_last and isinstance(self.exchange, OverlappedExchange) else None
         with nullcontext() if early is None else early.sending(unit / self._samples):
@@ -278,7 +281,7 @@ class TorchPasses:
         _multiply(own.gradients, unit / own.unit)
         row[LOSS_SUM] = loss.item() * count / (self._scales[0] if self._scales else 1)
         row[COUNT] = count
-        row[MOMENTS:USES] = moments_of(float(divisor), count)
+        row[MOMENTS:USES] = moments_of(float(divisor), float(factor), count)
 
     def _search_others(self, loss: torch.Tensor) -> None:
         """Note the leaves of a loss that `State` does not have. Inputs are new in each step, or stay as they are."""
@@ -369,9 +372,14 @@ class TorchPasses:
         self.exchange.close()
         self.exchange = self._exchange_of({*held, *new, *self._learning()})
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the present step has had a pass, and none is open."""
+        return self._open is None and self.done > 0
+
     def end_step(self) -> None:
         """Let replicas with models of their own exchange them. Raise if the step has had no whole pass. Collective."""
-        if self._open is not None or not self.done:
+        if not self.is_whole:
             self._refuse_unfinished()
         if not self.has_one_model:
             self.exchange.mix_models(self.sums[0])

@@ -220,7 +220,7 @@ class TorchRun:
         reordered = first_text(world, self._stored.follow_memory_format())
         if self.passes is not None:
             self.passes.load(saved, reordered)
-        self._allow(agreed(world, self._settings.finish))
+        self._allow(agreed(world, partial(self._settings.finish, self.notes.get("factors"))))
         was, now = saved.origin.instruction_set, self._arithmetic
         if self.has_steps_left and (verb := Arithmetic.parse(now).differs_from(Arithmetic.parse(was))):
             self.warn(f"{saved.folder}: computed by {was}, and continues by {now}: its bits {verb} differ")
@@ -255,6 +255,7 @@ class TorchRun:
             if output.tensorboard:
                 self.files.show_in_tensorboard()
 
+        self._has_updated = False
         self._omissions = Omissions(self.objects, sees_losses=passes is not None)
         at_the_end.enter_context(register_optimizer_step_pre_hook(self._note_optimiser_step))
         agreed(world, lambda: prepare() if world.rank == 0 else None)
@@ -277,7 +278,7 @@ class TorchRun:
         life, is_reproducible, threads = self._life, bool(self._arithmetic), self._options.get("threads")
         life.start()
         while self.has_steps_left:
-            begun, lr = self.world.now(), self.objects.rate()
+            begun, lr, self._has_updated = self.world.now(), self.objects.rate(), False
             if self.passes is not None:
                 self.passes.begin_step(self.step)
             if threads and threads != torch.get_num_threads():
@@ -314,6 +315,7 @@ class TorchRun:
         self.watched.advance()
         if passes is not None:
             passes.end_step()
+        self._omissions.check_schedulers()
         self.step += 1
         lr = lr if passes is None or passes.lr is None else passes.lr
         ends_epoch = self.step % self.steps_an_epoch == 0
@@ -339,11 +341,22 @@ class TorchRun:
     def _note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
         """Look at any optimiser of this process that is about to step. It may be another virtual rank's."""
         is_kept = self.objects.has_optimiser(optimiser)
-        if self.passes is not None and not is_kept and optimiser not in self._omissions.first_steps:
-            self.passes.age = 1
         self._omissions.check(optimiser, self.step)
-        if is_kept and self.passes is not None:
-            self.passes.note_optimiser_step(optimiser)
+        self._settings.check_rates(optimiser)
+        if self.passes is not None:
+            self.passes.has_stranger = self.passes.has_stranger or self._omissions.is_stranger(optimiser)
+            if is_kept:
+                self.passes.note_optimiser_step(optimiser)
+        self._has_updated |= is_kept
+
+    @property
+    def can_end_here(self) -> bool:
+        """Whether no step is to follow, and the present one has updated the model: `break` is then as `continue`."""
+        passes, number = self.passes, self.step + 1
+        is_heard = not self._averages or number % self.steps_an_epoch == 0
+        has_passed = passes is None or passes.is_whole
+        is_done = has_passed and (self._has_updated or (passes is not None and not self.objects.optimisers))
+        return is_done and (number == self._last or (bool(self.wish) and is_heard))
 
     def _note_left(self) -> None:
         """Take note that the program has left the loop within a step. Other ranks may not have, so none is awaited."""
@@ -438,6 +451,7 @@ class TorchRun:
             "frozen": self._frozen.keys,
             "samples": self._sketches,
             "columns": self._columns,
+            "factors": self._settings.factors(),
             "per_rank": per_rank,
             "averages": self._averages,
             "exchanged": [] if passes is None else list(passes.exchange.parameters),

@@ -22,6 +22,7 @@ from mpitrain.engines.watch.endings import report_errors_briefly
 from mpitrain.errors import UsageError
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.assembly import assemble, check_whole
+from mpitrain.torch.loop.leaving import fail_at_exit, forget_leaving, is_failing, watch_exits
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.run import TorchRun
@@ -235,14 +236,24 @@ class State:
             raise UsageError(USED_UP)
         loop = self._steps(last, passes)
         self._loop = weakref.ref(loop)
-        atexit.register(_close_loop, self._loop)  # if a variable still has it
+        atexit.register(_close_loop, weakref.ref(self))  # if a variable still has it
         return loop
 
     def _steps(self, last: int, passes: TorchPasses | None) -> Generator[Step, None, None]:
         self._has_begun = True
+        run, process, is_left = self._run, os.getpid(), False
+        watch_exits()
         with ParentStack() as at_the_end:
-            for _ in at_the_end.enter_context(closing(self._run.steps(last, passes))):
-                yield Step(self._run)
+            for _ in at_the_end.enter_context(closing(run.steps(last, passes))):
+                try:
+                    yield Step(run)
+                except GeneratorExit:
+                    if self._loop is None or os.getpid() != process or not run.can_end_here or is_failing():
+                        raise
+                    fail_at_exit(run.files.path, self.world.rank == 0)  # Python only prints an error from here on
+                    is_left = True
+        if is_left:
+            forget_leaving(run.files.path)
 
     def log(self, **values: Any) -> None:
         """Add numbers to the metrics of the present step; those of rank 0 count.
@@ -266,12 +277,14 @@ class State:
         self._run.wish = str(reason) or "no reason"
 
     def _close(self) -> None:
-        _close_loop(self._loop)
+        _close_loop(weakref.ref(self))
         self._run.close()
 
 
-def _close_loop(reference: weakref.ref[Any] | None) -> None:
-    if reference is not None and (loop := reference()) is not None:
+def _close_loop(reference: weakref.ref[State]) -> None:
+    """Close the generator of a loop that the program has left some time ago, so that its step is not saved."""
+    if (state := reference()) is not None and state._loop is not None and (loop := state._loop()) is not None:
+        state._loop = None
         loop.close()
 
 
