@@ -348,7 +348,7 @@ SPLITS = {
     "rare_noise": lambda seed: Augmented(balanced(seed), rarely(np.random.default_rng())),
     "files": Files,
     "frame": lambda seed: Files(seed, pytest.importorskip("pandas").DataFrame),
-    "joined": lambda seed: ConcatDataset([Files(1), Files(seed)]),
+    "joined": lambda seed: ConcatDataset([Files(1), TensorDataset(POINTS[:0]), Files(seed)]),
     "subset": lambda seed: Subset(TensorDataset(POINTS, LABELS), chosen(seed)),
     "sorted": with_the_same_ends,
     "seeded_noise": lambda seed: Augmented(SPLITS["subset"](seed), partial(torch.rand, ())),

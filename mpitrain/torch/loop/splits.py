@@ -6,6 +6,7 @@ before any augmentation, if their rows differ from each other: indices, paths, o
 
 import os
 from collections.abc import Iterator, Sized
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -41,7 +42,7 @@ def columns_of(dataset: Any) -> Columns:
 
 
 def _search(dataset: Any, outer: tuple[int, ...]) -> tuple[Columns, bool]:
-    count, outer = len(dataset), (*outer, id(dataset))
+    count, outer = max(1, len(dataset)), (*outer, id(dataset))
     columns, lengths, inner = Columns(), [], []
 
     def is_column(one: Any) -> bool:
@@ -52,14 +53,15 @@ def _search(dataset: Any, outer: tuple[int, ...]) -> tuple[Columns, bool]:
         ) >= count
 
     for _, one in contents(dataset if is_column(dataset) else getattr(dataset, "__dict__", {}), stop=is_column):
-        if is_column(one):
-            found = list(_sketches(one))
-            lengths += [len(one)] if found else []
-            columns += found
-        elif isinstance(one, Dataset) and isinstance(one, Sized) and id(one) not in outer:
-            found, is_known = _search(one, outer)
-            inner += [len(one)] if is_known else []
-            columns += found
+        with suppress(TypeError, ValueError, RuntimeError, LookupError, OSError, ImportError):  # it tells nothing
+            if is_column(one):
+                found = list(_sketches(one))
+                lengths += [len(one)] if found else []
+                columns += found
+            elif isinstance(one, Dataset) and isinstance(one, Sized) and id(one) not in outer:
+                found, is_known = _search(one, outer)
+                inner += [len(one)] if is_known else []
+                columns += found
     if isinstance(dataset, Subset):  # whose indices may be a range, or repeat
         return [*columns, [float(count), 0.0]], True
     return columns, count in (*lengths, *inner, sum(inner))
