@@ -26,7 +26,7 @@ from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.checks import StateChecks
 from mpitrain.torch.loop.contents import is_loader
-from mpitrain.torch.loop.fingerprint import Fingerprint, Sketches, differ, is_other_split
+from mpitrain.torch.loop.fingerprint import Fingerprint, Sketches, differ
 from mpitrain.torch.loop.first_values import follow_rank_0
 from mpitrain.torch.loop.frozen import FrozenWeights
 from mpitrain.torch.loop.leaving import fail_at_exit, forget_leaving
@@ -37,6 +37,7 @@ from mpitrain.torch.loop.omissions import Omissions
 from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.torch.loop.sections import SavedSections, share_of
 from mpitrain.torch.loop.settings import RunSettings
+from mpitrain.torch.loop.splits import Columns, is_other_split
 from mpitrain.torch.loop.values import Section, local_part
 from mpitrain.training.description.changes import CALLERS, Change
 from mpitrain.training.description.options import Options, every
@@ -91,6 +92,7 @@ class TorchRun:
         self.metrics = LoopMetrics(world, self.files, self.notes)
         self._data = Fingerprint()
         self._sketches: Sketches = {}
+        self._columns: Columns = []
         self.wish = ""
         self._loaded: dict[str, int] = {} if self._saved is None else objects.hashes()
         self._per_rank: list[str] = []
@@ -129,13 +131,14 @@ class TorchRun:
         pairs = [(key, self.stored_options.get(key, one), one) for key, one in fixed.items()]
         self._allow([Change(f"{key}={was!r}", f"{key}={now!r}") for key, was, now in pairs if was != now])
 
-    def take_data(self, hashes: Fingerprint, sketches: Sketches) -> None:
+    def take_data(self, hashes: Fingerprint, sketches: Sketches, columns: Columns) -> None:
         """Note what the data set is known by. Raise `UsageError` if the stored run had another split. Collective."""
-        self._data, self._sketches, saved = hashes, sketches, self._saved
+        self._data, self._sketches, self._columns, saved = hashes, sketches, columns, self._saved
         if saved is None:
             return
-        old = self.notes.get("samples", {})
-        if is_other_split(old, sketches) and not self._folder.is_branching:
+        old, old_columns = self.notes.get("samples", {}), self.notes.get("columns", [])
+        is_known = (old or old_columns) and not self._folder.is_branching
+        if is_known and is_other_split(old, old_columns, sketches, columns):
             raise UsageError(
                 f"{saved.folder} has trained on other samples, which may now be held out; expected the same data set: "
                 f"seed what splits or makes it, and change it only within the loop. To train on with other data, "
@@ -217,7 +220,7 @@ class TorchRun:
         reordered = first_text(world, self._stored.follow_memory_format())
         if self.passes is not None:
             self.passes.load(saved, reordered)
-        self._allow(agreed(world, self._settings.finish))
+        self._allow(agreed(world, partial(self._settings.finish, self.notes.get("factors"))))
         was, now = saved.origin.instruction_set, self._arithmetic
         if self.has_steps_left and (verb := Arithmetic.parse(now).differs_from(Arithmetic.parse(was))):
             self.warn(f"{saved.folder}: computed by {was}, and continues by {now}: its bits {verb} differ")
@@ -252,6 +255,7 @@ class TorchRun:
             if output.tensorboard:
                 self.files.show_in_tensorboard()
 
+        self._has_updated = False
         self._omissions = Omissions(self.objects, sees_losses=passes is not None)
         at_the_end.enter_context(register_optimizer_step_pre_hook(self._note_optimiser_step))
         agreed(world, lambda: prepare() if world.rank == 0 else None)
@@ -274,7 +278,7 @@ class TorchRun:
         life, is_reproducible, threads = self._life, bool(self._arithmetic), self._options.get("threads")
         life.start()
         while self.has_steps_left:
-            begun, lr = self.world.now(), self.objects.rate()
+            begun, lr, self._has_updated = self.world.now(), self.objects.rate(), False
             if self.passes is not None:
                 self.passes.begin_step(self.step)
             if threads and threads != torch.get_num_threads():
@@ -311,6 +315,7 @@ class TorchRun:
         self.watched.advance()
         if passes is not None:
             passes.end_step()
+        self._omissions.check_schedulers()
         self.step += 1
         lr = lr if passes is None or passes.lr is None else passes.lr
         ends_epoch = self.step % self.steps_an_epoch == 0
@@ -336,11 +341,22 @@ class TorchRun:
     def _note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
         """Look at any optimiser of this process that is about to step. It may be another virtual rank's."""
         is_kept = self.objects.has_optimiser(optimiser)
-        if self.passes is not None and not is_kept and optimiser not in self._omissions.first_steps:
-            self.passes.age = 1
         self._omissions.check(optimiser, self.step)
-        if is_kept and self.passes is not None:
-            self.passes.note_optimiser_step(optimiser)
+        self._settings.check_rates(optimiser)
+        if self.passes is not None:
+            self.passes.has_stranger = self.passes.has_stranger or self._omissions.is_stranger(optimiser)
+            if is_kept:
+                self.passes.note_optimiser_step(optimiser)
+        self._has_updated |= is_kept
+
+    @property
+    def can_end_here(self) -> bool:
+        """Whether no step is to follow, and the present one has updated the model: `break` is then as `continue`."""
+        passes, number = self.passes, self.step + 1
+        is_heard = not self._averages or number % self.steps_an_epoch == 0
+        has_passed = passes is None or passes.is_whole
+        is_done = has_passed and (self._has_updated or (passes is not None and not self.objects.optimisers))
+        return is_done and (number == self._last or (bool(self.wish) and is_heard))
 
     def _note_left(self) -> None:
         """Take note that the program has left the loop within a step. Other ranks may not have, so none is awaited."""
@@ -434,6 +450,8 @@ class TorchRun:
             "groups": groups,
             "frozen": self._frozen.keys,
             "samples": self._sketches,
+            "columns": self._columns,
+            "factors": self._settings.factors(),
             "per_rank": per_rank,
             "averages": self._averages,
             "exchanged": [] if passes is None else list(passes.exchange.parameters),
