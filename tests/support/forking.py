@@ -17,6 +17,9 @@ ENDINGS = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGCONT
 PLAIN = [signal.default_int_handler, signal.SIG_DFL, signal.SIG_DFL], -1, []
 FORK = multiprocessing.get_context("fork")
 
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in all that a script starts in the background
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
 
 def held_back(status):
     """Return those of the `ENDINGS` that a process blocks or ignores, by the text of its /proc/PID/status."""
