@@ -2,6 +2,7 @@
 
 import os
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -16,7 +17,7 @@ with patch.dict(os.environ, TORCHELASTIC_RUN_ID="tests"):  # so that MPI stays o
 from torch import nn, optim  # noqa: E402
 from torch.nn.functional import cross_entropy, mse_loss  # noqa: E402
 from torch.optim import lr_scheduler as rates  # noqa: E402
-from torch.utils.data import DataLoader, Subset, TensorDataset  # noqa: E402
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset  # noqa: E402
 
 from mpitrain import virtual  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
@@ -131,7 +132,10 @@ def temperature(own):
 @pytest.mark.parametrize("make", [each_epoch, plateau_beside_a_warm_up, custom, scaled, second_optimiser, temperature])
 def test_what_state_lacks_is_refused_at_once(make):
     found = on(3, make)
-    assert "State does not have" in found and found.endswith(("in step 1", "in step 2"))
+    assert "State does not have" in found and found.endswith(
+        ("in step 4",) if make is each_epoch else ("step 1", "step 2")
+    )
+    assert not [*Path().glob("run/checkpoints/*")]
     if make is not temperature:  # which no optimiser has
         assert_resumes(lambda own: own.kept.update(more=make(own)))
 
@@ -148,7 +152,33 @@ def test_a_tensor_that_joins_late_is_refused_also_on_ranks_without_samples():
 
         own.after = after
 
-    assert on(8, prepare, epochs=9).endswith("make it anew each time in step 11")
+    assert on(8, prepare, epochs=9).endswith("make it anew each time in step 10")
+
+
+@pytest.mark.parametrize(("period", "first"), [(2, 0), (2, 1), (11, 0)])
+def test_a_head_that_learns_in_some_steps_is_refused(period, first):
+    def prepare(own):
+        head, plain, numbers = nn.Linear(4, 4).double(), own.loss, [1]
+        second = optim.Adam(head.parameters())
+        own.loss = lambda x, y: plain(head(x) if numbers[-1] % period == first else x, y)
+        own.after = lambda step: (step.number % period == first and second.step(), numbers.append(step.number + 1))
+
+    assert "that State does not have" in on(2, prepare, epochs=9)
+
+
+def test_a_scheduler_that_is_made_in_the_loop_is_refused_beside_another():
+    def prepare(own):
+        schedulers = [rates.LinearLR(own.optimiser, total_iters=2)]
+        own.kept["warm_up"] = schedulers[0]
+
+        def after(step):
+            if step.number == 3:
+                schedulers.append(rates.CosineAnnealingLR(own.optimiser, 9))
+            schedulers[-1].step()
+
+        own.after = after
+
+    assert "does not have the CosineAnnealingLR" in on(2, prepare)
 
 
 def test_with_its_own_loader_a_loop_must_give_all_that_it_optimises():
@@ -185,7 +215,27 @@ def phases(own):
     own.after = lambda step: own.kept["scheduler"].step()
 
 
-@pytest.mark.parametrize("prepare", [by_hand, inputs_and_a_teacher, optimisers_without_a_past, phases])
+def after_a_finder(own):
+    own.finder = rates.ExponentialLR(own.optimiser, 1.1)
+    own.finder.step()
+    by_hand(own)
+
+
+def with_a_new_base(own):
+    scheduler = own.kept["scheduler"] = rates.LambdaLR(own.optimiser, lambda epoch: 0.9**epoch)
+    own.after = lambda step: step.ends_epoch and (scheduler.step(), setattr(scheduler, "base_lrs", [0.01]))
+
+
+def with_a_function_of_the_state(own):
+    share = own.kept["share"] = nn.ParameterList([nn.Parameter(torch.ones(()), requires_grad=False)])
+    scheduler = own.kept["scheduler"] = rates.LambdaLR(own.optimiser, lambda _: share[0].item())
+    own.after = lambda step: (scheduler.step(), share[0].mul_(0.9))
+
+
+SCHEDULED = [by_hand, phases, after_a_finder, with_a_new_base, with_a_function_of_the_state]
+
+
+@pytest.mark.parametrize("prepare", [inputs_and_a_teacher, optimisers_without_a_past, *SCHEDULED])
 def test_a_loop_that_lacks_nothing_resumes(prepare):
     assert_resumes(prepare)
 
@@ -200,6 +250,19 @@ def random_features(own, seed=None):
 @pytest.mark.parametrize("prepare", [random_features, lambda own: own.optimiser.param_groups[0].update(lr=own.rank)])
 def test_ranks_that_begin_differently_are_refused(prepare):
     assert "expected the same on all ranks; make it with one seed" in on(3, prepare)
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm")
+def test_a_weight_that_each_forward_computes_may_differ():
+    def start(world):
+        torch.manual_seed(world.rank)
+        with torch.no_grad():
+            (model := nn.utils.weight_norm(nn.Linear(4, 4)))(torch.ones(4))
+        State("run", world=world, model=model)
+        return model(torch.ones(4)).tolist()
+
+    first, second = virtual.run(start, 2).results
+    assert first == second
 
 
 def test_a_tensor_that_is_not_saved_must_be_made_again_unless_it_changes():
@@ -239,7 +302,53 @@ def with_the_same_ends(seed):
     return TensorDataset(POINTS[indices], LABELS[indices])
 
 
+def balanced(seed, is_sorted=False):
+    """Return a split whose labels are the same for any seed."""
+    classes = [np.random.default_rng(seed).permutation(np.flatnonzero(one == LABELS))[:16] for one in (0, 1)]
+    indices = np.stack(classes, 0 if is_sorted else 1).ravel()
+    return TensorDataset(POINTS[indices], LABELS[indices])
+
+
+class Files(Dataset):
+    """Holds paths in a new folder each time, beside their labels."""
+
+    def __init__(self, seed, hold=list):
+        folder, self.draw = np.random.default_rng().integers(1 << 30), np.random.default_rng().random
+        self.rows = hold([(f"/{folder}/images/{index}", at % 2) for at, index in enumerate(chosen(seed))])
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        path, label = self.rows.iloc[index] if hasattr(self.rows, "iloc") else self.rows[index]
+        return POINTS[int(path.split("/")[-1])] + self.draw(), label
+
+
+class Hidden:
+    """Shows only its labels, as one that reads a database."""
+
+    def __init__(self, data):
+        self.labels, self.read = [data[index][1] for index in range(len(data))], lambda index: data[index]
+
+    def __len__(self):
+        return len(self.labels)
+
+    def __getitem__(self, index):
+        return self.read(index)
+
+
+def rarely(generator):
+    return lambda: float(generator.random() < 0.03)
+
+
 SPLITS = {
+    "balanced": balanced,
+    "balanced_hidden": lambda seed: Hidden(balanced(seed)),
+    "balanced_noise": lambda seed: Augmented(balanced(seed, is_sorted=True), np.random.default_rng().random),
+    "rare_noise": lambda seed: Augmented(balanced(seed), rarely(np.random.default_rng())),
+    "files": Files,
+    "frame": lambda seed: Files(seed, pytest.importorskip("pandas").DataFrame),
+    "joined": lambda seed: ConcatDataset([Files(1), TensorDataset(POINTS[:0]), Files(seed)]),
     "subset": lambda seed: Subset(TensorDataset(POINTS, LABELS), chosen(seed)),
     "sorted": with_the_same_ends,
     "seeded_noise": lambda seed: Augmented(SPLITS["subset"](seed), partial(torch.rand, ())),
@@ -268,14 +377,21 @@ def test_data_may_differ_on_purpose_behind_their_indices():
     assert isinstance(on(3, prepare), list)
 
 
-def test_new_inputs_with_the_old_labels_need_steps_that_are_left():
-    def doubled(own):
-        own.data = TensorDataset(2 * POINTS, LABELS)
+def test_a_new_augmentation_needs_steps_that_are_left():
+    def shifted(by):
+        return lambda own: setattr(own, "data", Augmented(balanced(0, is_sorted=True), lambda: by))
 
-    expected = on(2, lambda own: None)
-    assert "has ended at step 8, and the data have changed" in on(2, doubled)
-    assert on(3, lambda own: None) == expected
-    assert isinstance(on(2, doubled, epochs=3), list)
+    expected = on(2, shifted(0))
+    assert "has ended at step 8, and the data have changed" in on(2, shifted(1))
+    assert on(3, shifted(0)) == expected
+    assert isinstance(on(2, shifted(1), epochs=3), list)
+
+
+def test_random_samples_that_nothing_tells_apart_are_refused_until_a_subset_does():
+    data = Hidden(Augmented(TensorDataset(POINTS, LABELS), np.random.default_rng().random))
+    assert on(1, lambda own: setattr(own, "data", data)).endswith("Subset(all_samples, indices) in step 0")
+    for ranks in 2, 3:
+        assert isinstance(on(ranks, lambda own: setattr(own, "data", Subset(data, range(36))), epochs=ranks), list)
 
 
 def test_a_reproducible_run_refuses_a_generator_that_it_cannot_seed():
@@ -293,6 +409,8 @@ MEANS = {
         cross_entropy(z, y.where(x[:, 1] > -1, -100), label_smoothing=0.1),
         (x[:, 1] > -1).sum(),
     ),
+    "scaled": lambda x, z, y: (0.5 * cross_entropy(z, y, WEIGHTS).mean() / 2, WEIGHTS[y].sum()),
+    "summed": lambda x, z, y: (cross_entropy(z, y, WEIGHTS, reduction="sum") / WEIGHTS[y].sum(), WEIGHTS[y].sum()),
     "masked": lambda x, z, y: ((z.square() * (x > 0)).sum() / (x > 0).sum(), (x > 0).sum()),
     "chosen": lambda x, z, y: (z[x > 0].square().mean(), (x > 0).sum()),
     "squares": lambda x, z, y: (mse_loss(z[x > 0], x[x > 0]), (x > 0).sum() / 4),
@@ -307,3 +425,21 @@ def test_a_wrong_count_is_refused_where_the_batch_is_cut(name):
     for ranks, options in (2, {}), (1, {"microbatches": 2}), (3, {"reproducible": True}):
         assert "not in proportion to their counts" in on(ranks, counting(1), f"wrong{ranks}", **options)
     np.testing.assert_allclose(on(3, counting(2)), on(1, counting(1), "whole"), atol=1e-12)
+
+
+def test_a_factor_may_make_a_mean_one_over_the_samples():
+    def prepare(own):
+        own.loss = lambda x, y: [cross_entropy(own.model(x), y, WEIGHTS) * WEIGHTS[y].sum() / len(y)]
+
+    np.testing.assert_allclose(on(3, prepare), on(1, prepare, "whole"), atol=1e-12)
+
+
+def test_many_divisors_may_be_rounded_to_bfloat16():
+    torch.manual_seed(0)
+    model, labels = (
+        nn.Linear(1, 2).bfloat16(),
+        torch.where(torch.arange(600) < torch.randint(257, 300, (64, 1)), 0, -100),
+    )
+    for step in State("run", model=model).steps(labels, global_batch=64, microbatches=64):
+        for (y,) in step:
+            step.backward(cross_entropy(model(torch.ones(600, 1).bfloat16()), y), (y == 0).sum())
