@@ -194,7 +194,10 @@ def with_unit(path, column, unit, factor, in_row):
 def test_new_data_in_another_unit(tmp_path, column, in_row):
     schema = load(with_unit(tmp_path / "a.csv", column, "kg", 1, in_row)).schema
     line = refused(load, with_unit(tmp_path / "g.csv", column, "g", 1000, in_row), schema=schema)
-    assert line.endswith(f"column {column} is in g, expected kg as in training; convert it")
+    assert f"column {column} is in g, expected kg as in training; convert it, or say with --numbers {column}" in line
+    assert load(with_unit(tmp_path / "kilo.csv", column, "kilo", 1, in_row), schema=schema, numbers=column)
+    of_numbers = load(tmp_path / "a.csv", numbers=column).schema  # `eval` repeats the options of its run
+    assert "is in g, expected kg" in refused(load, tmp_path / "g.csv", schema=of_numbers, numbers=column)
     assert "is without a unit, and was in kg" in refused(
         load, with_unit(tmp_path / "large.csv", column, "", 1000, in_row), schema=schema
     )

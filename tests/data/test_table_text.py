@@ -41,11 +41,12 @@ HEADER = " ".join(NAMES)
 COMMENTED = {
     "a description of the same width": ["# energy of each cell", f"# {HEADER}", *ROWS],
     "a description below the header": [f"# {HEADER}", "# made by our solver", *ROWS],
+    "a remark on the target below the header": [f"# {HEADER}", "# energy is in eV", *ROWS],
     "a row of units": [f"#{HEADER}", "# m m m eV", *ROWS],
     "a plain header below a comment": ["# the energy is last", HEADER, *ROWS],
     "hundreds of lines": [*(f"# setting {n} = 1, 2; 3" for n in range(300)), f"# {HEADER}", *ROWS],
     "a restart": [f"# {HEADER}", *ROWS[:60], "# restart from step", "", f"  # {HEADER}", *ROWS[60:], "# end"],
-    "rows that are switched off": [HEADER, "#1 2 3 4", *ROWS[:60], "# 1 2 3 4", "#5 6 7 8", *ROWS[60:]],
+    "rows that are switched off": [HEADER, "#1.5 2 3 4", *ROWS[:60], "# 1 2 3 4", "#-5 6 7 8", *ROWS[60:]],
     "quotes": [HEADER, '# a "short run', *ROWS[:60], '# "restart', *ROWS[60:70], "# it's 5\" wide", *ROWS[70:]],
 }
 
@@ -59,13 +60,49 @@ def test_comments_are_passed_over_as_by_numpy(tmp_path, any_size, form, separato
     assert cells(path) == EXPECTED
 
 
-@pytest.mark.parametrize("tags", [["#ff0000", "#00ff00"], ["#a", "b"], ["# Notes", "plain"], ['"#a\n# b"', "c"]])
+@pytest.mark.parametrize(
+    "tags", [["#ff0000", "#00ff00"], ["#a", "b"], ["# Notes on this", "a plain old text"], ['"#a\n# b"', "c"]]
+)
 def test_a_row_may_begin_with_the_sign_of_a_comment(tmp_path, any_size, tags):
     rows = [f"{tags[n % 2]},{x},{y}" for n, (x, y, *_) in enumerate(NUMBERS)]
     (path := tmp_path / "a.csv").write_text("\n".join(["tag,x,energy", *rows[:50], "# a remark", *rows[50:]]))
     assert [row[-2:] for row in cells(path)[1]] == NUMBERS[:, :2].tolist()
     path.write_text("\n".join(["tag,x,energy", *rows[:50], "#a,b,1,2", *rows[50:]]))
     assert "has 4 cells" in refused(cells, path)
+
+
+@pytest.mark.parametrize("first", [["3", "4", "5", "#4"], ["clay", "sand", "loam", "# sand"]])
+def test_what_may_be_a_comment_or_a_row_is_refused(tmp_path, any_size, first):
+    rows = [f"{first[3 if n == 70 else n % 3]},{x},{y}" for n, (x, y, *_) in enumerate(NUMBERS)]
+    (path := tmp_path / "a.csv").write_text("\n".join(["kind,x,energy", *rows]))
+    assert f"line 72 ({rows[70]!r}) may be a comment or a row" in refused(cells, path)
+    kept = load(path, target="energy", keep_rows=True, categories="kind")
+    assert kept.count + kept.test_count == 120
+
+
+@pytest.mark.parametrize("sign", ["", "# "])
+def test_a_title_is_never_taken_for_the_header(tmp_path, sign):
+    (path := tmp_path / "a.dat").write_text("\n".join([f"{sign}Energy of each cell", *ROWS]))
+    assert refused(cells, path).endswith("which has no header: 1, 2, 3, 4")
+    path.write_text("\n".join([f"{sign}{HEADER}", f"{sign}final energy second run", *ROWS]))
+    assert "lines 1 and 2 both have the name energy" in refused(cells, path)
+    path.write_text("\n".join([f"{sign}final energy second run", f"{sign}{HEADER}", *ROWS]))
+    assert cells(path, header=2) == EXPECTED
+
+
+def test_a_column_that_was_constant_has_no_effect(tmp_path):
+    frame = pd.DataFrame(NUMBERS, columns=NAMES)
+    frame.assign(x=0).to_csv(tmp_path / "a.csv", index=False)
+    frame.assign(x=250).to_csv(tmp_path / "b.csv", index=False)
+    schema = load(tmp_path / "a.csv", target="energy").schema
+    np.testing.assert_array_equal(
+        *(load(tmp_path / name, schema=schema).test_batch(slice(9))[0] for name in ("a.csv", "b.csv"))
+    )
+
+
+def test_large_floats_are_numbers(tmp_path):
+    pd.DataFrame(NUMBERS, columns=NAMES).assign(x=NUMBERS[:, 0] * 1e19).to_csv(tmp_path / "a.csv", index=False)
+    assert cells(tmp_path / "a.csv")[0] == NAMES[:3]
 
 
 def test_a_commented_header_in_another_order_is_refused(tmp_path, any_size):

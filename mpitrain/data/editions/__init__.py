@@ -58,6 +58,7 @@ class Rules(NamedTuple):
     judges_whole_columns: bool = True  # not a sample; with units, words among numbers and any spelling of dates
     skips_comments: bool = True  # lines that begin with #, also between rows; and a title is never the header
     drops_by_name: bool = True  # a swept number is an input, ids are categories, and a column `label` is no id
+    counts_seconds: bool = True  # of a duration in Parquet, whatever its unit
     reads_fortran: bool = True  # 1.5D+02 is a number
     keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
@@ -75,6 +76,7 @@ BEFORE_EDITION: dict[int, dict[str, Any]] = {
         "holds_out_dates": False,
         "refuses_doubts": False,
         "drops_by_name": False,
+        "counts_seconds": False,
         "reads_fortran": False,
         "tames_constants": False,
         "skips_comments": False,

@@ -34,7 +34,7 @@ from mpitrain.base.files.tensor_files import releasable
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.children import in_children
-from mpitrain.data.loading.folders import is_pattern, matches, walk
+from mpitrain.data.loading.folders import DELTA_LOG, folders_above, is_pattern, matches, walk
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import Rows, bands
 from mpitrain.errors import UsageError
@@ -101,6 +101,9 @@ def _look_at(sources: Sequence[Path]) -> tuple[str, int, list[Barrier]]:
                     digest.update(file.read(1 << 18))
                     file.seek(max(file.tell(), state.st_size - (1 << 18)))
                     digest.update(file.read(1 << 18))
+    for table in folders_above(paths):  # the log of a Delta table says which files count, and may be outside of them
+        with suppress(OSError):
+            digest.update(repr(sorted(os.listdir(table / DELTA_LOG))).encode())
     return digest.hexdigest()[:12], nbytes, list({*barriers_before(paths)})
 
 

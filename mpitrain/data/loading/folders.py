@@ -4,7 +4,7 @@ import glob
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
@@ -32,6 +32,7 @@ TODAY = Rules()
 PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 HDF5_ENDINGS = (".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat")
 STORES = (*HDF5_ENDINGS, ".npz")
+DELTA_LOG = "_delta_log/"
 ZARR_FILES = ("zarr.json", ".zgroup", ".zarray")
 
 
@@ -81,6 +82,12 @@ def matches(pattern: Path) -> list[Path]:
     """Return the files and folders that a pattern matches, sorted. ** stands for any folders."""
     root = root_of(pattern)
     return sorted(root / name for name in glob.iglob(str(pattern.relative_to(root)), root_dir=root, recursive=True))
+
+
+def folders_above(paths: Iterable[str | Path]) -> list[Path]:
+    """Return the folders that the Parquet files among some paths are in, without links, and all above those."""
+    parents = {os.path.dirname(path) for path in paths if ending(path) == ".parquet" and DELTA_LOG not in str(path)}
+    return sorted({above for parent in parents for above in Path(os.path.realpath(parent), "file").parents})
 
 
 def is_zarr(folder: Path) -> bool:

@@ -25,7 +25,7 @@ from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
 from mpitrain.data.tasks import function_named
 from mpitrain.data.text.corpus import is_llm_c, not_prose, syntax_in
-from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, TABLE
+from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, MARKUP, TABLE
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -201,7 +201,11 @@ def _of_file(request: Request, path: Path) -> str:
     if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
         return by_ending
     syntax = syntax_in(request, path) if request.rules.checks_task and by_ending != "table" else ""
-    if syntax == LIBSVM or (syntax == ARFF and request.options.header is None):
+    if (
+        syntax == LIBSVM
+        or (syntax == MARKUP and request.options.target)
+        or (syntax == ARFF and request.options.header is None)
+    ):
         raise not_prose(request, path, syntax)
     if _is_table(request, text, by_ending == "table" or syntax in (JSON, TABLE)):
         return "table"

@@ -92,4 +92,4 @@ def _marked_now(world: World, read: Callable[[], DescribedSamples]) -> dict[str,
         samples = read()
     except UsageError:
         return {}
-    return dict(from_rank_0(world, lambda: {"marks": marks_of(samples), "count": samples.count}))
+    return dict(from_rank_0(world, lambda: marks_of(samples) | {"count": samples.count}))

@@ -92,10 +92,9 @@ def held_out_checksum(samples: Any, count: int | None = None) -> str:
         return ""
     count = samples.test_count if count is None else min(count, samples.test_count)
     if _is_loaded(samples):
-        samples, found = with_middle_rows(samples), 0
-        for part in _blocks(samples, count, COMPARED):
-            found = zlib.crc32(_inputs(samples, part).tobytes(), found)
-        return f"{found:08x}"
+        samples = with_middle_rows(samples)
+        marks = {mark for part in _blocks(samples, count, COMPARED) for mark in _marks(samples, part, True)}
+        return f"{sum(marks) % 2**32:08x}"  # in any order, as of a test.csv that was sorted
     if getattr(samples, "streamed", False) and np.prod(getattr(samples, "shape", 1)) > LARGE_FIELD:
         return ""
 
@@ -127,7 +126,7 @@ def split_of(samples: Any, with_marks: bool) -> dict[str, Any]:
         samples._check_steady_inputs(with_middle_rows(samples)._sources[2])
     if not (held_out := held_out_checksum(samples)):
         return {}
-    marks = {"marks": marks_of(samples)} if with_marks else {}
+    marks = marks_of(samples) if with_marks else {}
     return {"held_out": held_out, "count": samples.count, "test_count": samples.test_count, **marks}
 
 
@@ -153,14 +152,18 @@ def _marks(samples: Any, part: slice, is_held_out: bool) -> Iterator[int]:
         yield zlib.crc32(row[:end].tobytes())
 
 
-def marks_of(samples: Any) -> list[int]:
-    """Return the checksums of some training samples that `load` has read; none if new samples may well equal them."""
+def marks_of(samples: Any) -> dict[str, Any]:
+    """Return the checksums of some training samples that `load` has read, and the chance that two samples are equal.
+
+    There are none if most samples repeat.
+    """
     samples = with_middle_rows(samples)
     parts = _blocks(samples, samples.count, SEARCHED if isinstance(samples, Labelled) else MARKS)
     found = {at: mark for part in parts for at, mark in enumerate(_marks(samples, part, False), part.start)}
     marks, counts = np.unique(list(found.values()), return_counts=True)
     unique = marks[counts == 1]  # sorted by their checksums, and so in no order of the file
-    return list(unique[:MARKS].tolist()) if len(unique) > 0.8 * len(found) else []
+    chance = 2 * int(np.count_nonzero(counts == 2)) / max(1, len(found)) ** 2
+    return {"marks": unique[:MARKS].tolist() if len(unique) > 0.8 * len(found) else [], "chance": chance}
 
 
 def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool:
@@ -178,8 +181,8 @@ def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool
 
     hits = world.allreduce(agreed(world, search), "max").sum()
     if_all_were_trained = len(marks) * min(1, count / split["count"])
-    by_chance = len(marks) * count / 2**32
-    return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, 10 * by_chance))
+    by_chance = len(marks) * count * (10 / 2**32 + 2 * split.get("chance", 0))
+    return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, by_chance))
 
 
 def _rows_in(batch: Any, name: str) -> set[int]:

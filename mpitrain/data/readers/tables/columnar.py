@@ -36,7 +36,7 @@ class Columnar(TableFile):
         look = partial(self._look, with_vectors=request.takes is None)  # a pretrained model has its own use for lists
         fields, self.starts = found.of("fields", lambda: request.once(look))
         check_room(path, COLUMN * sum(length or 1 for _, _, length in fields))
-        self.names, self.tasks = [], min(len(self.starts) - 1, MOST_TASKS)
+        self.names, self.tasks = [], min(len(self.starts) - 1, MOST_TASKS, self.starts[-1])
         self.nested: dict[int, str] = {}
         self.vectors: dict[str, list[str]] = {}
         self._stored: list[tuple[str, int, int]] = []  # of each column: its field, its place in the vector, the length
@@ -62,7 +62,7 @@ class Columnar(TableFile):
         from pyarrow import ArrowException
 
         wrong, expected = f"{self.path}: broken {self.format}", "expected a whole file; copy it again"
-        return parsing(wrong, expected, ArrowException, OSError)
+        return parsing(wrong, expected, ArrowException, OSError, TypeError)  # the last of a type that pandas adds
 
     def _look(self, with_vectors: bool) -> tuple[list[tuple[str, str, int]], list[int]]:
         """Return each field's name, its type if nested, and its length if a vector; and where the groups begin."""
@@ -75,10 +75,13 @@ class Columnar(TableFile):
             inner = {name: kind.value_type for name, kind in kinds.items() if "list" in str(kind).partition("<")[0]}
             lists = [name for name, kind in inner.items() if types.is_floating(kind) or types.is_integer(kind)]
             groups = [group for group, count in enumerate(counts) if count and lists and with_vectors]
-            lengths = {}
-            for _, batch in islice(self._read(groups[:1], lists, 256), 1):
-                found = {name: {*_list_of(batch[name]).value_lengths().to_pylist()} - {None} for name in lists}
-                lengths = {name: min(own) for name, own in found.items() if len(own) == 1}
+            found: dict[str, set[int]] = {name: set() for name in lists}
+            for _, batch in self._read(groups, lists, 256):  # until each has a cell
+                for name, own in found.items():
+                    own |= {*_list_of(batch[name]).value_lengths().to_pylist()} - {None}
+                if all(found.values()):
+                    break
+        lengths = {name: min(own) for name, own in found.items() if len(own) == 1}
         nested = {field.name: str(field.type) for field in schema if types.is_nested(kinds[field.name])}
         return [(name, nested.get(name, ""), lengths.get(name, 0)) for name in schema.names], self.starts
 
@@ -120,6 +123,8 @@ class Columnar(TableFile):
         if not length:
             if self.rules.judges_whole_columns and (periods := periods_of(array, about, self.path)) is not None:
                 return [periods]
+            if self.rules.counts_seconds and str(array.type).startswith("duration"):  # files may differ in their unit
+                return [floats_of(array.cast("int64")) / {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}[array.type.unit]]
             return [cells_of(array, "backslashreplace" if self.rules.keeps_cells_whole else "replace")]
         lengths = floats_of(_list_of(array).value_lengths())
         if (others := np.flatnonzero(abs(lengths - length) > 0)).size:

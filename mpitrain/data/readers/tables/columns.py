@@ -93,7 +93,9 @@ def profile_of_cells(name: str, parts: Sequence[cells.Cells], rules: Rules) -> P
     if len(parsed) < max(1, len(parts)):
         return profile_of(name, counted_cells(parts), rules)
     values = np.concatenate(parsed)
-    return _in_rows(_of_numbers(name, values[np.isfinite(values)], None, rules), len(values), rules)
+    profile = _of_numbers(name, values[np.isfinite(values)], None, rules)
+    is_code = profile.codes and not rules.drops_by_name  # long ids are not parsed into floats
+    return _in_rows(profile._replace(codes=is_code), len(values), rules)
 
 
 def profile_of(name: str, counted: Counter[str], rules: Rules) -> Profile:
@@ -212,7 +214,8 @@ def _as_numbers(name: str, texts: list[str], counts: np.ndarray, rules: Rules) -
     if profile.kind == "date":
         return profile
     zeros = profile.whole and bool(re.search(r"\n0\d+\n", f"\n{joined}\n"))
-    profile = profile._replace(unit=unit, example=texts[0], codes=profile.codes or zeros)
+    is_long = profile.codes and not (rules.drops_by_name and re.search(r"[.,eEdD]", joined))  # 6e23 is no code
+    profile = profile._replace(unit=unit, example=texts[0], codes=is_long or zeros)
     if "." not in joined and "," not in joined:
         return profile
     numbers = texts if finite.all() else [text for text, value in zip(texts, values, strict=True) if value == value]

@@ -131,18 +131,27 @@ class Piece:
         """Empty the lines that are comments. A line inside of a cell in quotes is none."""
 
         def kept(found: re.Match[bytes]) -> bytes:
-            if found[1] is None or not is_comment(text := found[2].decode(), self.layout):
+            def line() -> str:
+                return self.line(_line_ends(found.string[1 : found.end()].decode()))
+
+            verdict = found[1] is not None and is_comment(text := found[2].decode(), self.layout)
+            if verdict is None and self.rules.leaves_out_rows:
+                raise UsageError(
+                    f"{self.path}: {line()} ({shortened(text, 40)!r}) may be a comment or a row, expected one of them; "
+                    f"remove such lines, or read them as rows with --keep-rows"
+                )
+            if not verdict:
                 return found[0]
             names = text.lstrip("# \t").split(None if self.layout.separator == SPACES else self.layout.separator)
-            self._is_header(names, lambda: self.line(_line_ends(found.string[1 : found.end()].decode())))
+            self._is_header(names, line)
             self.notes["comments"] = "lines that begin with # are passed over as comments"
             return found[1] + b" " * (found[1] == b"\r")  # else the line ends around it might become one
 
         ends, indent = rb"\r\n" if b"\r" in content else rb"\n", b" " + b"\t" * (self.layout.separator != "\t")
-        line, content = rb"([%b])[%b]*(#[^\r\n]*)" % (ends, indent), b"\n" + content
-        if self.layout.quoted and b'"' in content and re.search(line, content):
-            line += rb"|(?<![^%b\r\n \t])%b" % (re.escape(self.separator[-1:]), QUOTED)
-        return re.sub(line, kept, content)[1:]
+        pattern, content = rb"([%b])[%b]*(#[^\r\n]*)" % (ends, indent), b"\n" + content
+        if self.layout.quoted and b'"' in content and re.search(pattern, content):
+            pattern += rb"|(?<![^%b\r\n \t])%b" % (re.escape(self.separator[-1:]), QUOTED)
+        return re.sub(pattern, kept, content)[1:]
 
     def _may_be_no_rows(self, columns: Mapping[int, Cells]) -> np.ndarray:
         """Return for each row whether each of these columns is empty in it, or has a name of the header."""

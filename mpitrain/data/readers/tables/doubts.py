@@ -189,25 +189,28 @@ def _of_units(table: Table, columns: Sequence[Column], extents: dict[str, Extent
     """Yield the doubts about columns whose unit differs between the files, or from that in training."""
     schema, trained = table.request.schema, _trained(table)
     literal = table.resolved("--numbers", table.request.options.numbers)
+    stored = (schema.options or ()) if schema is not None and table.request.purpose != "train" else ()
+    of_run = "".join(one for one in stored if one.startswith("numbers=")).casefold()  # which says nothing of new data
     in_cells = {folded(one.name): one.unit for one in schema.columns} if schema else {}  # all that older runs know
     for column in (column for column in columns if column.kind == "number"):
         name, units, was = column.name, _units(table, column), trained.get(folded(column.name))
+        if name in literal and repr(name).casefold() not in of_run:
+            continue
+        same = f"convert it, or say with {_flag(table, '--numbers', [name])} that its numbers mean the same"
+        same = "convert it, or spell its unit as in training" if name in literal else same
         if len(units) > 1:
             each = " and ".join(f"in {unit} in {file}" for unit, file in units.items())
-            yield f"column {name} is {each}, expected one unit; convert it"
+            yield f"column {name} is {each}, expected one unit; {same}"
             continue
         theirs = min(units, default="")
         ours = was.unit if was else in_cells.get(folded(name), column.unit) or (theirs * (not column.unit))
         if schema is None or theirs == ours:
             continue
         if theirs and ours:
-            yield f"column {name} is in {theirs}, expected {ours} as in training; convert it"
-        elif name not in literal and (_is_of_other_size(extents[name], was, theirs or ours) if was else theirs):
+            yield f"column {name} is in {theirs}, expected {ours} as in training; {same}"
+        elif _is_of_other_size(extents[name], was, theirs or ours) if was else theirs:
             now, then = (f"in {unit}" if unit else "without a unit" for unit in (theirs, ours))
-            yield (
-                f"column {name} is {now}, and was {then} in training; convert it, or say with "
-                f"{_flag(table, '--numbers', [name])} that its numbers mean the same"
-            )
+            yield f"column {name} is {now}, and was {then} in training; {same}"
 
 
 def _is_of_other_size(extent: Extent, trained: Quantity, unit: str) -> bool:

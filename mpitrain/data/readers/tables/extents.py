@@ -24,6 +24,7 @@ def with_float32(codes: Iterable[float]) -> list[float]:
 _SIZES = [
     *(float("9" * digits + end) for digits in range(2, 11) for end in ("", ".9", ".99", ".999", "7", "8")),
     *(digit * ones for digit in (6.0, 7.0, 8.0) for ones in (111, 1111, 11111)),
+    *(999.0 * 10**power for power in range(5, 8)),
     *(32767.0, 2147483647.0),
 ]
 CODES = frozenset(

@@ -21,7 +21,8 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import FEW_CLASSES
 from mpitrain.data.readers.tables.columns import ID_NAME, TIME_NAME
 from mpitrain.data.readers.tables.doubts import is_in_doubt, quantities_of
-from mpitrain.data.readers.tables.prepare import Conversion
+from mpitrain.data.readers.tables.extents import Extent
+from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, prepare_with_targets, target_columns
 from mpitrain.data.samples.labelled import Labelled
@@ -69,7 +70,7 @@ def read_features(table: Table) -> Labelled:
         for one, at in zip(known, places, strict=True)
         if one.kind == "category"
     }
-    encoder = FeatureEncoder(known, places, lookups)
+    encoder = FeatureEncoder(known, places, lookups, _constants(request, known, prepared))
     parts, classes = parts_of(prepared, targets, partial(kept_if_small, encoder))
     described = Schema(
         kind="features",
@@ -83,6 +84,21 @@ def read_features(table: Table) -> Labelled:
     )
     identity = [prepared.identity, encoder.width]
     return assemble(request, Found(described, parts, identity, keys=table.keys(identifiers), channels=encoder.names))
+
+
+def _constants(request: Request, columns: Sequence[Column], prepared: Prepared) -> dict[int, float]:
+    """Return, by their places, the one value in training of the columns that now have others.
+
+    The model has learnt nothing of such a column, so another value would only meet its first, random weights.
+    """
+    trained = {one.name: one.low for one in request.schema.quantities if one.low == one.high} if request.schema else {}
+    values = {at: trained[column.name] for at, column in enumerate(columns) if column.name in trained}
+    found = {
+        at: value for at, value in values.items() if Extent.of_lists([prepared.extents[at]]).ends != (value, value)
+    }
+    if found:
+        request.note(f"no effect, since constant in training: {listed(columns[at].name for at in found)}")
+    return found
 
 
 def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
@@ -199,9 +215,19 @@ def feature_names(columns: Sequence[Column]) -> list[str]:
 
 
 class FeatureEncoder:
-    """Turns prepared cells into features (n, width), float64. `places` say where the columns are among the cells."""
+    """Turns prepared cells into features (n, width), float64. `places` say where the columns are among the cells.
 
-    def __init__(self, columns: Sequence[Column], places: Sequence[int], lookups: Mapping[int, np.ndarray]):
+    The cells at the places of `constants` count as these numbers.
+    """
+
+    def __init__(
+        self,
+        columns: Sequence[Column],
+        places: Sequence[int],
+        lookups: Mapping[int, np.ndarray],
+        constants: Mapping[int, float],
+    ):
+        self.constants = constants
         self.names: list[str] = []  # of each feature that is normalised; "" for the others
         self.numbers: list[tuple[int, int]] = []  # each is a column and its first feature
         self.gaps: list[tuple[int, int]] = []
@@ -226,6 +252,9 @@ class FeatureEncoder:
     def __call__(self, cells: np.ndarray) -> np.ndarray:
         features = np.zeros((len(cells), self.width))
         features[:, self._numbers[1]] = cells[:, self._numbers[0]]
+        for at, first in self.numbers if self.constants else ():
+            if at in self.constants:
+                features[:, first] = self.constants[at]
         features[:, self._gaps[1]] = np.isnan(cells[:, self._gaps[0]])
         for at, first in self.dates:
             angles = 2 * np.pi * (cells[:, at, np.newaxis] % PERIODS / PERIODS)

@@ -22,6 +22,11 @@ SPACES = " "
 NAMED_SEPARATORS = {"tab": "\t", "\\t": "\t", "space": SPACES, "comma": ",", "semicolon": ";"}
 LOOKED_AT = 200  # rows, and columns at each side
 BLANK = " \t\x1a\xa0"
+JOINING = frozenset(("of", "is", "are", "the", "each", "with", "for", "per", "by"))
+AFTER_A_NAME = frozenset(("in", "on", "at", "and", "from", "to", "vs", "vs."))
+"""Words inside of a line that make it a title: anywhere, and if the line begins with the name of a column."""
+
+COMMENT_OR_CELL = r'(?<![^\r\n]) *#[^\r\n]*|(?<![^\t,;| \r\n])("(?:[^"]++|"")*+")'
 STAND_IN = "\x1f"  # for a separator of several characters, which parsers do not take
 
 
@@ -35,6 +40,7 @@ class Layout(NamedTuple):
     skipped: int
     units: Sequence[str] = ()  # the cells of a row below the header
     values: Sequence[int] = ()  # the places of some columns of numbers or dates, by which a comment is told from a row
+    begins_with_prose: bool = False
 
 
 def reader(text: str, separator: str, quoted: bool, strict: bool = True) -> Any:
@@ -60,15 +66,22 @@ def is_value(cell: str) -> bool:
     return bool(re.match(r"\s*\d+[-/.:]\d", cell)) or any(number(cell, mark, unit) is not None for mark in ".,")
 
 
-def is_comment(line: str, layout: Layout) -> bool:
-    """Return whether a line that begins with # is a comment, and no row that begins with such as #ff0000 or #N/A."""
+def is_comment(line: str, layout: Layout) -> bool | None:
+    """Return whether a line that begins with # is a comment, and no row such as one of #ff0000; None if unclear."""
     cells = next((row.cells for row in _rows(line.strip(" \r\n"), layout.separator, layout.quoted)), [])
+    is_apart = line.startswith(("# ", "##"))
     if not cells or any(layout.names[len(cells) :]) or not is_empty(cells[len(layout.names) :]):
-        is_tag = 0 not in layout.values and not line.startswith(("# ", "##"))  # of a row that is broken, or has lines
+        is_tag = 0 not in layout.values and not is_apart  # of a row that is broken, or has lines
         return not (is_tag and (not cells or (layout.separator != SPACES and any(map(is_value, cells)))))
+    if not layout.values or re.fullmatch(r"#(N/A|[A-Z0-9/]+[!?]|#{3,})", cells[0].strip()):  # a spreadsheet's error
+        return False
+    if layout.separator == SPACES and (is_apart or 0 in layout.values):
+        return True
+    if not any(is_value(cells[at]) or is_missing(cells[at]) for at in layout.values):
+        return True
     if 0 in layout.values:
-        return not re.fullmatch(r"#(N/A|[A-Z0-9/]+[!?]|#+)", cells[0].strip())  # as a spreadsheet shows an error
-    return bool(layout.values) and not any(is_value(cells[at]) or is_missing(cells[at]) for at in layout.values)
+        return None if re.fullmatch(r"#\d+", cells[0]) else True
+    return None if is_apart and not layout.begins_with_prose else False
 
 
 class Row(NamedTuple):
@@ -122,7 +135,7 @@ def layout_of(
 ) -> Layout:
     """Return the layout of a file that begins with `text`. A row with one of the `known` names is its header."""
     names = {folded(name) for name in known if not folded(name).isdigit()}
-    bare = re.sub(r"(?<![^\r\n]) *#[^\r\n]*", "", text)
+    bare = re.sub(COMMENT_OR_CELL, r"\1", text) if "#" in text else text
     if not rules.skips_comments or len(bare.strip().splitlines()) < 2:  # else each row may begin with #
         bare = text
     separator = separator_of(bare, options, spaces=".csv" not in path.name.lower())
@@ -138,9 +151,11 @@ def layout_of(
     columns = _columns(body, width) if rules.skips_comments else {}
     values = [at for at, cells in columns.items() if cells and all(map(is_value, cells[:5] + cells[-5:]))]
     layout = Layout(separator, quoted, [str(place) for place in range(1, width + 1)], False, 0, (), values)
+    layout = layout._replace(begins_with_prose=any(len(cell.split()) > 3 for cell in columns.get(0, ())))
     if bare != text:
-        rows = _with_commented_rows(rows, text, layout, names, options.header)
-    first, has_header = _first_row(path, rows, width, options.header, names, rules)
+        rows = _with_commented_rows(path, rows, text, layout, names, options.header)
+    titles = _titles(path, rows, layout, names) if rules.skips_comments and options.header is None else []
+    first, has_header = _first_row(path, rows, width, options.header, names, titles)
     if first > 0 and not (first == 1 and rows[0].cells[0].startswith("sep=")):
         start = shortened(rows[0].cells[0], 40)
         notes.append(
@@ -163,14 +178,16 @@ def layout_of(
     return layout
 
 
-def _with_commented_rows(rows: list[Row], text: str, layout: Layout, names: set[str], header: int | None) -> list[Row]:
+def _with_commented_rows(
+    path: Path, rows: list[Row], text: str, layout: Layout, names: set[str], header: int | None
+) -> list[Row]:
     """Add to the `rows` the lines with # in front that are rows, or the header of a table that has no other one."""
     width, inside = len(layout.names), {line for row in rows for line in range(row.before, row.end)}
     comments = []
     for before, line in enumerate(islice(io.StringIO(text, newline=""), rows[-1].end)):
         if before in inside or not line.lstrip(" ").startswith("#"):
             continue
-        is_row = not is_comment(line.strip(" "), layout) and (
+        is_row = is_comment(line.strip(" "), layout) is False and (
             layout.values or not line.lstrip().startswith(("# ", "##"))
         )
         plain = line if is_row else line.lstrip("# \t")
@@ -186,13 +203,75 @@ def _with_commented_rows(rows: list[Row], text: str, layout: Layout, names: set[
     first = next((row for row in rows if len(row.cells) == width), rows[0])
     has_values = any(is_value(first.cells[at]) for at in layout.values if at < len(first.cells))
     above = [row for row in comments if row.before < first.before and not any(map(_is_number, row.cells))]
-    naming = [row for row in above if names & {*map(folded, row.cells)}]
-    if header is not None or names & {*map(folded, first.cells)} or not (naming or (above and has_values)):
+    above = [row for row in above if not _is_sentence(row.cells, names)]
+    naming = [row for row in above if _named(row, names)]
+    if header is not None or _named(first, names) or not (above and has_values if layout.values else naming):
         return rows
-    chosen = (naming or [row for row in above if len({*row.cells}) == width] or above)[-1]
-    units = [row for row in above if row.before == chosen.end]
+    chosen = (
+        _the_header(path, naming, names) if naming else ([one for one in above if not _has_twins(one)] or above)[-1]
+    )
+    units = [row for row in above if row.before == chosen.end and all(map(_is_like_a_unit, row.cells))]
     rows = [row for row in rows if row.before > chosen.before]
     return [chosen, *(units if _are_units([*units, *rows], width) else ()), *rows]
+
+
+def _has_twins(row: Row) -> bool:
+    return len({*row.cells}) < len(row.cells)
+
+
+def _is_like_a_unit(cell: str) -> bool:
+    return (len(cell) <= 3 or not cell.isalpha() or cell.startswith("deg")) and cell not in AFTER_A_NAME
+
+
+def _named(row: Row, names: set[str]) -> dict[str, int]:
+    """Return the places at which a row has some of these names."""
+    return {name: at for at, name in enumerate(map(folded, row.cells)) if name in names}
+
+
+def _is_sentence(cells: Sequence[str], names: set[str]) -> bool:
+    """Return whether some cells are the words of a title, such as "Yield of wheat"."""
+    inner = {*map(folded, cells[1:-1])} - names
+    return bool(inner & JOINING or (inner & AFTER_A_NAME and folded(cells[0]) in names))
+
+
+def _the_header(path: Path, rows: Sequence[Row], names: set[str]) -> Row:
+    """Return the row that has most of the `names`. Raise `UsageError` if another has as many, in other places."""
+    best = max(rows, key=lambda row: len(_named(row, names)))
+    own = _named(best, names)
+    for other in rows:
+        if len(theirs := _named(other, names)) == len(own) and theirs != own:
+            raise UsageError(
+                f"{path}: lines {best.before + 1} and {other.before + 1} both have the name {min(own)}, expected one "
+                f"header; say with --header LINE which it is"
+            )
+    return best
+
+
+def _titles(path: Path, rows: Sequence[Row], layout: Layout, names: set[str]) -> list[Row]:
+    """Return the rows above the table that could be taken for its header, and are none."""
+    width, columns = len(layout.names), _columns(rows[len(rows) // 2 :], len(layout.names))
+    used = [at for at, cells in columns.items() if cells][1:]
+    numeric = [at for at, cells in columns.items() if cells and all(map(_is_number, cells[:20]))]
+    top = takewhile(lambda row: not any(_is_number(row.cells[at]) for at in numeric if at < len(row.cells)), rows)
+    above = [row for row in (top if numeric else rows[:5]) if abs(len(row.cells) - width) <= 1]
+    whole = [row for row in above if all(cell.strip() for at in used for cell in row.cells[at : at + 1])]
+    whole = [row for row in whole if len(row.cells) >= width]
+    naming = [row for row in above if _named(row, names)]
+
+    def is_title(row: Row) -> bool:
+        if _is_sentence(row.cells, names) and (layout.separator == SPACES or len(naming) > 1):
+            return True
+        if row in whole or row not in naming or len(_named(row, names)) > 1:
+            return False
+        is_alone = _filled(row.cells) == 1 and bool(row.cells[0].strip())
+        return is_alone or any(
+            one.before > row.before and (one in naming or ("" in row.cells[1:] and numeric)) for one in whole
+        )
+
+    titles = [row for row in (above if numeric else naming) if is_title(row)]
+    naming = [row for row in naming if row not in titles]
+    header = _the_header(path, naming, names) if naming else None
+    return titles + [row for row in naming if header is not None and row.before < header.before]
 
 
 def _columns(rows: Sequence[Row], width: int) -> dict[int, list[str]]:
@@ -245,7 +324,7 @@ def _filled(cells: Sequence[str]) -> int:
 
 
 def _first_row(
-    path: Path, rows: list[Row], width: int, header: int | None, names: set[str], rules: Rules
+    path: Path, rows: list[Row], width: int, header: int | None, names: set[str], titles: Sequence[Row]
 ) -> tuple[int, bool]:
     """Return the place of the table's first row among `rows`, and whether it is a header."""
     if header is not None:
@@ -265,23 +344,11 @@ def _first_row(
         later = [row.cells for row in rows[place + 1 :] if len(row.cells) == width and row.cells != rows[place].cells]
         return [any(row[at] == rows[place].cells[at] for row in later) for at in few]
 
-    def is_title(place: int) -> bool:
-        """Return whether a row that has a known name stands above a row that is a better header."""
-        filled = _filled(rows[place].cells)
-        if not numeric:
-            return filled == 1 and len(used) > 1 and bool(rows[place].cells[0].strip())
-        below = (row.cells for row in rows[place + 1 :])
-        above = takewhile(lambda row: not any(_is_number(row[at]) for at in numeric if at < len(row)), below)
-        fitting = (row for row in above if abs(len(row) - width) <= 1)
-        return any(_filled(row) + bool(names & {*map(folded, row)}) > min(filled, width) for row in fitting)
-
     candidate = None
     for place, (cells, _, _) in enumerate(rows):
-        if abs(len(cells) - width) > 1 or (len(cells) == 1 < width):
+        if abs(len(cells) - width) > 1 or (len(cells) == 1 < width) or rows[place] in titles:
             continue
         if names & {folded(cell) for cell in cells} and (len(cells) >= width or candidate is None):
-            if rules.skips_comments and is_title(place):
-                continue
             return place, True
         if len(cells) == width:
             there = [cells[column] for column in numeric if not is_missing(cells[column])]

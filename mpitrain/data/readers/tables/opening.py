@@ -15,7 +15,7 @@ from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.columnar import Arrow, Parquet
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.json_lines import JsonLines
-from mpitrain.data.readers.tables.partitions import DELTA_LOG, files_in_use
+from mpitrain.data.readers.tables.partitions import files_in_use
 from mpitrain.data.readers.tables.source import Findings, TableFile
 from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.errors import UsageError
@@ -39,9 +39,6 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
     """
     key, source = cache_key(request, request.reader), request.path
     request.path = root_of(source) if is_pattern(source) else source
-    request.cache.depends_on(
-        lambda: [log for one in source.absolute().parents if os.path.isdir(log := one / DELTA_LOG)]
-    )
     known = _known_names(request)
 
     def opened(name: str, kind: str, found: Findings) -> TableFile:
@@ -59,8 +56,15 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
 
     entries = request.prepared(key, look).about
     files = [(opened(name, kind, Findings(found)), held) for name, held, kind, found in entries]
+    files = [(file, held) for file, held in files if file.tasks] or files  # an empty shard may lack its vectors
     for file, _ in files:
         _name_columns(request, file)
+        for name, elements in file.vectors.items():
+            if len(first := files[0][0].vectors.get(name, elements)) != len(elements):
+                raise UsageError(
+                    f"{file.path}: column {name} has vectors of {len(elements):,} numbers, expected {len(first):,} as "
+                    f"in {files[0][0].path.name}"
+                )
     return files
 
 
@@ -126,6 +130,14 @@ def _name_columns(request: Request, source: TableFile) -> None:
         fitting = [names for names in (schema.header, without) if len(names) == len(source.names)]
         if fitting:
             source.names = list(fitting[0])
+    for name, elements in source.vectors.items() if schema is not None else ():
+        used = [*schema.targets, *(column.name for column in schema.columns)]
+        was = sum(one.startswith(f"{name}[") for one in schema.header)
+        if was != len(elements) and any(one.startswith(f"{name}[") for one in used):
+            raise UsageError(
+                f"{source.path}: column {name} has vectors of {len(elements):,} numbers, expected {was:,} as in "
+                f"training"
+            )
     if twice := [name for name, count in Counter(source.names).items() if count > 1 and name]:
         raise UsageError(
             f"{source.path}: two columns are named {twice[0]!r}, expected a name of its own for each; rename one, "

@@ -3,13 +3,14 @@
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress
 from pathlib import Path
 from urllib.parse import unquote
 
 import numpy as np
 
 from mpitrain.base.files import parsing
-from mpitrain.data.loading.folders import ending
+from mpitrain.data.loading.folders import DELTA_LOG, ending, folders_above
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.cells import Coded
@@ -19,7 +20,6 @@ from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"
-DELTA_LOG = "_delta_log/"
 
 
 def files_in_use(names: Sequence[str], request: Request) -> list[str]:
@@ -50,17 +50,14 @@ def files_in_use(names: Sequence[str], request: Request) -> list[str]:
 
 def _without_removed(names: Sequence[str], folder: Path) -> list[str]:
     """Return the files without those that a table's log has removed. Raise `UsageError` if that takes a library."""
-    unused: set[str] = set()
-    parquet = [folder / name for name in names if ending(name) == ".parquet" and DELTA_LOG not in name]
-    for table in sorted({above for path in parquet for above in path.absolute().parents}):
+    for table in folders_above(folder / name for name in names):
         if (table / ".hoodie").is_dir() or any(table.glob("metadata/*.metadata.json")):
             raise _needs_library(table, "Hudi" if (table / ".hoodie").is_dir() else "Iceberg")
         if (table / DELTA_LOG).is_dir():
-            live = _delta_files(table)
-            unused |= {
-                str(path) for path in parquet if (own := path.absolute()).is_relative_to(table) and own not in live
-            }
-    return [name for name in names if str(folder / name) not in unused]
+            live, paths = _delta_files(table), ((folder / name).parent.resolve() / Path(name).name for name in names)
+            is_kept = (path in live or ending(path) != ".parquet" or not path.is_relative_to(table) for path in paths)
+            names = list(compress(names, is_kept))
+    return list(names)
 
 
 def _delta_files(table: Path) -> set[Path]:

@@ -123,6 +123,7 @@ class Table:
         request.variant = [request.variant, "missing", given]
         pairs = [(found[1], found[2]) if (found := OWN_CODE.fullmatch(text)) else ("", text) for text in given]
         self.resolved("--missing", [name for name, _ in pairs[len(stored) :] if name])
+        pairs = [(one, code) for name, code in pairs for one in self.source.vectors.get(name, [name])]
         codes_of = cache(Codes.of)
 
         def wrapped(source: TableFile) -> TableFile:
