@@ -59,12 +59,7 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
     files = [(file, held) for file, held in files if file.tasks] or files  # an empty shard may lack its vectors
     for file, _ in files:
         _name_columns(request, file)
-        for name, elements in file.vectors.items():
-            if len(first := files[0][0].vectors.get(name, elements)) != len(elements):
-                raise UsageError(
-                    f"{file.path}: column {name} has vectors of {len(elements):,} numbers, expected {len(first):,} as "
-                    f"in {files[0][0].path.name}"
-                )
+        _check_vectors(request, file, files[0][0])
     return files
 
 
@@ -130,20 +125,25 @@ def _name_columns(request: Request, source: TableFile) -> None:
         fitting = [names for names in (schema.header, without) if len(names) == len(source.names)]
         if fitting:
             source.names = list(fitting[0])
-    for name, elements in source.vectors.items() if schema is not None else ():
-        used = [*schema.targets, *(column.name for column in schema.columns)]
-        was = sum(one.startswith(f"{name}[") for one in schema.header)
-        if was != len(elements) and any(one.startswith(f"{name}[") for one in used):
-            raise UsageError(
-                f"{source.path}: column {name} has vectors of {len(elements):,} numbers, expected {was:,} as in "
-                f"training"
-            )
     if twice := [name for name, count in Counter(source.names).items() if count > 1 and name]:
         raise UsageError(
             f"{source.path}: two columns are named {twice[0]!r}, expected a name of its own for each; rename one, "
             f"or say with --header which line has the names (0: none)"
         )
     source.names = [name or ("" if place == 0 else f"column {place + 1}") for place, name in enumerate(source.names)]
+
+
+def _check_vectors(request: Request, file: TableFile, first: TableFile) -> None:
+    """Refuse vectors of another length than the run has used, or than the `first` file has."""
+    for name, elements in file.vectors.items():
+        expected, where = len(first.vectors.get(name, elements)), first.path.name
+        if request.schema is not None and any(one.startswith(f"{name}[") for one in _known_names(request)):
+            expected, where = sum(one.startswith(f"{name}[") for one in request.schema.header), "training"
+        if len(elements) != expected:
+            raise UsageError(
+                f"{file.path}: column {name} has vectors of {len(elements):,} numbers, expected {expected:,} as in "
+                f"{where}"
+            )
 
 
 def _format_of(path: Path) -> str:
