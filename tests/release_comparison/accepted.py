@@ -79,6 +79,11 @@ ACCEPTED = {
     ),
     ((0, 7, 0), (0, 8, 0)): (
         Accepted(
+            r"layout-(\d+-)?time-(valid|test|valid\+test|third|simulations)-.*",
+            f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions)",
+            "Held-out dates were trained on in other files.",
+        ),
+        Accepted(
             "callbacks-(order_of_passes.*|passes_with_recomputation|calls_of_(a_module|a_loss|samples))",
             "(fresh|stored): calls",
             "A break: a program's model, loss, rate and samples are also called outside of steps, to compare them.",
@@ -101,6 +106,7 @@ ACCEPTED = {
 GONE = (
     "mpitrain.World.survivors",
     "mpitrain.World.survivors(error=)",
+    "mpitrain.data.Preprocessing(doubts=)",
     "mpitrain.data.load(old_rules=)",
     "mpitrain.world.World.survivors",
     "mpitrain.world.World.survivors(error=)",

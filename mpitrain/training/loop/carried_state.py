@@ -19,6 +19,7 @@ import random
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -61,7 +62,7 @@ class CarriedState:
         self._watches |= _watches_of_functions(trainer)
         self._kept = {path: KeptAttributes(watch) for path, watch in self._watches.items()}
         self._set = SetByCallbacks(trainer.samples)
-        hooks.around = self._during
+        hooks.around = partial(_during, self._kept, self._set)  # no method: a cycle would hold the trainer
         self._stream = StreamState(trainer.batches) if isinstance(trainer.samples, Stream) else None
         if self._stream is not None:
             self._watches |= {f"stream {name}": one for name, one in self._stream.watches.items()}
@@ -69,12 +70,6 @@ class CarriedState:
             self._watches["generators"] = Attributes(_global_generators())
         self._has_started = False
         self._steps, self._foreign = 0, dict[str, list[Any]]()
-
-    @contextmanager
-    def _during(self, callback: str, hook: str) -> Iterator[None]:
-        kept = self._kept.get(f"callback {callback}")
-        with self._set.during(hook), nullcontext() if kept is None else kept.noting_times():
-            yield
 
     def _starts(self) -> dict[str, str]:
         watches = self._watches.items()
@@ -243,3 +238,11 @@ def _cannot_store(where: str, what: str) -> UsageError:
         f'also in lists, dicts and your own objects; if no result depends on it, set not_stored = ("'
         f'{where.rpartition("self.")[2]}",) in the class'
     )
+
+
+@contextmanager
+def _during(kept: Mapping[str, KeptAttributes], changes: SetByCallbacks, callback: str, hook: str) -> Iterator[None]:
+    """Note what a hook of a callback sets, and the times that it takes from clocks."""
+    own = kept.get(f"callback {callback}")
+    with changes.during(hook), nullcontext() if own is None else own.noting_times():
+        yield

@@ -386,7 +386,10 @@ class TrainingLoop(Run):
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:
-            done = self._first_step(asked) if not self.step else self._next_step(asked)
+            if not self.step and self._opened.trials is not None:
+                done = self._first_step(asked)
+            else:
+                done = self.trainer.step(asked) if self._profile is None else self._next_step(asked)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._carried.after_step()

@@ -127,7 +127,7 @@ def split_of(samples: Any, with_marks: bool) -> dict[str, Any]:
     if not (held_out := held_out_checksum(samples)):
         return {}
     marks = marks_of(samples) if with_marks else {}
-    return {"held_out": held_out, "count": samples.count, "test_count": samples.test_count, **marks}
+    return {"held_out": held_out, "count": int(samples.count), "test_count": int(samples.test_count), **marks}
 
 
 def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool) -> bool:

@@ -212,6 +212,7 @@ TEAM = """
 import os, sys
 from mpitrain.data import load
 
+os.utime("open.csv")  # so that it is parsed again
 load("open.csv", target="outcome")  # imports what other users may be unable to read
 os.environ["MPITRAIN_CACHE"] = "team"
 os.setgroups([int(sys.argv[2])])

@@ -16,6 +16,7 @@ from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 
 TIME_NAMES = ("time", "t", "times", "valid_time", "t-coordinate", "time_counter", "step", "steps", "timestep")
+COUNTERS = ("frame", "iteration", "iter", "cycle", "snapshot")  # names of the time, if no other axis is that
 DIRECTION_OF_NAME = {
     **dict.fromkeys(("x", "lon", "longitude"), "X"),
     **dict.fromkeys(("y", "lat", "latitude"), "Y"),
@@ -192,6 +193,7 @@ def _time_by_place(
     open_axes = [axis for axis in axes if not roles[axis]]
     axis = axes[place] if place < len(axes) else ""
     is_clear = UNNAMED.fullmatch(axis) or file.label(axis).is_unlimited or (is_alone and open_axes == [axis])
+    is_clear = is_clear or axis.lower().removesuffix("s") in COUNTERS
     likely = [axis] if axis in open_axes else open_axes[:1]
     remedies = [f"if {one} is the time, add --axes {one}=time" for one in likely]
     if not is_alone:
