@@ -80,7 +80,7 @@ ACCEPTED = {
     ((0, 7, 0), (0, 8, 0)): (
         Accepted(
             r"layout-(\d+-)?time-(valid|test|valid\+test|third|simulations)-.*",
-            f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions)",
+            f"fresh: (split|{SAMPLES}|{TRAINING}|{COMMAND}|shape of trained predictions|.* evaluated steps)",
             "Held-out dates were trained on in other files.",
         ),
         Accepted(
@@ -107,6 +107,7 @@ GONE = (
     "mpitrain.World.survivors",
     "mpitrain.World.survivors(error=)",
     "mpitrain.data.Preprocessing(doubts=)",
+    "mpitrain.data.Preprocessing.doubts",
     "mpitrain.data.load(old_rules=)",
     "mpitrain.world.World.survivors",
     "mpitrain.world.World.survivors(error=)",

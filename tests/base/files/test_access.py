@@ -231,7 +231,8 @@ def test_a_team_shares_a_cache(mode, entries, monkeypatch):
         os.chmod(folder, 0o755), os.mkdir("team"), os.chmod("team", 0o777), table("open.csv"), table("a.csv", mode)
         counts = []
         for user in OTHER_USER, OTHER_USER + 1:
-            os.chown("a.csv", user, OTHER_GROUP)
+            if not counts or entries > 1:  # which counts as a change of the file
+                os.chown("a.csv", user, OTHER_GROUP)
             subprocess.run([sys.executable, "-c", TEAM, str(user), str(OTHER_GROUP)], timeout=LIMIT, check=True)
             counts.append(len(os.listdir("team")))
         assert counts[1] == entries * counts[0] > 0
