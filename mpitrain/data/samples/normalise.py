@@ -35,7 +35,7 @@ LARGE = 100
 """Deviations by which a nearly constant input may be off in a sample, on average over its pixels or steps."""
 
 HUGE = 10_000
-"""The same for a single value, and for what may be noise around 0. Of n numbers none is more than sqrt(n) away."""
+"""Deviations by which a single value, or noise around 0, may be off. Of n numbers none is more than sqrt(n) away."""
 
 KEPT_FACTORS = 1 << 13
 """The longest row of factors that is kept. For a small batch, to compute them takes longer than to apply them."""

@@ -205,7 +205,7 @@ def _set_deadline(number: int) -> None:
 
 @contextmanager
 def listening(number: int, hear: Callable[[int], bool]) -> Iterator[None]:
-    """While it lasts, `hear` gets this signal first, and says whether it sees to it. For the main thread."""
+    """Give a signal to `hear` first, which returns True if it has handled it. Call this in the main thread."""
     before = take_signal(number, interrupt)
     outer = _listeners.get(number)  # of a run within whose steps this one is
     _listeners[number] = hear

@@ -19,7 +19,7 @@ from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.objects import Objects, parameters_of
 
 _WATCHING: WeakSet["Omissions"] = WeakSet()
-"""Those of all loops in this process, as of virtual ranks."""
+"""The `Omissions` of each loop in this process; virtual ranks have one each."""
 
 
 class Omissions:

@@ -145,9 +145,10 @@ class Piece:
             names = text.lstrip("# \t").split(None if self.layout.separator == SPACES else self.layout.separator)
             self._is_header(names, line)
             self.notes["comments"] = "lines that begin with # are passed over as comments"
-            return found[1] + b" " * (found[1] == b"\r")  # else the line ends around it might become one
+            return b"\r " if found[1] == b"\r" else b"\n"  # a space keeps the line ends around it from becoming one
 
-        ends, indent = rb"\r\n" if b"\r" in content else rb"\n", b" " + b"\t" * (self.layout.separator != "\t")
+        ends = rb"\r\n" if b"\r" in content else rb"\n"
+        indent = b" " if self.layout.separator == "\t" else b" \t"
         pattern, content = rb"([%b])[%b]*(#[^\r\n]*)" % (ends, indent), b"\n" + content
         if self.layout.quoted and b'"' in content and re.search(pattern, content):
             pattern += rb"|(?<![^%b\r\n \t])%b" % (re.escape(self.separator[-1:]), QUOTED)
@@ -179,8 +180,9 @@ class Piece:
         even = np.delete(np.arange(table.num_rows + len(odd)), list(widths))
         heights = np.ones(len(even) + len(odd), np.intp)
         heights[list(widths)] += np.array([_line_ends(row.text) for row in odd], np.intp)
-        for codes, values in columns if len(heights) < len(lines) else ():
-            heights[even] += np.array([*map(_line_ends, values)], np.intp)[codes]
+        if len(heights) < len(lines):
+            for codes, values in columns:
+                heights[even] += np.array([*map(_line_ends, values)], np.intp)[codes]
         starts, tall = np.cumsum(heights) - heights, np.flatnonzero(heights > 1).tolist()
         last = len(heights) - 1  # it may have a quote that nothing ends
         doubtful = {*widths, *tall, last, *even[self._may_be_no_rows(dict(enumerate(columns)))].tolist()}
@@ -188,18 +190,18 @@ class Piece:
         if self.cut and self.has_quotes:
             texts[last] = b""
         usual = UsualCells([_row(columns, at) for at in np.flatnonzero(heights[even] == 1)[:50] if tall])
-        mended = self._swallowed({int(starts[at]): texts[at] for at in tall}, usual)
+        rewritten = self._swallowed({int(starts[at]): texts[at] for at in tall}, usual)
         for at, text in texts.items():
-            if (start := int(starts[at])) in mended:
+            if (start := int(starts[at])) in rewritten:
                 continue
             self._check_quotes(text, start)
             if (heights[at] == 1 and not self._is_row(text, start)) or not text:
                 starts[at] = -1
             elif at in widths:
-                mended[start] = [*text.splitlines(keepends=True)[:-1], self._of_width(text, widths[at], start)]
-        for start, own in mended.items():
+                rewritten[start] = [*text.splitlines(keepends=True)[:-1], self._of_width(text, widths[at], start)]
+        for start, own in rewritten.items():
             lines[start : start + len(own)] = own
-        return self._rows(b"".join(lines)) if mended else (columns, starts[even])
+        return self._rows(b"".join(lines)) if rewritten else (columns, starts[even])
 
     def _check_quotes(self, text: bytes, before: int) -> None:
         """Refuse a row that has several lines, or a quote left open, unless each quote ends its cell."""
