@@ -419,8 +419,11 @@ class TrainingLoop(Run):
     def _sent_bytes(self) -> dict[str, float]:
         """Return the field `sent_bytes`; none if an earlier release has begun the run. Collective."""
         own = np.array([self._own_sent_bytes() - self._sent_in_other_runs], np.int64)
-        sent = self._sent_before + self.world.allreduce(own).item() / self.world.size
-        return {} if math.isnan(sent) else {"sent_bytes": sent}
+        total, size = self.world.allreduce(own).item(), self.world.size
+        if math.isnan(self._sent_before):
+            return {}
+        # Whole bytes are added, so that a resume changes no digit.
+        return {"sent_bytes": (round(self._sent_before * size) + total) / size}
 
     def _train_step(self) -> Asked:
         """Take a step, and return what the ranks have asked for meanwhile."""
