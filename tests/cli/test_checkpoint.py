@@ -44,7 +44,7 @@ def told(capfd):
 @pytest.mark.thorough
 def test_verify(run, told):
     assert (
-        told("checkpoint", "verify", run) == "step 100: whole, 103 KiB in 1 file\nstep 50: whole, 103 KiB in 1 file\n"
+        told("checkpoint", "verify", run) == "step 100: whole, 104 KiB in 1 file\nstep 50: whole, 104 KiB in 1 file\n"
     )
     (data,) = run.glob("checkpoints/100/*.safetensors")
     data.write_bytes(data.read_bytes()[:-1] + b"\1")

@@ -111,7 +111,7 @@ def test_learners_train_as_on_one_rank():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("strategy", ["gossip", "local", "median", "server"])
+@pytest.mark.parametrize("strategy", ["dpsgd", "local", "median", "server"])
 def test_ranks_with_their_own_models_have_their_own_statistics(caplog, strategy):
     local = partial(chain, partial(nn.BatchNorm, local=True))
     options = {"strategy": strategy, "graphs": True, "precision": "fp32"}

@@ -76,7 +76,7 @@ def test_a_function_of_the_round_trains_like_the_list_of_its_graphs(strategy):
 @pytest.mark.parametrize("strategy", ["adpsgd", "relaysum"])
 def test_strategies_without_weights_learn_along_the_edges(strategy, size):
     for graph in ("star", "chain"):
-        assert train(strategy, graph, 400, size)[1] < 1e-3
+        assert train(strategy, graph, 400, size, epochs=400)[1] < 1e-3
 
 
 def test_the_keyword_is_the_strategys_graph():

@@ -127,8 +127,7 @@ def test_push_sum_on_an_uneven_graph():
         np.testing.assert_allclose(found, left_by_push_sum(size), atol=1e-9)
         np.testing.assert_allclose(mean, wanted(size).mean(0), atol=RATE * np.abs(wanted(size)).max())
         with pytest.raises(
-            UsageError,
-            match=r"dpsgd\(graph=uneven.gossip\): its ranks do not take means; use sgp\(graph=uneven.gossip\)",
+            UsageError, match=r"dpsgd\(graph=uneven\): its ranks do not take means; use the strategy sgp"
         ):
             trained(partial(strategy_named("dpsgd"), graph=uneven), size, 1)
 
