@@ -1,10 +1,12 @@
 """The backward of a tape: from its end to its beginning, each entry hands its gradient on to its operands."""
 
+import sys
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.array import Array, namespace
+from mpitrain.base.memory import PoolLoan
 from mpitrain.base.process.capturing import CAPTURE
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.tape.primitive import copied, zeros
@@ -84,6 +86,25 @@ class Backward:
         for source, part in zip(step.inputs, step.pull(found, self._sink), strict=False):
             if source is not None and part is not None:
                 self.add(source, part)
+
+    def is_unshared(self, place: int) -> bool:
+        """Return whether the gradient at a place is a contiguous array of the host whose memory nothing else reaches.
+
+        A rule may hand on what it got, or an array that it keeps. So the references are counted, as NumPy does to reuse
+        a temporary.
+        """
+        array = self._gradients.get(place)
+        if type(array) is not np.ndarray or CAPTURE.get() is not None:
+            return False
+        holder = [object()]
+        held_once = holder[0]  # versions of Python differ in what they count beside the holder
+        if sys.getrefcount(array) != sys.getrefcount(held_once) or not array.flags.carray:
+            return False
+        base = array.base
+        if type(base) is not np.ndarray:
+            return array.flags.owndata or type(base) is PoolLoan
+        is_only_view = sys.getrefcount(base) == sys.getrefcount(held_once) and base.nbytes == array.nbytes
+        return is_only_view and (base.flags.owndata or type(base.base) is PoolLoan)
 
     def take(self, place: int) -> Array | None:
         """Return the gradient of an input, once the pass is past all its uses. None if nothing depends on it."""

@@ -81,11 +81,8 @@ def differentiated(
         backward.run_to()
         if not OPEN.get():  # else that is left to whoever has opened the outermost tape
             raise_bad_index()
-        found = [(x, None if x is None else backward.take(x.place)) for x in inputs]
         gives_all = gives_zeros or tape.parts is not None  # other ranks may have a part of it
-        gradients = nested(
-            None if x is None or (dx is None and not gives_all) else _finished(dx, x, wrapped) for x, dx in found
-        )
+        gradients = nested([None if x is None else _finished(backward, x, wrapped, gives_all) for x in inputs])
         if tape.parts is not None:
             gradients = mapped(partial(_completed, tape.parts), gradients, local=False)
         return result, gradients[0] if isinstance(argnums, int | np.integer) else tuple(gradients)
@@ -163,9 +160,13 @@ def _completed(parts: Parts, gradient: Array | None) -> Array | None:
     return gradient if gradient is None or isinstance(gradient, Distributed) else parts.total(gradient)
 
 
-def _finished(gradient: Array | None, x: Traced, wrapped: bool) -> Array:
-    """Return the gradient of an input as an array of its own."""
+def _finished(backward: Backward, x: Traced, wrapped: bool, gives_zeros: bool) -> Array | None:
+    """Return the gradient of an input as an array of its own. If it has none: None, unless it `gives_zeros`."""
+    is_unshared = backward.is_unshared(x.place)
+    gradient = backward.take(x.place)
     if gradient is None:
+        if not gives_zeros:
+            return None
         gradient = zeros(x.shape, x.dtype, namespace(plain(x)))
     if x.dtype.kind == "c":
         gradient = np.conjugate(gradient)
@@ -173,4 +174,6 @@ def _finished(gradient: Array | None, x: Traced, wrapped: bool) -> Array:
         return alias(gradient)
     if wrapped:
         return constant(gradient)
-    return copied(gradient)[()] if isinstance(plain(x), np.generic) else copied(gradient)
+    if not is_unshared:
+        gradient = copied(gradient)
+    return gradient[()] if isinstance(plain(x), np.generic) else gradient

@@ -178,9 +178,13 @@ def holds_operands(x: Any) -> bool:
 def snapshot(x: Array) -> Array:
     """Return the present numbers of a plain array, which its owner cannot change. What was broadcast stays so."""
     if 0 in x.strides and x.size:
-        core = x[tuple(slice(None if stride else 1) for stride in x.strides)]
-        return namespace(x).broadcast_to(copied(core), x.shape)
+        return namespace(x).broadcast_to(copied(unbroadcast(x)), x.shape)
     return copied(x)
+
+
+def unbroadcast(x: Array) -> Array:
+    """Return a view of a plain array in which each axis that was broadcast has length 1."""
+    return x[tuple(slice(None if stride else 1) for stride in x.strides)]
 
 
 def copied(x: Array) -> Array:

@@ -1,12 +1,13 @@
 """`grad` and `value_and_grad`: what they take and return."""
 
+import sys
 from collections import OrderedDict, namedtuple
 
 import numpy as np
 import pytest
 from refusals import refused
 
-from mpitrain import grad, value_and_grad
+from mpitrain import grad, nn, value_and_grad
 from mpitrain.ops import emulated
 
 X = np.array([1.0, 2.0])
@@ -87,3 +88,71 @@ def test_whole_powers_and_their_first_two_derivatives(exponent):
     np.testing.assert_allclose(first(x), exponent * x ** (exponent - 1), 1e-14)
     second = grad(lambda x: first(x).sum())(x)
     np.testing.assert_allclose(second, exponent * (exponent - 1) * x ** (exponent - 2), 1e-14)
+
+
+KEPT = np.ones(40_000)
+
+
+@nn.custom_gradient
+def with_kept_gradient(x):
+    return x.copy(), lambda dy: KEPT[: dy.size]
+
+
+@pytest.mark.parametrize("count", [6, 40_000])  # the larger arrays are the pool's
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda a, b: (a + b) ** 2,
+        lambda a, b: (a.reshape(2, -1) + b.reshape(2, -1)) ** 2,
+        lambda a, b: (a.reshape(2, -1).ravel() + b) ** 2,
+        lambda a, b: np.concatenate([a, b]) ** 2,
+        lambda a, b: np.exp(a) + b,
+        lambda a, b: with_kept_gradient(a) * b,
+    ],
+)
+def test_a_gradient_shares_its_memory_with_nothing(function, count):
+    def with_aux(a, b):
+        return (y := function(a, b)).sum(), (y, a, b)
+
+    given = np.ones(count), np.ones(count)
+    gradients, results = grad(with_aux, (0, 1), has_aux=True)(*given)
+    for one, other in (gradients, gradients[::-1]):
+        assert one.flags.carray
+        assert not any(np.shares_memory(one, array) for array in (other, *given, *results, KEPT))
+
+
+@pytest.mark.parametrize("shape", [(6,), (200, 200)])
+@pytest.mark.parametrize("view", [lambda x: x, np.ravel])
+def test_a_new_gradient_is_handed_out_without_a_copy(shape, view, monkeypatch):
+    copies = []
+    monkeypatch.setattr(sys.modules[grad.__module__], "copied", lambda x: copies.append(x) or x.copy())
+    x = np.full(shape, 3.0)
+    assert (grad(lambda x: (view(x) ** 2).sum())(x) == 6).all()
+    assert len(copies) == 1
+    assert copies[0] is x
+
+
+def test_the_owner_may_change_an_argument_while_the_function_runs():
+    given = np.full(40_000, 3.0)
+
+    def changing(x):
+        y = x**2
+        given[...] = 0
+        return (y + x**3).sum()
+
+    assert (grad(changing)(given) == 33).all()
+
+
+@pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
+@pytest.mark.parametrize("choose", [lambda a, b: (a, b), lambda a, b: (a, 0), lambda a, b: (0, b[:1])])
+def test_a_large_choice_has_the_bits_of_numpy(choose, dtype):
+    rng = np.random.default_rng(0)
+    a, b = rng.choice(np.array([-0.0, 1.5, -2, np.nan, np.inf], dtype), (2, 101, 103))
+    mask = rng.random(a.shape) < 0.5
+    found = grad(lambda a, b: (0.0, np.where(mask, *choose(a, b))), (0, 1), has_aux=True)(a, b)[1]
+    assert found.tobytes() == np.where(mask, *choose(a, b)).tobytes()
+
+
+@pytest.mark.parametrize("ties", [255, 256, 65_536])
+def test_many_equal_extremes_share_the_gradient(ties):
+    assert (grad(lambda x: x.max(1).sum())(np.zeros((2, ties))) == 1 / ties).all()

@@ -18,7 +18,7 @@ from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.cast import cast, is_half, widened
 from mpitrain.ops.softplus import softplus
-from mpitrain.ops.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive
+from mpitrain.ops.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive, unbroadcast
 from mpitrain.ops.tape.tape import CONSTANT, Pull
 from mpitrain.ops.tape.traced import (
     FUNCTIONS,
@@ -167,6 +167,13 @@ def _exponent_rule(y: Array, a: Array, b: Array) -> Pull:
     return lambda dy: dy * y * log(where(plain(a) == 0, 1, a))
 
 
+def _through_square(x: Array, dy: Array) -> Array:
+    """Return 2 * dy * x. After a sum, as in most losses, `dy` is broadcast: then each number is doubled only once."""
+    if x.__class__ is dy.__class__ is np.ndarray and x.size >= _SMALL and x.flags.c_contiguous:
+        dy = unbroadcast(dy)
+    return multiply(multiply(dy, 2), x)
+
+
 def _absolute_rule(y: Array, x: Array) -> Pull:
     if x.dtype.kind == "c":
         return lambda dy: dy * np.conjugate(x) / where(plain(y) == 0, 1, y)
@@ -233,7 +240,7 @@ _logaddexp = _binary(np.logaddexp, lambda y, a, b: _logaddexp_pull(a, b), lambda
 
 exp: Function = _unary(np.exp, lambda y, x: bound(multiply, y))
 log: Function = _unary(np.log, lambda y, x: lambda dy: divide(dy, x))
-square: Function = _unary(np.square, lambda y, x: lambda dy: multiply(multiply(dy, 2), x))
+square: Function = _unary(np.square, lambda y, x: bound(_through_square, x))
 _unary(np.positive, passes)
 _unary(np.conjugate, lambda y, x: np.conjugate)
 _unary(np.absolute, _absolute_rule)
@@ -393,7 +400,33 @@ def maximum(a: Any, b: Any) -> Array:
 # Choices
 
 
+def _chosen_by_bits(a: Any, b: Any, mask: Array) -> Array | None:
+    """Return `np.where(mask, a, b)` for a large mask of the host; None unless the choices have one type, or one is 0.
+
+    NumPy's own loop branches at each element, and is ten times as slow for a mask without a pattern.
+    """
+    if mask.__class__ is not np.ndarray or mask.size < _SMALL or mask.dtype != bool or not mask.flags.c_contiguous:
+        return None
+    arrays = [x for x in (a, b) if type(x) is not int or x]
+    for x in arrays:
+        if x.__class__ is not np.ndarray or x.dtype != arrays[0].dtype or x.dtype.kind != "f" or x.itemsize > 8:
+            return None
+    if not arrays or np.broadcast_shapes(mask.shape, *(x.shape for x in arrays)) != mask.shape:
+        return None
+    y = empty(mask.shape, arrays[0].dtype)
+    out, *bits = (x.view(f"u{y.itemsize}") for x in (y, *arrays))
+    if len(arrays) == 1:
+        np.multiply(bits[0], mask if arrays[0] is a else ~mask, out=out)
+    else:
+        np.bitwise_xor(*bits, out=out)
+        np.multiply(out, mask, out=out)
+        np.bitwise_xor(out, bits[1], out=out)
+    return y
+
+
 def _compute_where(a: Any, b: Any, mask: Array) -> Array:
+    if (y := _chosen_by_bits(a, b, mask)) is not None:
+        return y
     xp = next((module for module in map(namespace, (mask, a, b)) if module is not np), np)
     y = xp.where(*(one_call(xp.asarray, x) if isinstance(x, np.ndarray | np.generic) else x for x in (mask, a, b)))
     arrays = [x for x in (a, b) if type(x) not in (int, float)]
