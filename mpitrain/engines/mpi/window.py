@@ -10,6 +10,7 @@ import os
 import shutil
 import socket
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -43,20 +44,31 @@ def _check_room(comm: MPI.Intracomm, nbytes: int, one_node: bool) -> None:
     Where a node has several ranks, MPI libraries keep their window in a file in /dev/shm. If that is too small, they
     report an internal error, or the first rank to touch the window dies.
     """
-    node = comm.Split_type(MPI.COMM_TYPE_SHARED)
-    ranks, total, fault = node.size, node.allreduce(nbytes), ""
-    node.Free()
+    node = comm if one_node else comm.Split_type(MPI.COMM_TYPE_SHARED)
+    ranks, total, fault = node.size, np.array(nbytes, np.int64), ""
+    node.Allreduce(MPI.IN_PLACE, total)
+    if not one_node:
+        node.Free()
     folder = os.environ.get(f"OMPI_MCA_osc_{'sm' if one_node else 'rdma'}_backing_directory", "/dev/shm")
     if ranks > 1 and os.access(folder, os.W_OK):  # else the library takes another folder
-        needed, free = MARGIN * total, shutil.disk_usage(folder).free
+        needed, free = MARGIN * int(total), shutil.disk_usage(folder).free
         if needed > free:
             fault = (
                 f"too little room in {folder} on {socket.gethostname()}: a window of MPI, which asynchronous "
                 f"strategies use, needs {format_size(needed)} there for {ranks} ranks, and {format_size(free)} are "
                 f"free; enlarge it (docker run --shm-size), or use fewer ranks on a node, or --strategy sync"
             )
-    if fault := comm.allreduce(fault, MPI.MAX):
-        raise UsageError(fault, agreed=True)
+    has_fault = np.array(bool(fault))
+    comm.Allreduce(MPI.IN_PLACE, has_fault, MPI.LOR)
+    if has_fault:
+        raise UsageError(comm.allreduce(fault, MPI.MAX), agreed=True)
+
+
+@lru_cache(64)
+def _mpi_operation(op: Any, dtype: np.dtype) -> MPI.Op | None:
+    """Return MPI's operation for an `accumulate`; None for a sum that its vector code may saturate."""
+    name = operation(op, dtype).name
+    return None if may_saturate(name, dtype) else BY_NAME[name]
 
 
 def _leave_to_parent(window: Window) -> None:
@@ -71,6 +83,7 @@ class MPIWindow(Window):
         self._dtype, self._comm, nbytes = dtype, comm, count * dtype.itemsize
         allocate = MPI.Win.Allocate_shared if one_node else MPI.Win.Allocate
         allocated = -(-max(1, nbytes) // LINE) * LINE if holds else LINE
+        self._size, self._count = comm.size, count
         self._like = np.broadcast_to(np.zeros((), dtype), count)  # has the size and type of a rank's elements
         _check_room(comm, allocated, one_node)
         try:
@@ -111,12 +124,18 @@ class MPIWindow(Window):
         return None if (memory := self._reached[peer]) is None else copied_at_fork(memory)
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
-        array, offset = self._checked("put", data, peer, offset, written=False)
+        array, offset = self._checked("put", data, peer, offset, False)
+        if (memory := self._reached[peer]) is not None:
+            memory[offset : offset + len(array)] = array
+            return
         self._pending.add(peer)
         self._win.Put(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
-        array, offset = self._checked("get", buffer, peer, offset)
+        array, offset = self._checked("get", buffer, peer, offset, True)
+        if (memory := self._reached[peer]) is not None:
+            array[...] = memory[offset : offset + len(array)]
+            return
         if self._long_gets is not None and array.nbytes >= PIECE and peer != self._comm.rank:
             self._long_gets.start(array.view(np.uint8), peer, offset * array.itemsize)
             return
@@ -124,16 +143,19 @@ class MPIWindow(Window):
         self._win.Get(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
-        array, offset = self._checked("accumulate", data, peer, offset, written=False)
-        how = operation(op, self._dtype)
-        kind, each = MPI._typedict[array.dtype.char], messages.MOST_BYTES // array.itemsize
+        array, offset = self._checked("accumulate", data, peer, offset, False)
+        how = _mpi_operation(op, self._dtype)
         if self._is_ucx:
             self.flush()
         self._pending.add(peer)
+        if how is not None and 0 < array.nbytes <= messages.MOST_BYTES:
+            self._win.Accumulate(array, peer, offset * array.itemsize, how)
+            return
+        kind, each = MPI._typedict[array.dtype.char], messages.MOST_BYTES // array.itemsize
         for start in range(0, array.size, each):
             piece, at = array[start : start + each], (offset + start) * array.itemsize
-            if not may_saturate(how.name, array.dtype):
-                self._win.Accumulate(piece, peer, (at, piece.size, kind), op=BY_NAME[how.name])
+            if how is not None:
+                self._win.Accumulate(piece, peer, at, how)
                 continue
             for first in range(min(2, piece.size)):  # every other element: vector code needs elements in a row
                 spaced = kind.Create_vector(len(piece[first::2]), 1, 2).Commit()
@@ -144,28 +166,34 @@ class MPIWindow(Window):
         check_number(self._dtype, number)
         before, added = self._numbers
         added[0] = number
-        offset = check_access(self._comm.size, self._like, peer, offset, added)
+        offset = check_access(self._size, self._like, peer, offset, added)
         if self._is_ucx:  # Fetch_and_op would reach the fence with its addition still pending
             self.flush()
             self._win.Get_accumulate(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
         else:
             self._win.Fetch_and_op(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
         self.flush(peer)
-        return before[0].item()
+        return before.item()
 
     def flush(self, peer: int | None = None) -> None:
-        with WORKS.blocked():  # the peer may wait for a work of ours
-            if self._long_gets is not None:
-                self._long_gets.wait(peer)
-            if peer is not None:
-                self._pending.discard(peer)
-                self._win.Flush(peer)
-            else:
-                # After Flush_all alone, closing a connection of UCX waits for the peer, which may be closing, too.
-                for each in self._pending.copy() if self._is_ucx else ():
-                    self._pending.discard(each)
-                    self._win.Flush(each)
-                self._win.Flush_all()
+        if WORKS.under_way:
+            with WORKS.blocked():  # the peer may wait for a work of ours
+                self._flush(peer)
+        else:
+            self._flush(peer)
+
+    def _flush(self, peer: int | None) -> None:
+        if self._long_gets is not None:
+            self._long_gets.wait(peer)
+        if peer is not None:
+            self._pending.discard(peer)
+            self._win.Flush(peer)
+        else:
+            # After Flush_all alone, closing a connection of UCX waits for the peer, which may be closing, too.
+            for each in self._pending.copy() if self._is_ucx else ():
+                self._pending.discard(each)
+                self._win.Flush(each)
+            self._win.Flush_all()
         self._win.Sync()
 
     def free(self) -> None:
@@ -181,11 +209,15 @@ class MPIWindow(Window):
             if memory is not None:
                 stop_copying(memory)
         self.local = self._like = np.empty(0, self._dtype)
-        self._reached = []
+        self._reached, self._count = [], -1
         with WORKS.blocked():
             self._win.Unlock_all()
             self._win.Free()
 
-    def _checked(self, call: str, buffer: Array, peer: int, offset: int, written: bool = True) -> tuple[Any, int]:
+    def _checked(self, call: str, buffer: Array, peer: int, offset: int, written: bool) -> tuple[Any, int]:
+        """Return the flat array and the offset of an access. The usual one passes without a further call."""
+        is_plain = type(buffer) is np.ndarray and buffer.dtype is self._dtype and buffer.ndim == 1 and buffer.flags.carray
+        if is_plain and type(offset) is int and 0 <= offset <= self._count - len(buffer) and 0 <= peer < self._size:
+            return buffer, offset
         array = flat(call, buffer, written)
-        return array, check_access(self._comm.size, self._like, peer, offset, array)
+        return array, check_access(self._size, self._like, peer, offset, array)
