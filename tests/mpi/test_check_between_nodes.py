@@ -168,6 +168,16 @@ def test_counts_of_an_alltoall_that_do_not_fit(world, algorithm, count):
         world.alltoall(np.ones(sum(given)), None, given, wanted, algorithm=algorithm)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("algorithm", ["linear", "library"])
+@pytest.mark.parametrize("giver", range(SIZE - 1))
+def test_every_rank_hears_of_two_whose_counts_do_not_fit(world, algorithm, giver):
+    """The giver gets what it wants from all ranks. So do the others, which hear of one rank only by its partners."""
+    wanted = [3 if ODD and rank == giver else 2 for rank in range(SIZE)]
+    with pytest.raises(CollectiveMismatch, match=f"received_counts=3 from rank {giver}, which gives 2"):
+        world.alltoall(np.ones(2 * SIZE), None, [2] * SIZE, wanted, algorithm=algorithm)
+
+
 def test_plans_of_the_library_in_another_order(world):
     plans = [world.plan("allreduce", np.ones(3), algorithm="library") for _ in range(2)]
     refused(plans[ODD].run, "call")

@@ -62,6 +62,9 @@ FEW_FRAMES = 3
 SAMPLED = 16
 """Up to so many ranks, the length of a segment suits what every rank stages. Of more ranks a sample counts."""
 
+_MIXER = 0x9E3779B97F4A7
+"""Joins two counts into one number, which a row's weight holds exactly."""
+
 
 Nodes = tuple[tuple[int, ...], ...]
 """The ranks of each node."""
@@ -134,7 +137,7 @@ def table_of(shape: Shape, geometry: Geometry, shifts: tuple[int, int] = (0, 0))
 
 def _table_by_ranges(shape: Shape, body: RangeRows, shares: bool, shifts: tuple[int, int]) -> Table:
     """Return a table of one strand and one segment."""
-    greetings, staged = _greeting_rows({}, {}, _meeting_rounds(shape.rank, shape.size) if shape.meets else [])
+    greetings, staged = _greeting_rows(shape.rank, shape.size, {}, {}, shape.meets)
     rows = [*greetings, *([Row(RESERVE)] if shares else []), *body.rows, Row(LOOP)]
     step = max(1, *(row.value for row in rows))
     table = Table(rows, step, 0, 0, rounded(max(staged, body.staged), LINE), shifts, 1, len(greetings))
@@ -168,7 +171,7 @@ def _longest_step(needs: Needs, geometry: Geometry, longest: int, unit: int) -> 
 def meeting_table(rank: int, size: int, exchanged: tuple[Sequence[int], Sequence[int]] | None = None) -> Table:
     """Return the table that compares a call with all ranks, and the counts that are `exchanged` with each."""
     given, wanted = ({p: n for p, n in enumerate(counts) if p != rank} for counts in exchanged or ((), ()))
-    rows, staged = _greeting_rows(given, wanted, _meeting_rounds(rank, size))
+    rows, staged = _greeting_rows(rank, size, given, wanted, meets=True, all_pairs=exchanged is not None)
     return packed(Table(rows, 1, 0, 0, staged))
 
 
@@ -176,30 +179,32 @@ COUNTING = packed(Table([Row(LOOP)], 1, 0, 0))
 """Only count the call in the chain, which the next calls compare."""
 
 
-def _meeting_rounds(rank: int, size: int) -> list[tuple[int, int]]:
-    """Return whom a rank greets and whom it hears in each round. After the last it has heard of all."""
-    return [((rank + (1 << bit)) % size, (rank - (1 << bit)) % size) for bit in range((size - 1).bit_length())]
-
-
 def _greeting_rows(
-    given: Mapping[int, int], wanted: Mapping[int, int], rounds: Sequence[tuple[int, int]]
+    rank: int, size: int, given: Mapping[int, int], wanted: Mapping[int, int], meets: bool, all_pairs: bool = False
 ) -> tuple[list[Row], int]:
     """Return the rows of strand 0, and the bytes that they stage.
 
-    It exchanges empty frames that vouch for so many bytes with these peers, and then goes through the `rounds`.
+    It exchanges empty frames with these peers. Each vouches for the bytes of both directions, so either rank of a pair
+    finds a difference. If it `meets`, it then hears of all ranks in rounds. If `all_pairs` have exchanged
+    frames, it may omit one rank, whose partners vouch for it.
     """
     frames = max(len(given) + len(wanted), 2)
 
-    def frame(does: int, number: int, peer: int, nbytes: int = 0) -> Row:
+    def frame(does: int, number: int, peer: int, forth: int = 0, back: int = 0) -> Row:
         place = Operand(OWN, Memory.STAGING, frames * REQUEST_BYTES + number * STAMP_BYTES)
-        return Row(does, peer, 0, target=place, left=place, weight=nbytes)
+        return Row(does, peer, 0, target=place, left=place, weight=(int(forth) + int(back) * _MIXER) % (1 << 52))
 
-    rows = [frame(RECV_FRAME, number, *pair) for number, pair in enumerate(wanted.items())]
-    rows += (frame(SEND_FRAME, number, *pair) for number, pair in enumerate(given.items(), len(wanted)))
+    rows = [frame(RECV_FRAME, at, peer, wanted[peer], given.get(peer, 0)) for at, peer in enumerate(wanted)]
+    rows += (
+        frame(SEND_FRAME, at, peer, given[peer], wanted.get(peer, 0)) for at, peer in enumerate(given, len(wanted))
+    )
     rows += (Row(AWAIT, value=count) for count in range(1, len(wanted) + 1))
     rows += [Row(AWAIT)] if rows else []
-    for greeted, heard in rounds:
-        rows += frame(SEND_FRAME, 0, greeted), frame(RECV_FRAME, 1, heard), Row(AWAIT)
+    distance = 1
+    while meets and distance < size - all_pairs:
+        rows += frame(SEND_FRAME, 0, (rank + distance) % size), frame(RECV_FRAME, 1, (rank - distance) % size)
+        rows.append(Row(AWAIT))
+        distance *= 2
     return [*rows, Row(LOOP)], rounded(frames * (REQUEST_BYTES + STAMP_BYTES), LINE)
 
 
@@ -230,8 +235,9 @@ class _Builder:
         lowered = lowered_of(shape.algorithm, shape.size, shape.lengths.root, shape.rank, node)
         parcels = [(self._parcels(step.sends), self._parcels(step.receives)) for step in lowered.steps]
         given, wanted = (self._unstamped(step[side] for step in parcels) for side in (0, 1))
-        rounds = _meeting_rounds(shape.rank, shape.size) if shape.meets or self._pairwise else []
-        greetings, self._staged = _greeting_rows(given, wanted, rounds)
+        meets = shape.meets or self._pairwise
+        all_pairs = self._pairwise and shape.algorithm.collective == "alltoall"
+        greetings, self._staged = _greeting_rows(shape.rank, shape.size, given, wanted, meets, all_pairs)
         heard = {peer: row for row, peer in enumerate(wanted, len(given) + len(wanted))}
         self._cells = rounded(REQUEST_BYTES * max(len(sends) + len(receives) for sends, receives in parcels), LINE)
         self._outgoing = self._cells + rounded(lowered.cells * self._stride, LINE)
