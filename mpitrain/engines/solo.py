@@ -55,7 +55,7 @@ class LocalWindow(Window):
         self.local = np.empty(0, self.local.dtype)
 
     def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
-        offset = check_access(1, self.local, peer, offset, array)
+        offset = check_access(1, self.local.size, self.local.dtype, peer, offset, array)
         return self.local[offset : offset + array.size]
 
 

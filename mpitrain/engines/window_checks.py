@@ -8,9 +8,9 @@ import numpy as np
 from mpitrain.engines.reductions import MPI_OPS, MPI_TYPES, OPS, Op, as_op
 
 
-def check_access(size: int, local: np.ndarray, peer: int, offset: int, array: np.ndarray) -> int:
-    """Return `offset` as Python's integer. `ValueError` unless `array` fits there, on one of `size` ranks."""
-    count, dtype, offset = local.size, local.dtype, index(offset)
+def check_access(size: int, count: int, dtype: np.dtype, peer: int, offset: int, array: np.ndarray) -> int:
+    """Return `offset` as Python's integer. `ValueError` unless `array` fits there, among `count` elements."""
+    offset = index(offset)
     if not 0 <= peer < size:
         raise ValueError(f"window: rank {peer}: expected a rank below {size}")
     if array.dtype != dtype or not 0 <= offset <= count - array.size:

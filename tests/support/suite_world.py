@@ -142,6 +142,11 @@ def test_windows(world):
     for access in (window.put, window.get, window.accumulate):
         with pytest.raises(ValueError, match=f"^window: rank {world.size}: expected a rank below {world.size}$"):
             access(own, world.size)
+        for array, offset in ((own, -2), (own, world.size + 2), (own.astype("f4"), 0), (np.ones((2, 2)), world.size)):
+            with pytest.raises(ValueError, match=f"expected float64 within its {world.size + 2} elements$"):
+                access(array, 0, offset)
+        with pytest.raises(ValueError, match="with gaps"):
+            access(np.ones(4)[::2], 0)
     window.free()
 
 

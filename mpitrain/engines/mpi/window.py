@@ -84,7 +84,6 @@ class MPIWindow(Window):
         allocate = MPI.Win.Allocate_shared if one_node else MPI.Win.Allocate
         allocated = -(-max(1, nbytes) // LINE) * LINE if holds else LINE
         self._size, self._count = comm.size, count
-        self._like = np.broadcast_to(np.zeros((), dtype), count)  # has the size and type of a rank's elements
         _check_room(comm, allocated, one_node)
         try:
             self._win = allocate(allocated, 1, comm=comm)
@@ -166,7 +165,7 @@ class MPIWindow(Window):
         check_number(self._dtype, number)
         before, added = self._numbers
         added[0] = number
-        offset = check_access(self._size, self._like, peer, offset, added)
+        offset = check_access(self._size, self._count, self._dtype, peer, offset, added)
         if self._is_ucx:  # Fetch_and_op would reach the fence with its addition still pending
             self.flush()
             self._win.Get_accumulate(added, before, peer, offset * self._dtype.itemsize, MPI.SUM)
@@ -208,16 +207,18 @@ class MPIWindow(Window):
         for memory in (self.local, *self._reached):
             if memory is not None:
                 stop_copying(memory)
-        self.local = self._like = np.empty(0, self._dtype)
-        self._reached, self._count = [], -1
+        self.local = np.empty(0, self._dtype)
+        self._reached, self._count = [], 0
         with WORKS.blocked():
             self._win.Unlock_all()
             self._win.Free()
 
     def _checked(self, call: str, buffer: Array, peer: int, offset: int, written: bool) -> tuple[Any, int]:
         """Return the flat array and the offset of an access. The usual one passes without a further call."""
-        is_plain = type(buffer) is np.ndarray and buffer.dtype is self._dtype and buffer.ndim == 1 and buffer.flags.carray
+        is_plain = (
+            type(buffer) is np.ndarray and buffer.dtype is self._dtype and buffer.ndim == 1 and buffer.flags.carray
+        )
         if is_plain and type(offset) is int and 0 <= offset <= self._count - len(buffer) and 0 <= peer < self._size:
             return buffer, offset
         array = flat(call, buffer, written)
-        return array, check_access(self._size, self._like, peer, offset, array)
+        return array, check_access(self._size, self._count, self._dtype, peer, offset, array)

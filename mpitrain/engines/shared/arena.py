@@ -30,6 +30,8 @@ BYTE = np.dtype(np.uint8)
 OFFSET = 40  # bits of a position that count bytes
 KNOWN = 1024  # arrays whose position is remembered
 
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
 RANGES: list[tuple[int, int, int]] = []
 """The address, the length and the position of every segment of this process."""
 
@@ -172,7 +174,7 @@ def prove(process: Process) -> None:
 
 def transfer(process: int, address: int, own: np.ndarray, pushes: bool) -> None:
     """Let the operating system copy `own` to any memory of another process, or from it. `OSError` if it refuses."""
-    copy = getattr(ctypes.CDLL(None, use_errno=True), "process_vm_writev" if pushes else "process_vm_readv")
+    copy = getattr(_LIBC, "process_vm_writev" if pushes else "process_vm_readv")
     here, there = ((ctypes.c_size_t * 2)(at, own.nbytes) for at in (own.ctypes.data, address))
     if copy(process, here, ctypes.c_ulong(1), there, ctypes.c_ulong(1), ctypes.c_ulong(0)) != own.nbytes:
         raise OSError(f"cannot copy {own.nbytes} bytes of process {process}: {os.strerror(ctypes.get_errno())}")
@@ -239,7 +241,7 @@ def _map(process: Process, descriptor: int) -> np.ndarray:
 
 def _map_for_ever(file: int, nbytes: int) -> np.ndarray:
     """Map a file by the C library. Python's `mmap` would keep a descriptor open for each segment of each rank."""
-    call = ctypes.CDLL(None, use_errno=True).mmap
+    call = _LIBC.mmap
     call.restype = ctypes.c_ssize_t
     access = mmap.PROT_READ | mmap.PROT_WRITE
     address = call(None, ctypes.c_size_t(nbytes), access, mmap.MAP_SHARED, file, ctypes.c_long(0))

@@ -114,5 +114,5 @@ class VirtualWindow(Window):
         return (self._name, self._messenger.rank.number, next(self._number))
 
     def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
-        offset = check_access(len(self._messenger.members), self.local, peer, offset, array)
+        offset = check_access(len(self._messenger.members), self.local.size, self.local.dtype, peer, offset, array)
         return self._memories[self._name, self._messenger.members[peer]][offset : offset + array.size]
