@@ -183,8 +183,8 @@ def collectives_of_world() -> Iterator[Case]:
     yield Case("plans", "plan.start of allreduce", start, request, sizes="fixed")
     ours_once = Way(lambda c, d: run_once(c.plan("allreduce", d.x), lambda plan, d: plan.run(), d))
     theirs_once = Way(lambda c, d: run_once(c.Allreduce_init(IN_PLACE, d.x), run_request, d))
-    yield Case("making", "world.plan+plan.free and one run", ours_once, theirs_once)
-    yield Case("making", "comm.Allreduce_init and one run", theirs_once, theirs_once)
+    yield Case("setup", "world.plan+plan.free and one run", ours_once, theirs_once)
+    yield Case("setup", "comm.Allreduce_init and one run", theirs_once, theirs_once)
     yield Case("collectives", "world.gossip", Way(lambda c, d: c.gossip(d.x, 0)), Way(average), first_array)
     ways = Way(lambda c, d: c.start_gossip(d.x, 0).wait()), Way(start_average)
     yield Case("started", "world.start_gossip", *ways, first_array)
@@ -343,7 +343,7 @@ def windows() -> Iterator[Case]:
     ways = Way(lambda c, d: c.fetch_add(1, d.right), window_of_world), Way(fetch_add, open_window)
     yield Case("windows", "window.fetch_add", *ways, value, "none")
     ways = made_and_freed(window_of_world), made_and_freed(open_window)
-    yield Case("making", "world.window+window.free", *ways, sizes="fixed")
+    yield Case("setup", "world.window+window.free", *ways, sizes="fixed")
 
 
 # New communicators.
@@ -386,10 +386,10 @@ def split_world(c: Any, d: Arguments) -> tuple[int, int]:
 
 def constructors() -> Iterator[Case]:
     ways = {name: Way(call_of(f"used_once({text})")) for name, text in CONSTRUCTORS.items()}
-    yield Case("making", "world.split+world.close", Way(split_world), ways["Split"], value, "none")
+    yield Case("setup", "world.split+world.close", Way(split_world), ways["Split"], value, "none")
     ways["Sub"] = Way(lambda c, d: used_once(c.Sub([True])), on_ring)
     for name, way in ways.items():
-        yield same("making", name, way, result=value, sizes="none")
+        yield same("setup", name, way, result=value, sizes="none")
 
 
 def cases() -> list[Case]:

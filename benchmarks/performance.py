@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -85,6 +85,10 @@ def sections() -> dict[str, Section]:
     installed = {name: python for name, python in LIBRARIES.items() if (HERE.parent / python).exists()}
     others = {name: versus_library._replace(python=python) for name, python in installed.items()}
     found["libraries"] = Section(str(versus_library), {"Open MPI": versus_library, **others}, tables.libraries)
+    places = {"one node": Command(2, "benchmarks/every_call.py")}
+    if os.geteuid() == 0:
+        places["two hosts"] = places["one node"]._replace(ranks=1, hosts=2)
+    found["calls"] = Section(str(places["one node"]), places, tables.calls)
     for title, names, table in (
         ("plain", (*COLLECTIVES, "barrier"), tables.plain),
         ("plans", COLLECTIVES, tables.plans),
@@ -169,27 +173,54 @@ def measure(commands: Sequence[Command], jobs: int) -> Results:
     return results
 
 
-def draw_layers(ratios: Mapping[str, Mapping[str, float]], processor: str) -> None:
-    """Write the picture with a dot for each case of layers.py: a row for each group."""
+Dots = Mapping[str, Collection[float]]
+"""The ratios in each row of a picture, by the row's title."""
+
+
+def draw_dots(name: str, panels: Mapping[str, Dots], label: str, ticks: Sequence[float]) -> None:
+    """Write a picture of the manual with a dot for each ratio. The `panels` stand side by side, with the same rows."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7.5, 3), layout="constrained")
-    axes = figure.subplots()
-    for row, own in enumerate(ratios.values()):
-        found = sorted(own.values())
-        heights = [row + (place * 3 % 7 - 3) / 11 for place in range(len(found))]  # so that neighbours do not overlap
-        axes.scatter(found, heights, 16, ["#0072b2" if ratio >= 1 else "#d55e00" for ratio in found], linewidths=0)
-    axes.axvline(1, color="0.3", linewidth=0.8)
-    axes.set_xscale("log")
-    axes.set_xticks(ticks := [0.25, 0.5, 1, 2, 4, 8, 16, 32], [f"{tick:g}" for tick in ticks])
-    axes.minorticks_off()
-    axes.set_yticks(range(len(ratios)), [f"{group} ({len(own)})" for group, own in ratios.items()])
+    rows = next(iter(panels.values()))
+    figure = Figure(figsize=(7.5, 2 + len(rows) / 4), layout="constrained")
+    for axes, title in zip(figure.subplots(1, len(panels), sharey=True, squeeze=False)[0], panels, strict=True):
+        for row, own in enumerate(panels[title].values()):
+            found = sorted(own)
+            heights = [row + (place * 3 % 7 - 3) / 11 for place in range(len(found))]  # so neighbours do not overlap
+            colours = ["#0072b2" if ratio >= 1 else "#d55e00" for ratio in found]
+            axes.scatter(found, heights, 16 / len(panels), colours, linewidths=0)
+        axes.axvline(1, color="0.3", linewidth=0.8)
+        axes.set_xscale("log")
+        axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
+        axes.minorticks_off()
+        axes.grid(axis="x", color="0.9")
+        axes.set_axisbelow(True)
+        axes.set_title(title, fontsize="medium")
+        axes.spines[["top", "right"]].set_visible(False)
+    axes.set_yticks(range(len(rows)), [f"{group} ({len(own)})" for group, own in rows.items()])
     axes.invert_yaxis()
-    axes.set_xlabel(f"PyTorch's time over ours; right of the line, ours is faster. One core of {processor}")
-    axes.spines[["top", "right"]].set_visible(False)
-    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "layers"}):
-        figure.savefig(HERE.parent / "docs/pictures/layer_speed.svg", metadata={"Date": None, "Creator": None})
+    figure.supxlabel(label, fontsize="medium")
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
+        figure.savefig(HERE.parent / f"docs/pictures/{name}.svg", metadata={"Date": None, "Creator": None})
+
+
+def draw_layers(by_title: Mapping[Any, list[Result]], processor: str) -> None:
+    """Draw a dot for each case of layers.py."""
+    (jobs,) = by_title.values()
+    rows = {group: own.values() for group, own in tables.ratios_of_layers(jobs).items()}
+    label = f"PyTorch's time over ours; right of the line, ours is faster. One core of {processor}"
+    draw_dots("layer_speed", {"": rows}, label, [0.25, 0.5, 1, 2, 4, 8, 16, 32])
+
+
+def draw_calls(by_place: Mapping[str, list[Result]], processor: str) -> None:
+    """Draw a dot for each row of every_call.py."""
+    panels = {place: tables.ratios_of_calls(jobs) for place, jobs in by_place.items()}
+    label = f"mpi4py's time over ours; right of the line, ours is faster. {processor}"
+    draw_dots("call_speed", panels, label, [0.02, 0.1, 0.5, 1, 2, 8])
+
+
+PICTURES = {"layers": draw_layers, "calls": draw_calls}
 
 
 def main(
@@ -212,10 +243,10 @@ def main(
     page = PAGE.read_text()
     processor = tables.processor_title(cpu_model(), kernel_path().name, __version__)
     for name, (shown, commands, table) in chosen.items():
-        column = table({title: results[command] for title, command in commands.items()})
-        page = tables.renewed(page, name, shown, processor, column)
-    if "layers" in chosen:
-        draw_layers(tables.ratios_of_layers(results[chosen["layers"].commands[1]]), processor)
+        by_title = {title: results[command] for title, command in commands.items()}
+        page = tables.renewed(page, name, shown, processor, table(by_title))
+        if name in PICTURES:
+            PICTURES[name](by_title, processor)
     if not only:
         facts = results[known["allreduce"].commands[2]][-1]["environment"]
         page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%d %B %Y"), jobs))

@@ -16,6 +16,7 @@ Cells = dict[tuple[str, ...], str]
 
 COUNTED_FROM = 1 << 16  # bytes from which on a size counts in means
 SLOW = 0.8  # of PyTorch's speed: cases below it are named
+SLOW_CALL = 0.5  # of mpi4py's speed: rows below it are counted
 MEASURED = ("median_us", "library_median_us", "busbw", "ratio")
 
 
@@ -95,6 +96,25 @@ def libraries(by_library: Mapping[str, Sequence[Result]]) -> Column:
     calls.pop("Allreduce on world.empty", None)  # the table of plans has the gain of that memory
     cells = {(call, name): _mean_and_worst(_of_call(call, found)) for call in calls for name, found in records.items()}
     return Column(("call", "beside"), cells)
+
+
+def ratios_of_calls(jobs: Sequence[Result]) -> dict[str, list[float]]:
+    """Return the median ratio of each row of every_call.py, by its group and by whether its sizes change."""
+    groups: dict[str, list[float]] = {}
+    for record in medians(jobs):
+        groups.setdefault(record["group"] + (", new sizes" if record["changing"] else ""), []).append(record["ratio"])
+    return dict(sorted(groups.items()))
+
+
+def calls(by_place: Mapping[str, Sequence[Result]]) -> Column:
+    """Return the mean and the smallest ratio of every_call.py, and the rows below `SLOW_CALL`; of setup separately."""
+    cells: Cells = {}
+    for place, jobs in by_place.items():
+        for title in ("communication", "setup"):
+            records = [record for record in medians(jobs) if (record["group"] == "setup") == (title == "setup")]
+            slow = sum(record["ratio"] < SLOW_CALL for record in records)
+            cells[title, place] = f"{_mean_and_worst(records)}; {slow} of {len(records)}"
+    return Column(("calls", "on"), dict(sorted(cells.items())))
 
 
 def plain(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> Column:

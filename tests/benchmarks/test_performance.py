@@ -98,6 +98,14 @@ TWO = [
 ]
 
 
+def test_every_row_of_the_sweep_has_a_dot_and_slow_ones_are_counted():
+    kinds = [("setup", False, 0.1), ("started", False, 0.4), ("started", True, 0.5), ("started", False, 5.0)]
+    jobs = [{"records": [record(8, 1.0, ratio, group=group, changing=changing) for group, changing, ratio in kinds]}]
+    assert tables.ratios_of_calls(jobs) == {"setup": [0.1], "started": [0.4, 5.0], "started, new sizes": [0.5]}
+    cells = {("communication", "node"): "1.0; 0.40; 1 of 3", ("setup", "node"): "0.10; 0.10; 1 of 1"}
+    assert tables.calls({"node": jobs}).cells == cells
+
+
 def test_a_collective():
     cells = tables.collective({2: [{"records": TWO}]}).cells
     assert cells == {("1,024",): "0.50", ("65,536",): "8.0"}
