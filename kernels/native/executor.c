@@ -106,6 +106,14 @@ static int meet(Channel *c, const Call *call) {
     return GO_ON;
 }
 
+void read_counts(const Channel *c, Word *counts) {
+    Size bytes = 2 * c->size * sizeof *counts;
+    for (Word rank = 0; rank < c->size; rank++) {
+        const Details *details = details_of(c, rank);
+        memcpy(counts + 2 * c->size * rank, details->text + details->text_bytes - bytes, bytes);
+    }
+}
+
 static int by_key(const void *key, const void *mapping) {
     Word wanted = *(const Word *)key, found = ((const Mapping *)mapping)->key;
     return (wanted > found) - (wanted < found);
@@ -229,8 +237,10 @@ static int do_row(Channel *c, const Call *call, const Row *row) {
         c->segment = (c->segment + 1) * call->table->step < row->value ? c->segment + 1 : 0;
         if (c->segment) c->row = row->peer - 1;
         return GO_ON;
-    case PAUSE:
-        return PAUSED;
+    case PAUSE: {
+        int status = meet(c, call);
+        return status == GO_ON ? PAUSED : status;
+    }
     case LEAVE:
         return leave(c, call);
     default:

@@ -118,6 +118,9 @@ INLINE void spin(void) {
 /* Compare the calls that this rank has left; return true if all ranks have made the same. */
 bool is_settled(Channel *channel);
 
+/* Copy the counts that each rank gives to each and wants from each: they end its announcement. The ranks have met. */
+void read_counts(const Channel *channel, Word *counts);
+
 /* Go on with the channel's call until it is done, needs Python, or has waited for `patience` ns in one place.
    With a negative patience it only spins. */
 int execute(Channel *channel, const Call *call, Word patience);

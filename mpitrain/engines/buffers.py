@@ -8,6 +8,7 @@ import numpy as np
 from mpitrain.base.array import as_array, is_traced, namespace
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.chunks import even_lengths
+from mpitrain.engines.formulas import SymbolicArray, least, value_of
 from mpitrain.engines.watch.sites import call_site
 from mpitrain.errors import UsageError
 from mpitrain.world import Array, Counts
@@ -62,7 +63,7 @@ def _in_place(collective: str, buffer: Array, size: int, counts: Counts, by_bloc
         return Buffers(array, array, returned, [])
     if counts is None:
         return Buffers(array, array, returned, even_lengths(array.size, size))
-    if len(counts) != size or sum(counts) != array.size or min(counts) < 0:
+    if len(counts) != size or sum(counts) != array.size or least(*counts) < 0:
         raise ValueError(
             f"{collective}: counts {list(counts)}: expected {size} counts, one for each rank, with the sum {array.size}"
         )
@@ -111,7 +112,7 @@ def _of_alltoall(buffer: Array, received: Array | None, size: int, counts: Count
     else:
         sent, wanted = list(counts), list(received_counts)
         for name, blocks in (("counts", sent), ("received_counts", wanted)):
-            if len(blocks) != size or min(blocks) < 0:
+            if len(blocks) != size or least(*blocks) < 0:
                 raise ValueError(f"alltoall: {name} {blocks}: expected {size} counts, one for each rank, of 0 or more")
         if sum(sent) != given.size:
             raise ValueError(f"alltoall: counts {sent}: expected the sum {given.size}")
@@ -129,7 +130,7 @@ def flat(call: str, buffer: Array, written: bool = True) -> np.ndarray:
     if not isinstance(buffer, np.ndarray) and is_traced(buffer):
         raise _loses_gradient(call)
     array = as_array(buffer)
-    if isinstance(array, np.ndarray) and type(array) is not np.ndarray:
+    if isinstance(array, np.ndarray) and type(array) not in (np.ndarray, SymbolicArray):
         array = array.view(np.ndarray)  # a matrix, say, never is flat
     if array.dtype.hasobject:
         raise TypeError(f"{call}: an array of Python objects: expected numbers")
@@ -160,17 +161,20 @@ def address(array: Any) -> int:
 
 
 def _new(count: int, like: Any) -> Any:
-    return namespace(like).empty(count, like.dtype)
+    made = namespace(like).empty(value_of(count), like.dtype)
+    return SymbolicArray.of(made, count * like.itemsize) if isinstance(like, SymbolicArray) else made
 
 
 def _overlap(one: Any, other: Any) -> bool:
     """Of contiguous arrays on one side."""
+    if isinstance(one, SymbolicArray):  # a formula never serves arguments that overlap
+        return False
     first, second = sorted((address(array), array.nbytes) for array in (one, other))
     return first[0] + first[1] > second[0] and second[1] > 0
 
 
 def _blocks(call: str, counts: Sequence[int], rank: int, size: int, own: np.ndarray, how: str) -> list[int]:
-    if len(counts) != size or min(counts) < 0 or counts[rank] != own.size:
+    if len(counts) != size or least(*counts) < 0 or counts[rank] != own.size:
         raise ValueError(
             f"{call}: counts {list(counts)}: expected {size} counts, one for each rank; rank {rank} {how} {own.size}"
         )

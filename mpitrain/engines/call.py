@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from operator import index
 from typing import Any
 
 import numpy as np
@@ -10,6 +9,7 @@ import numpy as np
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.buffers import buffers_of
 from mpitrain.engines.chunks import ChunkLengths, cut_blocks, cuts_of, even_lengths
+from mpitrain.engines.formulas import index
 from mpitrain.engines.reductions import HOST, OPS, Action, Arithmetic, Op, as_op, check_dtype, divide
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError

@@ -10,13 +10,13 @@ mpi4py's, so that programs find what they know.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from operator import index
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.engines.communicator.datatypes import NO_FORM, Form, form_of, form_of_dtype
 from mpitrain.engines.communicator.memory import BOTTOM, Memory, Region, memory_of
+from mpitrain.engines.formulas import index, least
 from mpitrain.engines.mpi.start import MPI
 
 
@@ -85,14 +85,14 @@ def vector(spec: Any, written: bool, blocks: int) -> Region:
     memory, datatype, form = _base(parts, written)
     if parts.counts is None:
         entries = _entries(0 if memory.bytes is None else memory.bytes.size, form)
-        counts = [entries // blocks + (entries % blocks > block) for block in range(blocks)]
+        counts = [(entries + blocks - 1 - block) // blocks for block in range(blocks)]
     else:
         counts = _many(parts.counts, blocks) or [index(parts.counts)] * blocks
     if parts.displs is None:
         displs = list(accumulate(counts, initial=0))[:-1]
     else:
         displs = _many(parts.displs, blocks) or [index(parts.displs) * block for block in range(blocks)]
-    if min(counts, default=0) < 0:
+    if least(0, *counts) < 0:
         raise MPI.Exception(MPI.ERR_COUNT)
     pieces = [(displ * form.extent, count) for displ, count in zip(displs, counts, strict=True)]
     return Region(memory, _checked(datatype), form, pieces)

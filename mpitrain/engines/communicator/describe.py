@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
-from operator import index
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +15,7 @@ import numpy as np
 from mpitrain.engines.communicator.arguments import Simple, in_place, simple, vector
 from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.operations import Combination, combination
+from mpitrain.engines.formulas import index
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import Action, may_saturate
 
@@ -258,7 +258,7 @@ def reduce_scatter(
 ) -> Description:
     received, here = simple(recvbuf, True), in_place(sendbuf)
     given = received if here else simple(sendbuf, False)
-    repeatable = isinstance(recvcounts, list | tuple)
+    repeatable = isinstance(recvcounts, list | tuple | np.ndarray)
     if recvcounts is None and not here:
         recvcounts = place.comm.allgather(received.count)
     counts = [index(count) for count in recvcounts]

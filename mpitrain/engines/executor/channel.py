@@ -14,6 +14,7 @@ from mpitrain.collectives.steps import RIGHT
 from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Outcome, Shortcut
 from mpitrain.engines.executor.rows import COMBINE, DIVIDE, LINE, MIX, SCALE, STREAM, Memory, Operand, Row, Table
+from mpitrain.engines.formulas import Formulas, pack
 from mpitrain.engines.reductions import Op, combining, divide, mix, scale
 from mpitrain.engines.watch.recorder import Note
 from mpitrain.engines.watch.signature import Signature
@@ -45,11 +46,13 @@ NO_OFFER: Offer = (0, 0)
 class Offering(NamedTuple):
     """What compiled code needs to let the ranks work in each other's arrays.
 
-    `ranges` are `arena.RANGES`. `table` is the packed table in place; it is empty until a call has needed it.
+    `ranges` are `arena.RANGES`. `table` is the packed table in place; it is empty until a call has needed it. An
+    alltoall with counts has none, but formulas that make its ordinary table `by_counts` of all ranks.
     """
 
     ranges: list[tuple[int, int, int]]
     table: bytearray
+    by_counts: Formulas | None = None
 
 
 def text_bytes(size: int) -> int:
@@ -59,8 +62,8 @@ def text_bytes(size: int) -> int:
 
 def announcement_of(called: Signature, size: int) -> bytes:
     """Return what a rank writes when it enters this call: the words that are compared, and the call in words."""
-    text = (replace(called, site=None) if called.site else called).encoded(text_bytes(size))
-    return ANNOUNCED.pack(called.number, called.element_number, called.balance, len(text)) + text
+    text = (replace(called, site=None) if called.site else called).words(text_bytes(size))
+    return pack([called.number, called.element_number, called.balance, 8 * len(text), *text])
 
 
 class State(ctypes.Structure):

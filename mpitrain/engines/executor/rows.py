@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 from enum import IntEnum
-from struct import Struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.engines.formulas import Solution, float_bits, least, most, pack
 from mpitrain.engines.reductions import OPS, Op
 
 POST, WAIT, MEET, RESERVE, LOOP, PAUSE, LEAVE, TRANSFER, COPY, STREAM, COMBINE, SCALE, MIX, DIVIDE = range(14)
@@ -33,9 +33,6 @@ TYPES = (
 OP_NUMBERS = {"sum": 1, "mean": 1, "prod": 2, "min": 3, "max": 4}
 
 
-_HEAD, _ROW = Struct("12q"), Struct("11qd")
-
-
 class Memory(IntEnum):
     """Which of a rank's memories an operand is in."""
 
@@ -55,9 +52,9 @@ class Operand(NamedTuple):
 class Row(NamedTuple):
     """One instruction of a table.
 
-    POST and WAIT have a flag as their `value`. LOOP goes back to row `peer` until `value` bytes are done. Rows that
-    work on data compute `value` bytes, a segment's share at a time, from `left`, `right` and `weight`, and store them
-    in `target` and in `also`.
+    POST and WAIT have a flag as their `value`. PAUSE meets the other ranks, and waits for another table.
+    LOOP goes back to row `peer` until `value` bytes are done. Rows that work on data compute `value` bytes, a segment's
+    share at a time, from `left`, `right` and `weight`, and store them in `target` and in `also`.
     """
 
     does: int
@@ -96,24 +93,42 @@ def rounded(nbytes: int, multiple: int) -> int:
 
 def packed(table: Table, rank: int = 0, dtype: np.dtype | None = None, op: Op | None = None) -> Table:
     """Return the table with its bytes for the compiled executor. Operands of `rank` are this process's own."""
-    needed, memories = dict.fromkeys(Memory, 0), len(Memory)
-    rows = []
+    ends, memories = {memory: [0] for memory in Memory}, len(Memory)
+    words: list[int] = []
     for does, peer, value, target, also, left, right, weight in table.rows:
-        words: list[int] = []
+        words += does, peer, value
         for operand in (target, also, left, right):
             if operand is None:
                 words += -1, 0
                 continue
             owner, memory, offset = operand
             words += memories * owner + memory, offset
-            if owner == rank and offset + value > needed[memory]:
-                needed[memory] = offset + value
-        rows.append(_ROW.pack(does, peer, value, *words, weight))
+            if owner == rank and memory is not Memory.STAGING:
+                ends[memory].append((offset + value) * least(value, 1))  # an empty row needs no memory
+        words.append(float_bits(weight))
     numbers = (0, 0) if dtype is None else numbers_of(dtype, op)
-    sizes = needed[Memory.INPUT], needed[Memory.OUTPUT]
+    sizes = most(*ends[Memory.INPUT]), most(*ends[Memory.OUTPUT])
     strands = table.strands, table.body, table.staged
-    head = _HEAD.pack(table.step, table.posts, table.in_slot, *numbers, *sizes, *table.shifts, *strands)
-    return table._replace(packed=head + b"".join(rows))
+    head = table.step, table.posts, table.in_slot, *numbers, *sizes, *table.shifts, *strands
+    return table._replace(packed=pack([*head, *words]))
+
+
+class _SolvedRows(Sequence[Row]):
+    """The rows of a table for the sizes of a solution. Each is computed when it is needed, which is rare."""
+
+    def __init__(self, rows: Sequence[Row], solution: Solution):
+        self._rows, self._solution = rows, solution
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def __getitem__(self, at: Any) -> Any:
+        return self._solution.of(self._rows[at])
+
+
+def solved_table(table: Table, solution: Solution, words: bytes) -> Table:
+    """Return a table of symbols for the sizes of a solution, which has filled its `words`."""
+    return solution.of(table._replace(rows=()))._replace(rows=_SolvedRows(table.rows, solution), packed=words)
 
 
 def numbers_of(dtype: np.dtype, op: Op | None) -> tuple[int, int]:

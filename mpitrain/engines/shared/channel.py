@@ -11,7 +11,7 @@ import numpy as np
 from mpitrain.base import native
 from mpitrain.engines.buffers import address
 from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Channel, Offer, Run, State
-from mpitrain.engines.executor.rows import DIFFERS, DONE, PAUSED, TRANSFER, UNKNOWN, WAITING, Memory, Row, Table
+from mpitrain.engines.executor.rows import DIFFERS, DONE, PAUSE, PAUSED, TRANSFER, UNKNOWN, WAITING, Memory, Row, Table
 from mpitrain.engines.shared import protocol
 from mpitrain.engines.shared.arena import OFFSET, position_of, transfer
 from mpitrain.engines.shared.protocol import ALL_BUT_ODD, CALL, FLAG, Interpreter, Layout
@@ -103,14 +103,13 @@ class SharedChannel(Channel):
             assert run.choose is not None
             run.choose(run)
             state.offer[:] = NO_OFFER
+        elif status in (PAUSED, UNKNOWN) and run.table.rows[0].does == PAUSE:  # compiled code may have chosen the same
+            assert run.choose is not None
+            run.choose(run)
         elif status == UNKNOWN:
             row = run.table.rows[state.row]
             (self._transfer if row.does == TRANSFER else self._act)(run, row, state.segment)
             state.row += 1
-        elif status == PAUSED:
-            assert run.choose is not None
-            run.choose(run)
-            state.row = 0
         elif status == DIFFERS:
             error = self._retire_odd_call()
             if interpreter.retired == state.call:

@@ -157,8 +157,10 @@ class Interpreter:
             state.segment, state.row = (state.segment + 1, row.peer - 1) if more else (0, state.row)
         elif row.does == LEAVE:
             return self._leave()
+        elif row.does == PAUSE:
+            return self._meet() or PAUSED
         else:
-            return PAUSED if row.does == PAUSE else UNKNOWN
+            return UNKNOWN
         return None
 
     def header(self, rank: int, call: int) -> memoryview:

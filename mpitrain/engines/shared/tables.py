@@ -34,6 +34,7 @@ from mpitrain.engines.executor.rows import (
     packed,
     rounded,
 )
+from mpitrain.engines.formulas import least, most
 from mpitrain.engines.shared.lockstep import goes_in_lockstep, lockstep_listing
 from mpitrain.engines.shared.lowering import Location, lowered_of
 from mpitrain.engines.shared.protocol import HEADER_BYTES, SLOT_DATA
@@ -160,7 +161,7 @@ class _Builder:
         self._itemsize = itemsize = shape.dtype.itemsize
         self._cuts = lru_cache(shape.lengths.cuts)
         exchanged = [length for both in shape.lengths.exchanged or () for length in both[0]]
-        self.longest = itemsize * max(exchanged or shape.lengths.lengths)
+        self.longest = itemsize * most(*exchanged or shape.lengths.lengths)
         self._streams = shape.op is None and itemsize * sum(shape.lengths.lengths) >= STREAMED_FROM
         tile = 32 * TILE if transfers else TILE  # nothing of a transfer stays in the cache
         unit = shape.unit
@@ -197,7 +198,7 @@ class _Builder:
                 continue
             first = len(rows)
             rows += self._rows(actions)
-            if (longest := max((row.value for row in rows[first:]), default=0)) > self._step:
+            if (longest := most(0, *(row.value for row in rows[first:]))) > self._step:
                 rows.append(Row(LOOP, first, longest))
             rows += self._rows([instruction] if instruction.does != LOOP else [])
             actions = []
@@ -211,12 +212,16 @@ class _Builder:
                 yield Instruction(DIVIDE, 0, 0, ((shape.rank, OUTPUT, number),), place, place, None, shape.divisor)
 
     def _rows(self, instructions: Sequence[Instruction]) -> list[Row]:
-        """Return their rows, without the empty ones. A copy of what was just combined is fused with that."""
+        """Return their rows. A copy of what was just combined is fused with that.
+
+        Rows of empty chunks stay, so that one formula serves whichever chunks are empty.
+        """
         rows: list[Row] = []
         for does, peer, flag, chunks, *places, weight in instructions:
             if does < COPY:
                 rows.append(Row(does, peer, flag))
-            elif nbytes := min(self._nbytes(*chunk) for chunk in chunks):
+            elif self.longest:
+                nbytes = least(*(self._nbytes(*chunk) for chunk in chunks))
                 target, left, right = map(self._operand, places)
                 last = rows[-1] if rows else Row(LEAVE)
                 if (
@@ -269,5 +274,5 @@ MEETING = _without_data(MEET, LEAVE)
 ANNOUNCING = _without_data(LEAVE)
 """Compare it with those that have entered already, and with the others later."""
 
-NEGOTIATION = _without_data(MEET, PAUSE)
-"""Compare it with all ranks, and let Python choose a table by what they have written."""
+NEGOTIATION = _without_data(PAUSE)
+"""Compare it with all ranks, and choose a table by what they have written."""

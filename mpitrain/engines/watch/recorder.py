@@ -29,6 +29,7 @@ from mpitrain.base import native
 from mpitrain.base.files.access import create
 from mpitrain.base.process.children import in_children
 from mpitrain.engines.agreement import agreed
+from mpitrain.engines.formulas import value_of
 from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
 from mpitrain.errors import UsageError
 from mpitrain.world import World
@@ -237,7 +238,8 @@ class Note:
         self.tally = tally
         addresses = [words.buffer_info()[0] for words in (tally.counted, RECORDER.cursor)]
         kind = RECORDER.kind(tally.name, call, arguments)
-        self._fields = array("q", [kind, count, collective, *addresses, id(RECORDER.sites), id(_find_site), 0, 0, 0])
+        self._fields = array("q", [kind, 0, collective, *addresses, id(RECORDER.sites), id(_find_site), 0, 0, 0])
+        self.set_count(value_of(count))
         self.address = self._fields.buffer_info()[0]
         state = self.address, self._fields, tally.counted
         self.begin = native.bound("begin", *state) or self._begin

@@ -2,17 +2,35 @@
 
 import json
 import math
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import blake2b
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.messages.rank_names import listed, numbered
+from mpitrain.engines.formulas import hashed, pack
 from mpitrain.errors import CollectiveMismatch
 from mpitrain.world import Operation
+
+
+class Size(str):
+    """An argument that is a size, or a list of sizes. It travels as `numbers`, so that a formula can give others."""
+
+    numbers: Sequence[int]
+    length: int | None  # None: it is no list
+
+    def __new__(cls, size: Any) -> "Size":
+        made = super().__new__(cls, size)
+        made.numbers, made.length = (size, len(size)) if isinstance(size, list) else ([size], None)
+        return made
+
+    def __str__(self) -> str:
+        return self
 
 
 @dataclass(frozen=True)
@@ -41,8 +59,8 @@ class Signature:
         if operation.collective == "barrier":  # whose data are only a token
             return cls.of("barrier", {"algorithm": operation.algorithm, "engine": operation.engine})
         return cls.of(operation.collective, {
-            "count": operation.count, "dtype": operation.dtype, "op": operation.op, "algorithm": operation.algorithm,
-            "engine": operation.engine, "root": operation.root,
+            "count": Size(operation.count), "dtype": operation.dtype, "op": operation.op,
+            "algorithm": operation.algorithm, "engine": operation.engine, "root": operation.root,
         })  # fmt: skip
 
     def once_told(self, given: Sequence[int]) -> "Signature":
@@ -60,27 +78,51 @@ class Signature:
             arguments["count"] = str(int(arguments["count"]) // np.dtype(self.element).itemsize)
         return replace(self, arguments=arguments)
 
-    def encoded(self, most: float = math.inf) -> bytes:
-        """Return it for other ranks, in at most so many bytes: long texts are cut."""
-        exchanged = self.exchanged and [[*map(int, counts)] for counts in self.exchanged]
+    def words(self, most: float = math.inf) -> list[int]:
+        """Return it for other ranks, in at most so many bytes: JSON, whose long texts are cut, zeros, and its sizes."""
+        sizes = [*self._sizes, *chain(*self.exchanged or ())]
+        peers = self.exchanged and len(self.exchanged[0])
         for longest in (None, 200, 40, 0):
-            arguments = {name: value[:longest] for name, value in self.arguments.items()}
             error = self.error and self.error[:longest]
-            fields = [self.call, arguments, error, self.site, self.earlier, exchanged, self.rank, self.element]
-            if len(text := json.dumps(fields).encode()) <= most:
+            fields = [self.call, self._unsized(longest), error, self.site, self.earlier, peers, self.rank, self.element]
+            text = json.dumps(fields).encode()
+            words = [*array("q", text + bytes(8 - len(text) % 8)), *sizes]
+            if 8 * len(words) <= most:
                 break
-        return text
+        return words
+
+    def encoded(self) -> bytes:
+        return pack(self.words())
+
+    @property
+    def _sizes(self) -> list[int]:
+        return [number for value in self.arguments.values() if isinstance(value, Size) for number in value.numbers]
+
+    def _unsized(self, longest: int | None = None) -> dict[str, str | int | None]:
+        """Return the arguments: texts of at most so many letters, and of each `Size` only its `length`."""
+        return {name: one.length if isinstance(one, Size) else one[:longest] for name, one in self.arguments.items()}
 
     @classmethod
     def decoded(cls, text: bytes) -> "Signature":
-        return cls(*json.loads(text))
+        end = text.index(0)
+        call, arguments, error, site, earlier, peers, rank, element = json.loads(text[:end])
+        sizes = iter(array("q", text[end // 8 * 8 + 8 :]))
+        for name, length in arguments.items():
+            if not isinstance(length, str):
+                arguments[name] = Size(next(sizes) if length is None else [*islice(sizes, length)])
+        return cls(call, arguments, error, site, earlier, peers and ([*islice(sizes, peers)], [*sizes]), rank, element)
+
+    @cached_property
+    def kind(self) -> int:
+        """A hash of the call and its arguments, but for their sizes."""
+        return _hash(f"{self.call} {self._unsized()}")
 
     @cached_property
     def number(self) -> int:
         """A hash of the signature, from 1 up; 0 for errors, which need not be alike."""
         if self.error is not None:
             return 0
-        return _hash(self.text) + self.earlier
+        return hashed(self.kind, *self._sizes) + self.earlier
 
     @property
     def element_number(self) -> int:
@@ -89,11 +131,10 @@ class Signature:
 
     @property
     def balance(self) -> int:
-        """A number that adds up to 0 over all ranks, modulo 2^64, if each gives what the others want of it."""
+        """A number that adds up to 0 over all ranks if each gives what the others want of it."""
         given, wanted = self.exchanged or ((), ())
-        total = sum(_hash(f"{self.rank} {peer} {count}") for peer, count in enumerate(given) if count)
-        total -= sum(_hash(f"{peer} {self.rank} {count}") for peer, count in enumerate(wanted) if count)
-        return (total + (1 << 63)) % (1 << 64) - (1 << 63)
+        total = sum(hashed(self.rank << 32 | peer, count) for peer, count in enumerate(given))
+        return total - sum(hashed(peer << 32 | self.rank, count) for peer, count in enumerate(wanted))
 
     @property
     def text(self) -> str:
