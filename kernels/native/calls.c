@@ -17,6 +17,7 @@ static PyObject *DTYPE, *F_BACK, *F_LASTI; /* names of attributes */
 /* The flight record */
 
 enum { ENTRY_WORDS = 5 };
+static const Word STARTED = INT64_C(1) << 31;
 
 typedef struct {
     Word *ring, words, at;
@@ -155,8 +156,8 @@ static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObje
     }
     if (offering != Py_None && !channel->entered) make_offer(channel, ITEM(offering, OFFERING_RANGES), input, output);
     bool small = call.table->in_slot && channel->offer[0] <= 0; /* a few bytes take less than the GIL does */
-    int status = small ? execute(channel, &call, -patience) : WAITING;
-    if (status != WAITING || (small && !patience)) return status;
+    int status = small ? execute(channel, &call, -llabs(patience)) : WAITING;
+    if (status != WAITING || (small && patience <= 0)) return status;
     PyThreadState *state = PyEval_SaveThread();
     status =
         channel->by_messages ? execute_messages((Wire *)channel, &call, patience) : execute(channel, &call, patience);
@@ -219,6 +220,7 @@ typedef struct {
     Note *note;
     Word patience, source, target, result;
     PyObject *queue, *errors, *table, *announcement, *addresses, *given_up, *resume, *offering, *allocate, *part, *then;
+    PyObject *finished;
 } Shortcut;
 
 /* A call's arguments: the buffers among them, and words that tell it from every other kind of call. */
@@ -233,6 +235,10 @@ typedef struct {
 
 INLINE bool add(Arguments *a, Word word) { return a->words < MOST_WORDS && (a->identity[a->words++] = word, true); }
 
+INLINE bool is_aligned(const Py_buffer *buffer) {
+    return !((uintptr_t)buffer->buf & ((buffer->itemsize & -buffer->itemsize) - 1) & 15);
+}
+
 static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
     Py_buffer *buffer = &a->buffers[a->arrays];
     if ((is_buffer && a->arrays == MOST_ARRAYS) || PyObject_GetBuffer(array, buffer, PyBUF_ND)) return false;
@@ -242,7 +248,7 @@ static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
                 add(a, is_buffer && buffer->readonly ? ~buffer->len : buffer->len);
     if (is_buffer) {
         a->arrays++;
-        return done && !((uintptr_t)buffer->buf & ((buffer->itemsize & -buffer->itemsize) - 1) & 15); /* aligned */
+        return done && is_aligned(buffer);
     }
     for (Size at = 0; done && at < buffer->len; at += sizeof(Word)) {
         Word word = 0;
@@ -347,6 +353,25 @@ static void keep_arrays(PyObject *list, const Arguments *a) {
     for (int i = 0; i < a->arrays; i++) PyList_Append(list, a->buffers[i].obj);
 }
 
+/* Return the work of a call that was only to start. Its entry in the flight record is `at`. */
+static PyObject *work_of(const Shortcut *s, const Arguments *a, int status, Word at, PyObject *site) {
+    Word *entry = s->note->cursor->ring + at;
+    entry[0] |= STARTED;
+    PyObject *result = status < 0 ? NULL : result_of(s, a), *number = NULL, *work = NULL;
+    PyObject *input = array_of(buffer_at(a, s->source)), *output = array_of(buffer_at(a, s->target));
+    if (result && status == DONE) {
+        entry[ENTRY_WORDS - 1] = time_ns();
+        number = PyFloat_FromDouble(1e-9 * (entry[ENTRY_WORDS - 1] - entry[ENTRY_WORDS - 2]));
+        work = number ? PyObject_CallFunctionObjArgs(s->finished, result, number, NULL) : NULL;
+    } else if (result && (number = PyLong_FromLongLong(at))) {
+        work = PyObject_CallFunctionObjArgs(s->resume, input, output, site, result, number, NULL);
+    }
+    if (!work && s->channel->entered) keep_arrays(s->given_up, a);
+    Py_XDECREF(result);
+    Py_XDECREF(number);
+    return work;
+}
+
 static PyObject *take(const Shortcut *s, Arguments *a) {
     if (s->allocate != Py_None && !allocate(s->allocate, a)) return NULL;
     PyObject *site = site_of_caller(s->note);
@@ -356,6 +381,11 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
     Word at = s->note->kind < 0 ? -1 : record(s->note, site);
     int status =
         run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->offering, s->patience);
+    if (s->finished != Py_None) {
+        PyObject *work = work_of(s, a, status, at, ITEM(site, 1));
+        Py_DECREF(site);
+        return work;
+    }
     if (status > DONE) {
         PyObject *none =
             PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);
@@ -395,7 +425,7 @@ static PyObject *call(PyObject *cache, PyObject *const *values, Py_ssize_t given
     return result;
 }
 
-/* Run a plan. Its state has the works under way and the observers at the same places as a cache's. */
+/* Run or start a plan. Its state has the works under way and the observers at the same places as a cache's. */
 static PyObject *run_plan(PyObject *plan, PyObject *nothing) {
     (void)nothing;
     enum { PLAN_SHORTCUT, PLAN_RUN, PLAN_RESULT, PLAN_INPUT = CACHE_OBSERVERS + 1 };
@@ -407,9 +437,12 @@ static PyObject *run_plan(PyObject *plan, PyObject *nothing) {
         a.arrays++;
     PyObject *none = a.arrays == 2 ? take(shortcut, &a) : NULL;
     while (a.arrays) PyBuffer_Release(&a.buffers[--a.arrays]);
+    if (shortcut->finished != Py_None) return none; /* it is the work */
     Py_XDECREF(none);
     return none ? Py_NewRef(ITEM(plan, PLAN_RESULT)) : NULL;
 }
+
+#include "messages.c"
 
 PyObject *bind_function(PyObject *module, PyObject *arguments) {
     (void)module;
@@ -421,6 +454,8 @@ PyObject *bind_function(PyObject *module, PyObject *arguments) {
         {"execute", execute_table, METH_VARARGS, NULL},
         {"driver", tell_driver, METH_O, NULL},
         {"call", (PyCFunction)(void (*)(void))call, METH_FASTCALL | METH_KEYWORDS, NULL},
+        {"message", (PyCFunction)(void (*)(void))message, METH_FASTCALL | METH_KEYWORDS, NULL},
+        {"message_type", message_type, METH_NOARGS, NULL},
     };
     const char *name;
     PyObject *state;

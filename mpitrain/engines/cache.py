@@ -35,7 +35,8 @@ class Outcome(NamedTuple):
     """What becomes of a call's arrays, by their numbers; -1 is none, and `allocate` makes one more.
 
     The call reads `source`, writes `target`, and returns the array `result`, or that `part` of it. Or it only compares,
-    and `then` gets its arguments.
+    and `then` gets its arguments. A call that only starts returns a work: if it has ended at once, what `finished`
+    makes of the result and the seconds that it took.
     """
 
     source: int = -1
@@ -44,10 +45,11 @@ class Outcome(NamedTuple):
     allocate: Callable[[], np.ndarray] | None = None
     part: slice | None = None
     then: Callable[..., Any] | None = None
+    finished: Callable[[Any, float], Any] | None = None
 
     def again(self, make: Callable[[Any, Any, Any], Any]) -> Again:
         """Return the call that is `make(source, target, result)`."""
-        source, target, result, allocate, part, _ = self
+        source, target, result, allocate, part, *_ = self
 
         def again(given: list[np.ndarray], *_: object) -> Any:
             arrays: list[Any] = [*given, allocate and allocate(), None]
@@ -62,12 +64,14 @@ class Shortcut(ctypes.Structure):
     It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. It has
     the call's `offering`, or None. If the executor returns before the call is done, `resume` does the rest. If that
     raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
+    Of a call that only starts, `resume` also gets the result and the entry of the flight record, and returns the work.
     """
 
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("channel", "note", "patience", "source", "target", "result")),
         *((name, ctypes.py_object) for name in ("queue", "errors", "table", "announcement", "addresses")),
         *((name, ctypes.py_object) for name in ("given_up", "resume", "offering", "allocate", "part", "then")),
+        ("finished", ctypes.py_object),
     )
 
 

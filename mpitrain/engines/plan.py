@@ -1,6 +1,7 @@
 """What the plans and works of all engines share. A plan is a collective bound to its memory; a work is one run."""
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -29,13 +30,7 @@ class EnginePlan(Plan):
     def start(self) -> "EngineWork":
         """Start the collective, and move it on as far as it goes without waiting."""
         with self.progress.lock:
-            work = self.begin()
-            if work.begins_queued:
-                work.move_on()
-            work.busy = False
-        if not work.done:
-            self.progress.left_alone()
-        return work
+            return self.begin().leave_alone()
 
     def run(self) -> Any:
         with self.progress.lock:  # nobody else need look after it
@@ -71,14 +66,24 @@ class EngineWork(Work):
     event: Event
     begins_queued = False  # it does nothing until it is moved on, or waited for
 
-    def __init__(self, plan: EnginePlan):
+    def __init__(self, plan: Any, noted: int | None = None):
+        """`noted` is its entry in the flight record, if compiled code has begun it."""
         self.result, self.progress, self.called = plan.result, plan.progress, plan.called
         self.event, self._note = Event(plan.operation, self.progress.now()), plan.note
-        self._noted = plan.note.start()
+        self._noted = plan.note.start() if noted is None else noted
         self.done, self.busy = False, True  # until it has begun
         self._error: BaseException | None = None
         self.progress.begun(self)
         self.number = self.progress.tally.collectives  # of its world's calls it is this one
+
+    def leave_alone(self) -> "EngineWork":
+        """Move the new work on as far as it goes without waiting, and let others do so from now on. Return it."""
+        if self.begins_queued:
+            self.move_on()
+        self.busy = False
+        if not self.done:
+            self.progress.left_alone()
+        return self
 
     def test(self) -> bool:
         if not self.done:
@@ -137,6 +142,26 @@ class EngineWork(Work):
         if self._error is not None:
             self.progress.hear(self)
             raise self._error
+
+
+class FinishedWork(Work):
+    """A call of a plan or routine that ended while it was started, after so many `seconds`."""
+
+    done = True
+
+    def __init__(self, source: Any, result: Any, seconds: float):
+        self._source, self.result, self._seconds = source, result, seconds
+        self._ended, self.number = source.progress.now(), source.progress.tally.counted[0]
+
+    @cached_property
+    def event(self) -> Event:  # type: ignore[override]
+        return Event(self._source.operation, self._ended - self._seconds, None, self._ended)
+
+    def test(self) -> bool:
+        return True
+
+    def wait(self) -> Any:
+        return self.result
 
 
 class ReplayedPlan(EnginePlan):

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from operator import index
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +23,7 @@ from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import Check, ComparedPlan
 from mpitrain.engines.execute import BoundStep, Messenger, StagedPlan
+from mpitrain.engines.gossip_rounds import GossipRounds
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Observer
 from mpitrain.engines.reductions import HOST, Action, copying
@@ -54,6 +55,8 @@ def fitted(
 
 SHARED = "shared"
 """The engine that works in memory of all ranks, and needs no tags."""
+
+ROUND_TYPES = int, np.integer, type(None)
 
 
 class ScheduledWorld(World):
@@ -173,9 +176,17 @@ class ScheduledWorld(World):
                 self.check.failed(call, error)
             raise
 
+    @cached_property
+    def _gossips(self) -> GossipRounds:
+        return GossipRounds(self.size)
+
     def _round_of(self, algorithm: GraphLike, number: int | None) -> Algorithm:
+        if isinstance(number, ROUND_TYPES) and (found := self._gossips.find(algorithm, number)):
+            return found
         with self._telling("gossip"):
-            return super()._round_of(algorithm, number)
+            found = super()._round_of(algorithm, number)
+        self._gossips.remember(algorithm, number if number is None else index(number), found)
+        return found
 
     def _chosen(
         self, call: Call, algorithm: AlgorithmLike, engine: str, once: bool

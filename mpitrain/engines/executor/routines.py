@@ -6,6 +6,7 @@ The calls of a world share one channel. Each plan has its own, so that plans may
 import ctypes
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,13 +19,13 @@ from mpitrain.engines.execute import Messenger
 from mpitrain.engines.executor.channel import Channel, Run, announcement_of
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.rows import Table
-from mpitrain.engines.plan import EngineWork, ReplayedPlan
+from mpitrain.engines.plan import EngineWork, FinishedWork, ReplayedPlan
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.recorder import RECORDER, Note
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.sites import call_site
 from mpitrain.errors import CollectiveMismatch
-from mpitrain.world import Operation
+from mpitrain.world import Operation, Work
 
 BRIEF = 20_000
 """Nanoseconds that an executor waits in one place if other works need moving on."""
@@ -71,6 +72,13 @@ class Engine:
     def look(self, channel: Any, run: Run) -> bool:
         """Move a run on without a long wait. Return True if it is done."""
         raise NotImplementedError
+
+    def patience_at_start(self, nbytes: int) -> int:
+        """Return the patience of a call that only starts. If it is negative, the executor only spins.
+
+        To leave a call under way costs time, too. So a start waits about as long as that for the call's end.
+        """
+        return -1
 
     def linger(self) -> None:
         """Raise what is wrong with the last call, which was the first of its kind. May wait a moment for that."""
@@ -170,13 +178,18 @@ class Announcer(Routine):
 
 
 class Collective(Routine):
-    """A collective of one shape, prepared for any arrays."""
+    """A collective of one shape, prepared for any arrays. If it only starts, `as_request` may wrap its works."""
+
+    result = None
+    as_request: Callable[[Work], Any] | None = None
 
     def __init__(self, engine: Engine, table: Table, shape: Shape, operation: Operation, called: Signature):
         note: Any = engine.progress.tally.note(operation)
         super().__init__(engine, called, note, table=table)
         self.shape, self.operation, self.reduction = shape, operation, (shape.dtype, shape.op)
         self._variants: dict[object, Collective] = {}
+        if called.call.startswith("start_"):
+            self.patience = engine.patience_at_start(operation.nbytes)
 
     def own_channel(self, run: Run, call: Call) -> Channel:
         """Return a channel for a plan that is kept, and give its `run` the table for it. Collective."""
@@ -202,9 +215,16 @@ class Collective(Routine):
             self._variants[key].method = method
         return self._variants[key]
 
-    def resume(self, source: Array, target: Array, site: bytes) -> None:
+    def resume(self, source: Array, target: Array, site: bytes, *started: Any) -> Any:
+        if started:
+            return self.start(source, target, *started, site=site)
         super().resume(source, target, site)
-        self.engine.channel.raise_earlier()
+        return self.engine.channel.raise_earlier()
+
+    def with_work(self, outcome: Outcome) -> Outcome:
+        """Return the outcome of this call, which only starts, for its shortcut."""
+        finished, as_request = partial(FinishedWork, self), self.as_request
+        return outcome._replace(finished=(lambda *ended: as_request(finished(*ended))) if as_request else finished)
 
     def run(self, source: Array, target: Array, result: Any = None, site: bytes = b"") -> Any:
         """Make the call, wait until it is done, and return `result`."""
@@ -220,9 +240,18 @@ class Collective(Routine):
         engine.channel.raise_earlier()
         return result
 
-    def start(self, source: Array, target: Array, result: Any) -> EngineWork:
-        """Start the call; its work returns `result`."""
-        return TablePlan(self, self.engine.channel, self.new_run(source, target, b""), "", result).start()
+    def start(
+        self, source: Array, target: Array, result: Any = None, noted: int | None = None, site: bytes = b""
+    ) -> Any:
+        """Start the call, or go on with one that the shortcut has `noted` and begun. Its work returns `result`."""
+        with self.progress.lock:
+            work = TableWork(self, self.engine, self.engine.channel, self.new_run(source, target, site), noted)
+            work.result = result
+            work.leave_alone()
+        return work if self.as_request is None else self.as_request(work)
+
+    def fail(self) -> None:
+        """Hear that a work has failed. Unlike a plan, a routine can run again."""
 
 
 class TablePlan(ReplayedPlan):
@@ -248,9 +277,19 @@ class TablePlan(ReplayedPlan):
         shortcut = plan.channel.shortcut(run, routine.note, engine.patience, plan._resume, Outcome(0, 1))
         if shortcut is not None:
             progress = plan.progress
-            state = plan.run, plan.result, progress.under_way, progress.observers, run.input, run.output, shortcut
-            vars(plan)["run"] = native.bound("run", ctypes.addressof(shortcut), *state)
+            state = plan.result, progress.under_way, progress.observers, run.input, run.output
+            vars(plan)["run"] = native.bound("run", ctypes.addressof(shortcut), plan.run, *state, shortcut)
+            outcome = Outcome(0, 1, finished=lambda _, seconds: FinishedWork(routine, call.result, seconds))
+            patience = engine.patience_at_start(call.nbytes)
+            shortcut = plan.channel.shortcut(run, routine.note, patience, plan._adopt, outcome)
+            assert shortcut is not None
+            vars(plan)["start"] = native.bound("run", ctypes.addressof(shortcut), plan.start, *state, shortcut)
         return plan
+
+    def _adopt(self, source: Array, target: Array, site: bytes, result: None, noted: int) -> EngineWork:
+        """Return the work of a run that the shortcut has started."""
+        with self.progress.lock:
+            return self.begin(noted).leave_alone()
 
     def _resume(self, *_: object) -> None:
         """Finish a run that the shortcut has begun."""
@@ -279,9 +318,9 @@ class TablePlan(ReplayedPlan):
     def replay(self) -> None:
         self.executor.finish(self.channel, self.new_run())
 
-    def begin(self) -> "TableWork":
+    def begin(self, noted: int | None = None) -> "TableWork":
         self.check_may_start()
-        work = TableWork(self)
+        work = TableWork(self, self.executor, self.channel, self.new_run(), noted)
         self.work = work if self._kept else None
         return work
 
@@ -293,6 +332,7 @@ class TablePlan(ReplayedPlan):
         if self._kept and not self.channel.errors:
             self.channel.errors.append(ValueError())  # which keeps a shortcut that somebody still holds from running
             vars(self).pop("run", None)
+            vars(self).pop("start", None)
             self.executor.free(self.channel, self.failed)
 
     def free(self) -> None:
@@ -303,13 +343,15 @@ class TablePlan(ReplayedPlan):
 
 
 class TableWork(EngineWork):
-    """A plan under way."""
+    """A run of a plan or a routine under way. If it is `noted`, the shortcut has begun it."""
 
     begins_queued = True
 
-    def __init__(self, plan: TablePlan):
-        super().__init__(plan)
-        self._plan, self._engine, self._channel, self._run = plan, plan.executor, plan.channel, plan.new_run()
+    def __init__(self, plan: TablePlan | Collective, engine: Engine, channel: Channel, run: Run, noted: int | None):
+        super().__init__(plan, noted)
+        self._plan, self._engine, self._channel, self._run = plan, engine, channel, run
+        if noted is not None:
+            run.number = channel.state.call
         self._run.site = self._run.site or RECORDER.site_of(self._noted)
         self._channel.queue.append(self._run)
 

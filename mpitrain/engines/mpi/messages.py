@@ -68,7 +68,7 @@ class MPIMessenger:
 
     def __init__(self, comm: MPI.Intracomm, progress: Progress):
         self._comm, self.progress = comm, progress
-        self._left: list[Requests] = []  # that nobody waits for any more: MPI still knows their memory
+        self.left: list[Requests] = []  # that nobody waits for any more: MPI still knows their memory
 
     def prepare(self, stage: Stage, tag: int, kept: bool) -> Messages:
         return (PersistentMessages if kept else AdHocMessages)(self._comm, stage, tag)
@@ -98,12 +98,12 @@ class MPIMessenger:
 
     def leave(self, requests: Requests) -> None:
         """Keep them, and what they hold, until they are done."""
-        self._left.append(requests)
+        self.left.append(requests)
 
     def forget(self) -> None:
         """Those that are done by now."""
-        if self._left:
-            self._left = [requests for requests in self._left if not self.test(requests)]
+        if self.left:
+            self.left[:] = [requests for requests in self.left if not self.test(requests)]
 
     def _idle(self) -> None:
         self._heed_watch()
@@ -144,7 +144,33 @@ class Message(NamedTuple):
 
 
 class MessageWork(Work):
-    """One message from the caller's hands."""
+    """One message from the caller's hands. A subclass posts it, and says how to `Test` it."""
+
+    message: Message
+    _messenger: MPIMessenger
+    _buffer: Array
+    _final_status: MPI.Status | None
+
+    def Test(self) -> bool:
+        """Return True if the message has ended. The messenger asks MPI's requests by the same name."""
+        raise NotImplementedError
+
+    def test(self) -> bool:
+        self._messenger.progress.works.poll()
+        return self.Test()
+
+    def wait(self) -> Array:
+        self._messenger.wait([self])
+        return self._buffer
+
+    @property
+    def envelope(self) -> Envelope | None:
+        status = self._final_status
+        return envelope(status) if self.message.call == "recv" and status is not None else None
+
+
+class RequestWork(MessageWork):
+    """A message that mpi4py has posted."""
 
     _request: Any = MPI.REQUEST_NULL
 
@@ -161,7 +187,6 @@ class MessageWork(Work):
             self._messenger.leave([self])
 
     def Test(self) -> bool:
-        """As the messenger asks MPI's requests."""
         if self._request == MPI.REQUEST_NULL:
             return self._request.Test()
         try:
@@ -176,34 +201,25 @@ class MessageWork(Work):
     def _test_request(self) -> bool:
         return self._request.Test(self._status)
 
-    def test(self) -> bool:
-        self._messenger.progress.works.poll()
-        return self.Test()
-
-    def wait(self) -> Array:
-        self._messenger.wait([self])
-        return self._buffer
-
     @property
-    def envelope(self) -> Envelope | None:
-        arrived = self.message.call == "recv" and self._request == MPI.REQUEST_NULL
-        return envelope(self._status) if arrived else None
+    def _final_status(self) -> MPI.Status | None:  # type: ignore[override]
+        return self._status if self._request == MPI.REQUEST_NULL else None
 
 
 def start_send(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, message: Message, to_self: bool) -> Work:
     """Start to send flat bytes; `to_self`: to the rank that sends them."""
     data = _within(array) if to_self and OVERRUNS and 0 < array.size <= SHORT else as_bytes(array)
-    return MessageWork(messenger, comm.Isend(data, *wildcards(message.peer, message.tag)), None, message)
+    return RequestWork(messenger, comm.Isend(data, *wildcards(message.peer, message.tag)), None, message)
 
 
 def start_receive(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message) -> Work:
     """Start to receive into `array`, the bytes of `buffer`. If they are few, no message writes behind them."""
     wanted = wildcards(message.peer, message.tag)
     if array.size > SHORT or not OVERRUNS:
-        return MessageWork(messenger, comm.Irecv(as_bytes(array), *wanted), buffer, message)
+        return RequestWork(messenger, comm.Irecv(as_bytes(array), *wanted), buffer, message)
     if not array.size:
         return EmptyReceive(messenger, comm.Irecv(SPARE, *wanted), buffer, message)
-    return MessageWork(messenger, comm.Irecv(_within(array), *wanted), buffer, message)
+    return RequestWork(messenger, comm.Irecv(_within(array), *wanted), buffer, message)
 
 
 def receive(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message) -> Array:
@@ -212,7 +228,7 @@ def receive(messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: 
     return start(messenger, comm, array, buffer, message).wait()
 
 
-class EmptyReceive(MessageWork):
+class EmptyReceive(RequestWork):
     """A receive without a buffer, for which MPI was given a spare byte."""
 
     def _test_request(self) -> bool:
@@ -222,7 +238,7 @@ class EmptyReceive(MessageWork):
         return done
 
 
-class ProbingReceive(MessageWork):
+class ProbingReceive(RequestWork):
     """A blocking receive, which learns the length of its message before it takes it. Until then its request is None."""
 
     def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, array: Array, buffer: Array, message: Message):
@@ -241,11 +257,12 @@ class ProbingReceive(MessageWork):
 
 def _within(array: Array) -> Any:
     """Return flat bytes with their bounded datatype."""
-    return [as_bytes(array)[0], 1, _bounded_bytes(array.size)]
+    return [as_bytes(array)[0], 1, bounded_bytes(array.size)]
 
 
-@lru_cache(maxsize=1024)
-def _bounded_bytes(nbytes: int) -> MPI.Datatype:
+@lru_cache(maxsize=SHORT)
+def bounded_bytes(nbytes: int) -> MPI.Datatype:
+    """Return the datatype that keeps a message within so many bytes."""
     return bounded(*counted(nbytes))
 
 

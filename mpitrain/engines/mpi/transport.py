@@ -17,19 +17,19 @@ FUNCTIONS = ("MPI_Isend", "MPI_Irecv", "MPI_Test", "MPI_Iprobe")
 
 
 @cache
-def function_addresses() -> tuple[int, ...] | None:
-    """Return the addresses of the `FUNCTIONS` that mpi4py calls; None if they cannot be found.
+def function_addresses(names: tuple[str, ...] = FUNCTIONS) -> tuple[int, ...] | None:
+    """Return the addresses of the functions that mpi4py calls; None if they cannot be found.
 
     The dynamic linker looks first at what the whole process has loaded, such as a profiler, then at mpi4py's library.
     """
     for file in (None, MPI.__file__):
         with suppress(OSError, AttributeError):
             library = ctypes.CDLL(file)
-            return tuple(ctypes.cast(getattr(library, name), ctypes.c_void_p).value or 0 for name in FUNCTIONS)
+            return tuple(ctypes.cast(getattr(library, name), ctypes.c_void_p).value or 0 for name in names)
     return None
 
 
-def _as_argument(value: MPI.Comm | MPI.Datatype) -> int:
+def as_argument(value: MPI.Comm | MPI.Datatype) -> int:
     """Return a handle as a register holds it: one that is an int has its sign extended."""
     return ctypes.c_int(value.handle).value if MPI._sizeof(type(value)) == 4 else value.handle
 
@@ -45,7 +45,7 @@ class MPITransport(Mailbox):
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self.most_tag = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767  # other communicators may not say
         addresses = function_addresses()
-        self.functions = addresses and (*addresses, _as_argument(comm), _as_argument(MPI.BYTE))
+        self.functions = addresses and (*addresses, as_argument(comm), as_argument(MPI.BYTE))
         self._notices: defaultdict[int, dict[tuple[int, str], Any]] = defaultdict(dict)
         self._sorting = threading.Lock()
         self._has_stray_messages = False

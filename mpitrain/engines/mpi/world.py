@@ -38,6 +38,7 @@ from mpitrain.engines.mpi.nodes import (
     tuning_of,
     wire_engine,
 )
+from mpitrain.engines.mpi.port import Port
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
 from mpitrain.engines.mpi.tags import Tags
@@ -101,6 +102,8 @@ class MPIWorld(ScheduledWorld):
         self.engine = self.engines[0]
         self.cache, self._closing = CallCache(self._first_call, self.progress), False
         self.cache.serve(self, MPIWorld, CACHED)
+        self._port = Port(self._talk, self.messenger)
+        self._port.serve(self, MPIWorld)
         self.tags = Tags(self._transport.most_tag, self.progress)
         self.progress.tally.open(name, self.rank)
         self.progress.tally.last_call = WeakMethod(self.wire.channel.last_call)
@@ -112,6 +115,7 @@ class MPIWorld(ScheduledWorld):
         vars(self)["abort"] = lambda code=1: os._exit(code)
         self.shared = None  # so that `empty` gives private memory
         if self.size > 1 and not self.closed:
+            self._port.size = 0
             disable(self, ["_check_open"])
             disable(self.messenger, ["test", "wait", "pause"])
             for plan in self._plans:
@@ -202,8 +206,10 @@ class MPIWorld(ScheduledWorld):
         return receive(self.messenger, self._talk, array, buffer, Message("recv", peer, tag, array.size))
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
-        peer, tag = self._check_peer("probe", peer, tag)
-        WORKS.poll()
+        if self.closed or not (type(peer) is type(tag) is int and 0 <= peer < self.size and tag >= 0):
+            peer, tag = self._check_peer("probe", peer, tag)
+        if WORKS.under_way:
+            WORKS.poll()
         status = MPI.Status()
         return envelope(status) if self._talk.Iprobe(*wildcards(peer, tag), status) else None
 
@@ -272,6 +278,7 @@ class MPIWorld(ScheduledWorld):
         if self.check is not None:
             self.check.every = False  # its plans may still be asked
         self.cache.clear()
+        self._port.size = 0
         self.check = self.shared = None
         del self.executor, self.wire  # with their memory
         self.progress.tally.close()
@@ -320,7 +327,8 @@ class MPIWorld(ScheduledWorld):
         if isinstance(plan, TablePlan):
             routine = plan.routine
             again = outcome.again(routine.start if started else routine.run)
-            self.cache.remember(key, Entry(again, None if started else routine.shortcut(outcome), routine))
+            shortcut = routine.shortcut(routine.with_work(outcome) if started else outcome)
+            self.cache.remember(key, Entry(again, shortcut, routine))
         elif (repeat := plan.again(started)) is not None:
             self.cache.remember(key, Entry(lambda arrays, *_: repeat(arrays[0] if arrays else np.zeros(1, np.uint8))))
 

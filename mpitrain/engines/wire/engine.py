@@ -25,6 +25,10 @@ from mpitrain.world import Operation
 DEPTH = 256
 """How many of its last calls a rank can report. One that only sends may be further ahead, and then cannot."""
 
+PATIENCE_AT_START, SMALL = 40_000, 64 << 10
+"""Nanoseconds that the start of a call waits for its end, if it has at most so many bytes: about what it costs to hand
+the call to the driver, and to take it back."""
+
 HEARING_ALL = ("allreduce", "reduce_scatter", "allgather", "alltoall", "barrier")
 """Collectives that no rank leaves before it has heard of every other. So their stamps compare the call with all."""
 
@@ -109,6 +113,9 @@ class WireEngine(Engine):
     def table_of(self, shape: Shape, shifts: tuple[int, int]) -> tuple[Table, int]:
         """Return what `tables.table_of` returns here. Recent tables are kept, but for those of changing counts."""
         return (table_of if shape.pairwise else self._tables)(shape, self.geometry, shifts)
+
+    def patience_at_start(self, nbytes: int) -> int:
+        return PATIENCE_AT_START if nbytes <= SMALL else 0
 
     def look(self, channel: WireChannel, run: Run) -> bool:
         if channel.is_driven(run):
