@@ -27,7 +27,7 @@ from mpitrain.engines.progress import NONE
 from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
-from mpitrain.world import AlgorithmLike
+from mpitrain.world import AlgorithmLike, Work
 
 BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
 """By the names of the nonblocking methods."""
@@ -114,20 +114,28 @@ class Dispatch(Calls):
         if self.by_library(description, started=started):
             entry = self._starting(name, description) if started else self._blocking(name, description)
             return self._remembered(key, entry)(arrays, given, named)
-        if started:
+        way = self._way(description, started=started)
+        if started and (description.nbytes is None or way.engine not in (AUTO, self.world.engine)):
             return self.start(description)
         bound = description.bind()
-        arguments = self._arguments(description, self._way(description), bound, self._told(description))
-        routine = self.world.routine(*arguments)
+        arguments = self._arguments(description, way, bound, self._told(description))
+        routine = self.world.routine(*arguments, started=started)
+        places = routine and _places(description, routine)
+        if started and places is None:
+            return self.start(description)
         if routine is None:
             return self._run(bound, arguments)
-        if (places := _places(description, routine)) is None:
+        if places is None:
             return self._with_copies(name, description, bound, routine, (args, named))
         (source, target), shifts = places
         routine = routine.variant(description.element, shifts, self._reported_as(name, description))
+        routine.as_request = self._request_of if started else None
         if key is not None and description.nbytes is not None:
             outcome = Outcome(_number_of(source, arrays), _number_of(target, arrays))
-            self.cache.remember(key, Entry(outcome.again(routine.run), routine.shortcut(outcome)))
+            shortcut = routine.shortcut(routine.with_work(outcome) if started else outcome)
+            self.cache.remember(key, Entry(outcome.again(routine.start if started else routine.run), shortcut))
+        if started:
+            return routine.start(source, target)
         routine.run(source, target)
         return routine.engine.linger()
 
@@ -229,7 +237,10 @@ class Dispatch(Calls):
     ) -> CollectiveRequest:
         """Compare a nonblocking call by messages in the background, and then let the library start it."""
         plan = self.world.plan_of_method(name, args, named, signature)
-        return CollectiveRequest(Run(plan.start(), (), self.world.progress))
+        return self._request_of(plan.start())
+
+    def _request_of(self, work: Work) -> CollectiveRequest:
+        return CollectiveRequest(Run(work, (), self.world.progress))
 
     def _out_of_step(self) -> None:
         """Some rank may have started a call of the library that others have not: it would meet their next one."""

@@ -301,15 +301,17 @@ class MPIWorld(ScheduledWorld):
         self._remember(key, arrays, arguments, plan, started)
         return result
 
-    def routine(self, collective: str, *arguments: Any) -> Collective | None:
-        """Return a blocking call, prepared for any arrays like these; None unless the world's `executor` runs it."""
-        key, arrays = key_of(("_run", collective, *arguments), {})
+    def routine(self, collective: str, *arguments: Any, started: bool = False) -> Collective | None:
+        """Return a call, prepared for any arrays like these; None unless the world's `executor` runs it."""
+        key, arrays = key_of(("_start" if started else "_run", collective, *arguments), {})
         if (entry := self.cache.entries.get(key)) is not None:
             return entry.routine
-        plan = self._bound(collective, *arguments) if self._is_executors(collective, arguments) else None
+        plan = (
+            self._bound(collective, *arguments, started=started) if self._is_executors(collective, arguments) else None
+        )
         if not isinstance(plan, TablePlan):
             return None
-        self._remember(key, arrays, arguments, plan, started=False)
+        self._remember(key, arrays, arguments, plan, started)
         return plan.routine
 
     def _is_executors(self, collective: str, arguments: tuple[Any, ...]) -> bool:
