@@ -11,6 +11,8 @@ straight from that cell. Nobody waits for a reader, since no cell is written whi
 - A value that goes to several ranks is copied once.
 - A rank that was the only reader of a cell writes its next message there. The cache lines are its own already, so they
   move between the cores half as often.
+- If it has no next message, it may *write back* to the cell all the same. Between cores without a common cache, an
+  EPYC reuses lines that the reader has written up to three times as fast as lines that it has only read.
 - Only chunks of the result are written to the caller's memory. Other values stay in cells, where peers read them.
 """
 
@@ -56,6 +58,7 @@ class _Staging:
         self._copies: dict[Chunk, _Cell] = {}  # of values that were sent
         self._read: list[list[_Cell]] = [[] for _ in range(schedule.size)]  # cells that each rank has reduced from
         self._seen = [0] * schedule.size  # flags that the listed rank has waited for
+        self._received: dict[int, _Cell] = {}  # cells of other ranks, by the instruction that reads each
 
     def begin(self, rank: int, number: int, step: Step) -> Sequence[tuple[int, list[_Cell]]]:
         messages = []
@@ -80,11 +83,21 @@ class _Staging:
                     self._copies.pop(chunk, None)
                     continue
                 self._write(chunk, cell.place, receive, (chunk,))
+                if rank == self._rank != cell.place.rank and self._is_result(chunk):
+                    self._received[len(self.listed) - 1] = cell
         for action in step.local:
             for first, second in pairs_of(action.source, action.target):
                 source = self._chunk(rank, action.source.space, first)
                 target = self._chunk(rank, action.target.space, second)
                 self._write(target, self._place(source), action, (source, target))
+
+    def with_write_backs(self) -> Iterator[Instruction]:
+        """Yield the instructions, and a write to each cell that nobody needs any more once they have read it."""
+        for at, instruction in enumerate(self.listed):
+            yield instruction
+            cell = self._received.get(at)
+            if cell is not None and cell.readers == 1 and cell.home_of is None and not cell.taken:
+                yield Instruction(COPY, chunks=instruction.chunks, target=cell.place, left=instruction.target)
 
     def unchanged(self) -> Iterator[Instruction]:
         """Yield copies of the input that is a part of the result as it is. They do nothing in a call in place."""
@@ -144,11 +157,11 @@ class _Staging:
             self.listed.append(instruction)
 
 
-def staged_listing(schedule: Schedule, rank: int) -> Listing:
+def staged_listing(schedule: Schedule, rank: int, writes_back: bool) -> Listing:
     """Return a rank's instructions; a `ScheduleError` of the walk, such as a deadlock, is passed on."""
     staging = _Staging(schedule, rank)
     replay(schedule, staging)
-    listed = staging.listed
+    listed = [*staging.with_write_backs()] if writes_back else staging.listed
     idle = next((at for at, instruction in enumerate(listed) if instruction.does == WAIT), len(listed))
     listed[idle:idle] = staging.unchanged()
     return Listing(listed, max(staging.cells), max(map(len, schedule.programs)))

@@ -83,7 +83,8 @@ def ordinary_table(shape: Shape, limits: Limits, shifts: tuple[int, int] = (0, 0
         if only_results:
             first = _copy_own_block(shape) if kind.by_blocks and kind.in_place else ()
             return builder.in_tiles([*first, *listing.instructions])
-    return staged_table(shape, limits.buffer_bytes, shifts)
+    writes_back = not (limits.intel or limits.crowded or builder.streams)  # it is measured only on AMD's processors
+    return staged_table(shape, limits.buffer_bytes, shifts, writes_back)
 
 
 def _copy_own_block(shape: Shape) -> Iterator[Instruction]:
@@ -92,9 +93,9 @@ def _copy_own_block(shape: Shape) -> Iterator[Instruction]:
         yield Instruction(COPY, 0, 0, ((shape.rank, OUTPUT, chunk),), target, source)
 
 
-def staged_table(shape: Shape, buffer_bytes: int, shifts: tuple[int, int] = (0, 0)) -> Table:
+def staged_table(shape: Shape, buffer_bytes: int, shifts: tuple[int, int] = (0, 0), writes_back: bool = False) -> Table:
     """Return the table that stages all messages. `ScheduleError` if a buffer cannot hold an element of each cell."""
-    listing = _staged_listing(shape.algorithm, shape.size, shape.lengths.root, shape.rank)
+    listing = _staged_listing(shape.algorithm, shape.size, shape.lengths.root, shape.rank, writes_back)
     return _Builder(shape, listing.cells, buffer_bytes, shifts).in_segments(listing)
 
 
@@ -107,11 +108,11 @@ def in_place_table(shape: Shape, buffer_bytes: int) -> Table:
 
 @lru_cache(maxsize=256)
 @collector_paused()
-def _staged_listing(algorithm: Algorithm, size: int, root: int, rank: int) -> Listing:
+def _staged_listing(algorithm: Algorithm, size: int, root: int, rank: int, writes_back: bool) -> Listing:
     schedule = schedule_of(algorithm, size, root)
     if goes_in_lockstep(algorithm, size):
         return lockstep_listing(schedule, rank, staged=True)
-    return staged_listing(schedule, rank)
+    return staged_listing(schedule, rank, writes_back)
 
 
 @lru_cache(maxsize=256)
@@ -162,7 +163,7 @@ class _Builder:
         self._cuts = lru_cache(shape.lengths.cuts)
         exchanged = [length for both in shape.lengths.exchanged or () for length in both[0]]
         self.longest = itemsize * most(*exchanged or shape.lengths.lengths)
-        self._streams = shape.op is None and itemsize * sum(shape.lengths.lengths) >= STREAMED_FROM
+        self.streams = shape.op is None and itemsize * sum(shape.lengths.lengths) >= STREAMED_FROM
         tile = 32 * TILE if transfers else TILE  # nothing of a transfer stays in the cache
         unit = shape.unit
         self._step, self._in_slot = (buffer_bytes // cells if cells else tile) // unit * unit or unit, 0
@@ -238,7 +239,7 @@ class _Builder:
     def _kind_of_copy(self, target: Any, source: Any) -> int:
         if self._transfers and target.rank != source.rank:
             return TRANSFER
-        return STREAM if self._streams and target.memory is Memory.OUTPUT else COPY
+        return STREAM if self.streams and target.memory is Memory.OUTPUT else COPY
 
     def _nbytes(self, rank: int, space: Space, number: int) -> int:
         cuts = self._cuts(rank, space)

@@ -211,12 +211,19 @@ def test_arrays_that_are_too_short_are_refused():
         end.advance(part.run, 0)
 
 
+@pytest.mark.parametrize(("size", "intel", "writes"), [(2, False, 1), (2, True, 0), (3, False, 0)])
+def test_only_the_sole_reader_of_a_cell_writes_back_to_it(size, intel, writes):
+    shape = shape_of(Call("bcast", 1, size, np.zeros(100)), CATALOGUE["bcast"]["linear"], meets=False)
+    rows = tables.ordinary_table(shape, tables.Limits(BUFFER_BYTES, intel=intel)).rows
+    assert sum(row.target is not None and row.target.rank == 0 for row in rows) == writes
+
+
 @pytest.mark.parametrize(("intel", "kib"), [(False, 32), (True, 192)])
 def test_from_which_size_the_operating_system_copies_a_block(intel, kib):
     def is_staged(nbytes):
         call = Call("alltoall", 0, 2, np.zeros(2 * nbytes, np.uint8), received=np.zeros(2 * nbytes, np.uint8))
         shape = shape_of(call, CATALOGUE["alltoall"]["linear"], meets=False)
         table = tables.ordinary_table(shape, tables.Limits(BUFFER_BYTES, transfer=True, intel=intel))
-        return table == tables.staged_table(shape, BUFFER_BYTES)
+        return table == tables.staged_table(shape, BUFFER_BYTES, writes_back=not intel)
 
     assert is_staged(1024 * kib - 1) and not is_staged(1024 * kib)
