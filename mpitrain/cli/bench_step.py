@@ -86,7 +86,7 @@ def measure(world: World, options: Config, steps: int) -> dict[str, Any]:
     return {
         "model": options.model,
         "ranks": world.size,
-        "batch": options.batch,
+        "batch": options.recipe.batch,
         "algorithm": together.strategy.algorithms,
         "engine": together.strategy.engines,
         "steps": steps,

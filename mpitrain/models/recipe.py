@@ -41,7 +41,7 @@ class Recipe:
         warmup_steps: the number of first steps, in which the learning rate climbs.
         clip: the largest norm of the gradients. None: no limit.
         epochs: the number of passes over the data.
-        batch: the number of samples on a rank in one step.
+        batch: the number of samples on a rank in one step, while all ranks have at most 512.
         global_batch: the number of samples on all ranks in one step. With it, any number of ranks computes the same.
         hidden: the width of each hidden, fully connected layer.
         channels: the number of output channels of each convolution.

@@ -106,7 +106,10 @@ class Config(Options):
     def global_batch_on(self, ranks: int, count: float) -> int:
         """Return the samples of a step on so many `ranks`, for data of `count` samples."""
         recipe = self.recipe
-        return int(min(recipe.global_batch or recipe.batch * (self.parts or ranks), count))
+        grown = recipe.batch * (self.parts or ranks)
+        if self.batch is None:
+            grown = min(grown, LARGEST_BATCH)
+        return int(min(recipe.global_batch or grown, count))
 
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         """Build the network for data of this `form`, whose classes the `schema` names, or whose forecast it has."""
@@ -202,7 +205,7 @@ class Config(Options):
         strategy, topology = (self.strategy, self.topology) if self.topology else without_graph_file(self.strategy)
         config = replace(
             self,
-            **{name: getattr(recipe, name) for name in RECIPE_OPTIONS},
+            **{name: getattr(recipe, name) for name in RECIPE_OPTIONS - {"batch"}},  # see `global_batch_on`
             model=self._model,
             name=(Path(self._model.partition("@")[0]).name.lstrip(".") or "run") if self.name is None else self.name,
             tokenizer=None if self.tokenizer is None else located(self.tokenizer),
@@ -282,6 +285,10 @@ STEPS_AN_EPOCH, FEWEST_STEPS, MOST_EPOCHS = 100, 400, 40
 """What `Config.suited` aims at for few samples."""
 
 CLIP = 3.0
+
+LARGEST_BATCH = 512
+"""Up to here the global batch grows with the ranks, unless `--batch` is given. Beyond it, the rates of mlp and cnn
+become unstable, and their epochs have too few steps."""
 
 UNFETCHED = MODELS["mlp"]._replace(kinds=(), recipe=FINE_TUNING(lr=1e-4, global_batch=8))
 
