@@ -106,7 +106,7 @@ def _cost(line: str, parts: Algorithm | Sequence[Algorithm], sizes: int | Sequen
 
 def bytes_sent(schedule: Schedule, rank: int) -> Fraction:
     """What `rank` sends, as a multiple of the data's size, if they are cut evenly."""
-    chunks = sum(send.chunks.stop - send.chunks.start for step in schedule.programs[rank] for send in step.send)
+    chunks = sum(send.chunks.stop - send.chunks.start for step in schedule.program(rank) for send in step.send)
     return Fraction(chunks, schedule.chunks)
 
 
