@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.errors import UsageError, causes_of
@@ -19,6 +20,19 @@ from mpitrain.world import World
 
 TREE = "binomial_tree"
 """The algorithm for small broadcasts, gathers and scatters: a rank has log P peers, and spends no time to choose."""
+
+FIRST_BYTES = 248
+"""So many bytes of a vector travel with its length; a longer one needs a second broadcast."""
+
+
+def combined(world: World, numbers: ArrayLike, op: str = "sum") -> Any:
+    """Return a few `numbers`, or one, reduced over all ranks, as Python's numbers. Collective.
+
+    Between nodes they go up and down a tree: 2 P messages in all, where the fastest allreduce takes P log P.
+    """
+    own = np.array(numbers)
+    world.allreduce(own.reshape(-1), op, algorithm=TREE if world.size > max(2, world.node_size) else "auto")
+    return own.tolist()
 
 
 def rows(world: World, own: np.ndarray) -> np.ndarray:
@@ -69,8 +83,7 @@ def _texts_or_one(world: World, text: str) -> list[str]:
     own = text.encode(errors="surrogateescape")
     digest = int.from_bytes(blake2b(own, digest_size=7).digest())
     speaker = (world.rank, -world.rank) if own else (-1, -world.size)
-    most = world.allreduce(np.array([digest, -digest, len(own), *speaker], np.int64), "max")
-    highest, minus_lowest, longest, last, minus_first = most.tolist()
+    highest, minus_lowest, longest, last, minus_first = combined(world, [digest, -digest, len(own), *speaker], "max")
     if highest == -minus_lowest:
         return [text]
     padded = np.frombuffer(bytearray(own.ljust(longest, b"\0")), np.uint8)
@@ -97,9 +110,14 @@ def path_of_rank_0(world: World, path: str | Path) -> Path:
 
 def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:
     """Return the vector that one `rank` has given. All give one of its type, of any length. Collective."""
-    length = int(world.bcast(np.array([own.size]), root=rank, algorithm=TREE)[0])
-    found = own.flatten() if world.rank == rank else np.empty(length, own.dtype)
-    return world.bcast(found, root=rank, algorithm=TREE) if length else found
+    start = own.flat[:FIRST_BYTES].tobytes()[:FIRST_BYTES].ljust(FIRST_BYTES)
+    first = np.frombuffer(bytearray(own.nbytes.to_bytes(8) + start), np.uint8)
+    world.bcast(first, root=rank, algorithm=TREE)
+    length = int.from_bytes(first[:8].tobytes())
+    if length <= FIRST_BYTES:
+        return first[8 : 8 + length].view(own.dtype)
+    found = own.flatten() if world.rank == rank else np.empty(length // own.itemsize, own.dtype)
+    return world.bcast(found, root=rank, algorithm=TREE)
 
 
 def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
@@ -109,7 +127,7 @@ def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
 
 def gathered_bytes(world: World, own: bytes) -> list[bytes]:
     """Return what each rank has given, on rank 0; nothing on the others. It must not end in a zero byte. Collective."""
-    longest = int(world.allreduce(np.array([len(own)]), "max")[0])
+    longest = combined(world, len(own), "max")
     every = world.gather(np.frombuffer(own.ljust(longest, b"\0"), np.uint8), algorithm=TREE)
     return [] if every is None else [row.tobytes().rstrip(b"\0") for row in every.reshape(world.size, longest)]
 
@@ -121,13 +139,13 @@ def gathered_values(world: World, own: Any) -> list[Any]:
 
 def differs(world: World, number: int) -> bool:
     """Return whether the ranks have given different numbers, such as hashes. Collective."""
-    highest, minus_lowest = world.allreduce(np.array([number, -number]), "max").tolist()
+    highest, minus_lowest = combined(world, [number, -number], "max")
     return bool(highest != -minus_lowest)
 
 
 def first_rank(world: World, holds: bool) -> int | None:
     """Return the lowest rank on which something `holds`; None if there is none. Collective."""
-    rank = int(world.allreduce(np.array([world.rank if holds else world.size]), "min")[0])
+    rank: int = combined(world, world.rank if holds else world.size, "min")
     return rank if rank < world.size else None
 
 

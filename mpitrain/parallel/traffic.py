@@ -18,7 +18,7 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, in_family
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import combined, rows
 from mpitrain.engines.arguments import outcome_of
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.buffers import flat
@@ -61,14 +61,14 @@ def count_bytes(world: World, traffics: Sequence[Traffic]) -> dict[str, float | 
     """
     sent = sum((one.sent for one in traffics), Counter[int]())
     own, steps = sent.pop(world.rank, 0), max((one.steps for one in traffics), default=0)
-    total, steps, fetched = world.allreduce(np.array([own, steps, sent.total()], np.int64)).tolist()
+    total, steps, fetched = combined(world, [own, steps, sent.total()])
     if not steps:
         return {"bytes_a_step": None, "most_bytes_a_step": None}
     if fetched:
         by_sender = np.zeros(world.size, np.int64)
         by_sender[list(sent)] = list(sent.values())
         own += world.reduce_scatter(by_sender).item()
-    most = world.allreduce(np.array([own], np.int64), "max").item()
+    most = combined(world, own, "max")
     return {"bytes_a_step": (total + fetched) / steps, "most_bytes_a_step": most * world.size / steps}
 
 

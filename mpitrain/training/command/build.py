@@ -15,6 +15,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
 from mpitrain.models.catalogue import check_positions
 from mpitrain.models.published import is_pretrained
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.config import Config, is_fetched
@@ -41,9 +42,12 @@ def build(
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     # The trainer checks the rules. But it cannot know that a pretrained model is to start from other weights.
     is_replaced = config.is_published and (config.from_scratch or config.init_weights is not None)
-    agreed(world, partial(check_suited if is_replaced else _check_kind, config, samples))
-    model = agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples)))
-    task = agreed(world, lambda: _task(config, samples))
+
+    def model_and_task() -> tuple[Layer, Task]:
+        (check_suited if is_replaced else _check_kind)(config, samples)
+        return config.build_network(Form.of(samples), schema_in(samples)), _task(config, samples)
+
+    model, task = agreed(world, model_and_task)
     share_adapters(model, initial or {})
     if initial is None and config.takes_weights and is_pretrained(model):
         agreed(world, partial(model.take_weights, schema_in(samples)))

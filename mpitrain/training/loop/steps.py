@@ -17,7 +17,7 @@ import numpy as np
 from mpitrain.base.files import parsing
 from mpitrain.base.process.children import ParentStack
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import agreed, first_rank
+from mpitrain.engines.agreement import agreed, combined, first_rank
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
@@ -418,8 +418,7 @@ class TrainingLoop(Run):
 
     def _sent_bytes(self) -> dict[str, float]:
         """Return the field `sent_bytes`; none if an earlier release has begun the run. Collective."""
-        own = np.array([self._own_sent_bytes() - self._sent_in_other_runs], np.int64)
-        total, size = self.world.allreduce(own).item(), self.world.size
+        total, size = combined(self.world, self._own_sent_bytes() - self._sent_in_other_runs), self.world.size
         if math.isnan(self._sent_before):
             return {}
         # Whole bytes are added, so that a resume changes no digit.

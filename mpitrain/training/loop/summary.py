@@ -16,6 +16,7 @@ from mpitrain.base.native import LOSS, kernel_path, kernel_threads
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import (
     TREE,
+    combined,
     different_texts,
     differs,
     first_rank,
@@ -119,7 +120,8 @@ def summarise(
         found = digest(trainer)
         same = replicas_alike(trainer)
     has_skipped = any(one.passes.has_skipped for one in trainer._learners.values())
-    flops, skipping = world.allreduce(np.array([trainer.flops, has_skipped], np.float64), "mean").tolist()
+    flops, skipping = combined(world, [float(trainer.flops), has_skipped])
+    flops /= world.size
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics
     results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}
     on_host, networks = trainer.device.xp is np, trainer._learners

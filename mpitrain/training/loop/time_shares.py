@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.engines.agreement import first_rank
+from mpitrain.engines.agreement import combined, first_rank
 from mpitrain.training.loop.timeline import OF_WHICH_DATA, Timeline
 from mpitrain.training.trainer.base import StepDone
 from mpitrain.world import World
@@ -77,11 +77,11 @@ class TimeShares:
     def resolve(self) -> Shares:
         """Shares of the steps added since the last call. Collective."""
         arrivals = np.array([step.exchanged.arrived for step in self._open])
-        last_arrivals = self.world.allreduce(arrivals, "max") if self.parts == PARTS else arrivals
+        last_arrivals = np.array(combined(self.world, arrivals, "max")) if self.parts == PARTS else arrivals
         own = divide_time(self._open, last_arrivals)[: len(self.parts)]
         data = np.array([step.data_seconds for step in self._open])
         if self.timeline is not None:
-            most = self.world.allreduce(np.array([self.timeline.a_step, own.sum()]), "max").tolist()
+            most = combined(self.world, [self.timeline.a_step, own.sum()], "max")
             self.timeline.write(self._open, dict(zip((*self.parts, OF_WHICH_DATA), (*own, data), strict=True)), *most)
         sums = np.append(own.sum(axis=1), data.sum())
         self._totals += sums
@@ -101,8 +101,8 @@ class TimeShares:
     def _summed(self, own: np.ndarray) -> Shares:
         """Return the shares of all ranks, given this rank's seconds in each part and for data. Collective."""
         world = self.world
-        computing, communicating, *waiting, data = (world.allreduce(own.copy()) / world.size).tolist()
-        slowest = first_rank(world, own[-2] == world.allreduce(own[-2:-1].copy(), "min")[0]) or 0
+        computing, communicating, *waiting, data = (total / world.size for total in combined(world, own))
+        slowest = first_rank(world, own[-2] == combined(world, own[-2], "min")) or 0
         return Shares(computing, communicating, next(iter(waiting), None), slowest, data if self._sees_data else None)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import gathered_bytes, rows
+from mpitrain.engines.agreement import combined, gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.errors import UsageError
 from mpitrain.training.store.folder_lock import check_attempt
@@ -59,8 +59,8 @@ class Timeline:
             with self._giving_up():
                 self.file = TraceFile(path, self.world.size)
         before = (self.file.seconds, self.file.nbytes) if self.file else (0.0, 0)
-        seconds, nbytes = self.world.allreduce(np.array(before, np.float64), "max").tolist()
-        self.zero = float(self.world.allreduce(np.array([self.world.now()]), "min")[0]) - seconds
+        seconds, nbytes, minus_earliest = combined(self.world, [*before, -float(self.world.now())], "max")
+        self.zero: float = -minus_earliest - seconds
         self._share = (MOST_BYTES - nbytes) / epochs / self.world.size / AN_EVENT  # events of a rank, of an epoch
         self._room = 0.0
         self._times: list[np.ndarray] = []  # (1 + parts, steps): when they began, and where their time went
@@ -114,7 +114,7 @@ class Timeline:
         activities = [a for done, events in chosen for a in self._activities(done, events)]
         own = as_text([*events_of(activities), *map(event_of, self._counters(list(parts), times, windows))])
         written = gathered_bytes(self.world, own)
-        self._room -= int(self.world.allreduce(np.array([len(own)]), "max")[0]) / AN_EVENT
+        self._room -= combined(self.world, len(own), "max") / AN_EVENT
         if self.file is not None:
             with self._giving_up(), suppress(UsageError):  # while the disk is absent
                 check_attempt()
