@@ -303,6 +303,12 @@ def test_bytes_sent_are_a_multiple_of_the_data():
     assert bytes_sent(find("allreduce", "ring").schedule(4), 2) == Fraction(3, 2)
 
 
+def test_the_bytes_of_one_rank_need_no_programs_of_the_others():
+    schedule = find("allreduce", "ring").schedule(768)
+    assert bytes_sent(schedule, 3) == Fraction(2 * 767, 768)
+    assert "programs" not in vars(schedule)
+
+
 def test_floats_price_too():
     network = Network.flat(1.5e-6, 8e-11, 5e-11)
     exact = Network.flat(*map(Fraction, (1.5e-6, 8e-11, 5e-11)))
