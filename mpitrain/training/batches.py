@@ -57,6 +57,12 @@ COUNTED_AT_ONCE = 64
 REPEATED_BATCHES, REPEATED_SAMPLES = 3, 8
 """If ranks have had so many different batches in common, with so many samples in all, that is no chance."""
 
+THREAD_SECONDS = 2e-4
+"""About what it costs a step to start a thread and to wait for it. A quicker read is done in place."""
+
+SPARE_SECONDS, TRIAL_SECONDS = 0.02, 2e-6
+"""How much longer reads in place may take in all before a thread takes over; and, for each step, to try them again."""
+
 
 class Prefetch:
     """`take(step)` is `read(step)`, and begins `read(step + 1)` beside the program, up to the step before `end`.
@@ -67,10 +73,22 @@ class Prefetch:
 
     `background` starts a function: a world's. `read` may depend on nothing but the step, and is never running twice.
     What a read raises, the `take` of its step raises. Steps may be taken in any order, which costs a read thrown away.
+
+    With a `clock`, it reads in place for as long as that is quicker than a thread, as for small batches of cached
+    files. A slow read in place holds up all `ranks`, so its delay counts so many times.
     """
 
-    def __init__(self, background: Callable[..., Any], read: Callable[[int], Any], end: int):
+    def __init__(
+        self,
+        background: Callable[..., Any],
+        read: Callable[[int], Any],
+        end: int,
+        clock: Callable[[], float] | None = None,
+        ranks: int = 1,
+    ):
         self.background, self.read, self.end = background, read, end
+        self._clock, self._ranks = clock, ranks
+        self._spare = math.inf  # the first read opens files, and does not count
         self._begun: tuple[int, Any] | None = None  # a step, and the read that is under way
 
     def take(self, step: int) -> Any:
@@ -78,12 +96,22 @@ class Prefetch:
         if self._begun is not None and self._begun[0] == step:
             (_, work), self._begun = self._begun, None
             batch = work.wait()
+            self._spare += TRIAL_SECONDS  # a thread's read is not timed: it also waits for the GIL
         else:
             self.close()
-            batch = self.read(step)
-        if step + 1 < self.end:
+            batch = self._read_in_place(step)
+        if step + 1 < self.end and (self._clock is None or self._spare < 0):
             self._begun = step + 1, self.background(lambda: self.read(step + 1))
             READING_AHEAD.set(WeakMethod(self.wait))
+        return batch
+
+    def _read_in_place(self, step: int) -> Any:
+        if self._clock is None:
+            return self.read(step)
+        began = self._clock()
+        batch = self.read(step)
+        saved = THREAD_SECONDS - (self._clock() - began)
+        self._spare = min(SPARE_SECONDS, self._spare + (saved if saved > 0 else saved * self._ranks))
         return batch
 
     def wait(self) -> None:
@@ -203,9 +231,11 @@ class Batches:
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
         self._held_out_rows: np.ndarray | None = None  # the same of the held-out samples
+        self._runs_program = isinstance(samples, DatasetSamples) or not is_built_in(samples)
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
-            self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
+            clock = None if self._runs_program else world.now  # a program has asked for the thread
+            self._ahead = Prefetch(world.background, self._read, self.last * microbatches, clock, world.size)
 
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         """Return the samples of a step, and the steps of an epoch."""
@@ -456,8 +486,7 @@ class PartBatches(Batches):
         super().__init__(*arguments, **options)
         self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
         self._has_read = False
-        self._may_draw = isinstance(self.samples, DatasetSamples) or not is_built_in(self.samples)
-        if self._may_draw and self._ahead is not None:
+        if self._runs_program and self._ahead is not None:
             self._ahead.read = self._read_unless_random
 
     def _read_held_out(self, part: slice) -> Any:
@@ -471,7 +500,7 @@ class PartBatches(Batches):
             return batch if global_states() == before else None
 
     def _take(self, step: int, number: int) -> Batch:
-        if not self._may_draw:
+        if not self._runs_program:
             return super()._take(step, number)
         place = step * self.microbatches + number
         if self._ahead is not None:

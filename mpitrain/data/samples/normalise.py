@@ -119,7 +119,7 @@ class Statistics(NamedTuple):
         compute = _factors if repeats * len(mean) <= KEPT_FACTORS else _factors.__wrapped__
         factors = compute((mean.tobytes(), mean.dtype), (deviation.tobytes(), deviation.dtype), repeats)
         normalised = self._scaled(rows, factors)
-        if rows.dtype.kind in "biu":
+        if rows.dtype.kind in "biu" or np.isfinite(normalised).all():
             return normalised
         if gaps:
             np.nan_to_num(normalised, copy=False, nan=0.0, posinf=np.inf, neginf=-np.inf)
