@@ -73,7 +73,8 @@ class Adam(Optimiser):
     decoupled = False
 
     _needs = Needs(weights=True)
-    _lags: Sequence[tuple[int, int]] = ()  # where each parameter starts, and the steps in which it had no gradient
+    # Where each parameter starts, and the steps in which it had no gradient; None if it has none in this step.
+    _lags: Sequence[tuple[int, int | None]] = ()
     _lag = 0  # that number, for the part that moves now
 
     def __init__(
@@ -100,7 +101,11 @@ class Adam(Optimiser):
         rows = [next(row) for _, row in groupby(self._lags, itemgetter(1))]
         edges = [0, *(start for start, _ in rows[1:]), len(self.values)]
         for (_, lag), (start, stop) in zip(rows, pairwise(edges), strict=True):
-            part, self._lag = slice(start, stop), lag
+            if lag is None:
+                continue
+            if lag != self._lag:
+                self._lag = lag
+            part = slice(start, stop)
             self.move(part, Spans(list(self.decayed.within(part)), stop - start), gradients, lr, scale, copy)
         self._lags, self._lag = (), 0
 

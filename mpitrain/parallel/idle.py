@@ -1,7 +1,8 @@
 """Leave a parameter as it is in a step in which it has no gradient: no decay, no momentum, as in PyTorch.
 
 An optimiser steps one flat vector. So the numbers of such a parameter, and its part of the optimiser's state, are put
-back afterwards. That works with any optimiser, and costs nothing while all parameters are used.
+back afterwards. That works with any optimiser, and costs nothing while all parameters are used. Adam, which steps the
+parameters apart anyway once their counts of steps differ, passes over them instead.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +13,7 @@ import numpy as np
 
 from mpitrain.base.array import Array
 from mpitrain.ops.tape.traced import is_array
-from mpitrain.optim import LBFGS, Adam
+from mpitrain.optim import LBFGS, Adam, AdamW
 from mpitrain.optim.groups import Segment
 from mpitrain.parallel.optimiser_checks import optimisers_in
 
@@ -33,7 +34,11 @@ class IdleParameters:
 
     def __init__(self, names: Sequence[str], spans: Mapping[str, slice], segments: Sequence[Segment], is_noisy: bool):
         self._rows = {name: row for row, name in enumerate(names)}
-        self._spans, self._segments, self._is_noisy = spans, segments, is_noisy
+        self._spans, self._is_noisy = spans, is_noisy
+        self._segments = [  # each optimiser with its length, and the range that each parameter has in it
+            (optimiser, whole.stop - whole.start, {n: part for n in spans if (part := _within(spans[n], whole))})
+            for whole, _, optimiser in segments
+        ]
         self.now: Sequence[str] = ()
         self._skipping: Sequence[str] = ()  # those of them that the present step skips
         self.counts = np.zeros((len(names) + 1, 1), np.int64)  # with two axes, so that it is never taken for a vector
@@ -41,8 +46,8 @@ class IdleParameters:
     def count_step(self, gradients: Array) -> bool:
         """Take note of a step down these `gradients`. Return whether it must be taken within `skipped`."""
         self._skipping = [name for name in self.now if self._is_idle(name, gradients)]
-        if self._skipping:
-            self.counts[[self._rows[name] for name in self._skipping]] += 1
+        for name in self._skipping:
+            self.counts[self._rows[name], 0] += 1
         self.counts[-1, 0] += 1
         return int(np.count_nonzero(self.counts)) > 1
 
@@ -51,11 +56,18 @@ class IdleParameters:
         """Undo what a step within the block does to the idle parameters, also in their `copy` of a half type."""
         spans = [self._spans[name] for name in self._skipping if name in self._spans]
         kept = [] if copy is None else [({"": copy}, "", span, copy[span].copy()) for span in spans]
-        for whole, _, optimiser in self._segments:
-            own = [part for span in spans if (part := _within(span, whole))]
-            for holder, name in _vectors_of(optimiser, whole.stop - whole.start) if own else ():
-                kept += [(holder, name, part, holder[name][..., part].copy()) for part in own]
-            self._tell(optimiser, whole, own)
+        for optimiser, count, parts in self._segments:
+            idle = [parts[name] for name in self._skipping if name in parts]
+            if type(optimiser) in (Adam, AdamW):
+                optimiser._lags = self._lags(parts)
+                continue
+            for holder, name in _vectors_of(optimiser, count) if idle else ():
+                kept += [(holder, name, part, holder[name][..., part].copy()) for part in idle]
+            for one in optimisers_in(optimiser):
+                if isinstance(one, LBFGS):
+                    one._idle = idle
+                elif isinstance(one, Adam) and len(one.values) == count:
+                    one._lags = self._lags(parts)
         yield
         for holder, name, part, numbers in kept:
             if is_array(holder.get(name)):
@@ -66,14 +78,10 @@ class IdleParameters:
         was_never_used = self._is_noisy and self.counts[self._rows[name]] == self.counts[-1]
         return bool(was_never_used or not gradients[self._spans.get(name, slice(0))].any())
 
-    def _tell(self, optimiser: Any, whole: slice, idle: list[slice]) -> None:
-        """Tell Adam how many steps each part of the range `whole` has missed, and L-BFGS which parts are `idle`."""
-        for one in optimisers_in(optimiser):
-            if isinstance(one, LBFGS):
-                one._idle = idle
-            elif isinstance(one, Adam) and len(one.values) == whole.stop - whole.start:
-                parts = ((_within(span, whole), self._rows[name]) for name, span in self._spans.items())
-                one._lags = [(part.start, int(self.counts[row, 0])) for part, row in parts if part]
+    def _lags(self, parts: Mapping[str, slice]) -> list[tuple[int, int | None]]:
+        """Return where each of Adam's `parts` starts, and how many steps it has missed; None if it misses this one."""
+        missed = self.counts[:, 0].tolist()
+        return [(part.start, None if n in self._skipping else missed[self._rows[n]]) for n, part in parts.items()]
 
 
 def _within(span: slice, whole: slice) -> slice | None:

@@ -21,7 +21,8 @@ def optimisers_in(made: Any, seen: set[int] | None = None) -> Iterator[Optimiser
         made = getattr(made, "__dict__", {})
     if isinstance(made, dict | list | tuple):
         for part in made.values() if isinstance(made, dict) else made:
-            yield from optimisers_in(part, seen)
+            if isinstance(part, (Optimiser, dict, list, tuple)):
+                yield from optimisers_in(part, seen)
 
 
 def serve(built_in: Any, arguments: Mapping[str, Any], values: Array, name: str) -> None:

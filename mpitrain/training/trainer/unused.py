@@ -39,7 +39,7 @@ class UnusedParameters:
     def find(self) -> None:
         """Look at the backward passes since the last call. Collective for the ranks whose samples make one gradient."""
         reports, terms = self._replica.missed, self._replica.terms
-        missed = set[str]().union(*reports.values()) - reports.get(REACHED, set())
+        missed: set[str] = set().union(*reports.values()) - reports.get(REACHED, set())
         if reports and missed != self._missed:  # a CUDA graph reports only while it is recorded
             self._missed = missed
             self._reached = self._reached_here()
