@@ -8,10 +8,13 @@ import math
 import numpy as np
 
 from mpitrain.base.array import Array
-from mpitrain.base.memory import empty
+from mpitrain.base.memory import SMALLEST, empty
 from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.matmul import row_sum
+
+MANY_ROWS = 128
+"""From so many on, a kernel sums the rows of a small array: in NumPy's order, but without its loop for each."""
 
 
 def compiled_sum(x: Array, axes: tuple[int, ...]) -> Array | None:
@@ -20,7 +23,7 @@ def compiled_sum(x: Array, axes: tuple[int, ...]) -> Array | None:
         return None
     before, after = x.shape[: axes[0]], x.shape[axes[-1] + 1 :]
     y = empty(before + after, x.dtype)
-    if before:
+    if before or x.nbytes < SMALLEST:  # more rows are summed in float64
         outer, inner = math.prod(before), math.prod(after)
         kernels.middle_sums(x.reshape(outer, -1, inner), y.reshape(outer, inner))
     else:

@@ -9,7 +9,7 @@ from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import SMALLEST
 from mpitrain.ops.cast import is_half, widened
-from mpitrain.ops.rows import compiled_sum
+from mpitrain.ops.rows import MANY_ROWS, compiled_sum
 from mpitrain.ops.tape.primitive import Function, bound, implements, primitive
 from mpitrain.ops.tape.refusals import no_rule
 from mpitrain.ops.tape.rules.elementwise import astype, divide, in_float32, multiply, square, subtract, where
@@ -46,7 +46,8 @@ def kept_shape(shape: tuple[int, ...], axes: Axes) -> tuple[int, ...]:
 def _compute_sum(x: Array, axes: Axes, keepdims: bool, count: int = 1) -> Array:
     """Return the sum over `count`. Half types are summed in float32."""
     wide = widened(x)
-    if x.nbytes >= SMALLEST and (y := compiled_sum(wide, axes)) is not None:
+    has_many_rows = axes == (0,) and MANY_ROWS <= len(x) < x.size
+    if (x.nbytes >= SMALLEST or (has_many_rows and wide is x)) and (y := compiled_sum(wide, axes)) is not None:
         y = y.reshape(kept_shape(x.shape, axes)) if keepdims else y
     else:
         y = wide.sum(axis=axes, keepdims=keepdims)
