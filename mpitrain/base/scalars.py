@@ -15,6 +15,8 @@ from mpitrain.base.process.ownership import is_ours
 
 Taker = TypeVar("Taker", bound=Callable[..., Any])
 
+PYTHONS = frozenset((int, float, bool, str, type(None)))
+
 
 def native(value: Any) -> Any:
     """Return a NumPy scalar as Python's; also within tuples and lists.
@@ -39,6 +41,8 @@ def native_arguments(taker: Taker) -> Taker:
 
     @wraps(taker)
     def converting(*arguments: Any, **keywords: Any) -> Any:
+        if not keywords and PYTHONS.issuperset(map(type, arguments)):  # as for a schedule, in each step
+            return taker(*arguments)
         return taker(*map(native, arguments), **{name: native(value) for name, value in keywords.items()})
 
     return converting  # type: ignore[return-value]

@@ -29,6 +29,8 @@ def is_ours(code: Any) -> bool:
     """Return whether `owner_of` is mpitrain. This is quick enough for each pass of a layer."""
     if isinstance(code, type):
         return str(code.__module__).startswith("mpitrain.")
+    if type(code) is FrameType and code.f_code.co_filename.startswith(PACKAGE):
+        return True
     return owner_of(code) is Owner.MPITRAIN
 
 

@@ -84,17 +84,15 @@ def as_batch(found: Any, name: str) -> Batch:
 
 def copy_of(part: Any) -> Any:
     """Return a batch, an item or a part of one with new arrays, so that the program may fill its own ones again."""
+    if isinstance(part, np.ndarray) and getattr(part, "mode", None) != "r":  # a mapped file may be huge
+        return deepcopy(part) if part.dtype.hasobject else part.copy("K")
     if isinstance(part, Batch):
-        return Batch(*map(copy_of, part))
+        return Batch._make([None if one is None else copy_of(one) for one in part])
     if type(part) in (tuple, list):
         return type(part)(map(copy_of, part))
     if type(part) is dict:
         return {name: copy_of(one) for name, one in part.items()}
-    if isinstance(part, Graph):
-        return deepcopy(part)
-    if isinstance(part, np.ndarray) and getattr(part, "mode", None) != "r":  # a mapped file may be huge
-        return deepcopy(part) if part.dtype.hasobject else part.copy("K")
-    return part
+    return deepcopy(part) if isinstance(part, Graph) else part
 
 
 NO_TARGETS = np.dtype([("no targets", np.uint8)])

@@ -362,12 +362,12 @@ def _layers_in(path: str, value: Any) -> Iterator[tuple[str, Layer]]:
     """Yield the layers in an attribute with their paths, through lists, tuples and dicts."""
     if isinstance(value, Layer):
         yield path, value
-    elif isinstance(value, list | tuple | dict) and value and not isinstance(value, Conditions):
+    elif isinstance(value, (list, tuple, dict)) and value and not isinstance(value, Conditions):
         items = value.values() if isinstance(value, dict) else value
         if len(value) > LONG and isinstance(next(iter(items)), str | int | float):
             return
         for key, item in zip(value if isinstance(value, dict) else range(len(value)), items, strict=True):
-            if not isinstance(item, Layer | list | tuple | dict):
+            if not isinstance(item, (Layer, list, tuple, dict)):
                 continue
             for pair in _layers_in(f"{path}.{key}", item):
                 if "." in str(key) or key == "":

@@ -112,8 +112,9 @@ class Record:
         slots = inputs + filled
         for function, take, result, dead in self.calls:
             slots[result] = function(*take(slots))
-            for slot in dead:
-                slots[slot] = None
+            if dead:  # mostly not, and an empty loop takes longer
+                for slot in dead:
+                    slots[slot] = None
 
 
 def _planned(operations: list[Operation], below: float) -> tuple[dict[Symbol, int], int]:

@@ -153,7 +153,7 @@ class BaseTrainer(FixedArguments, ABC):
     def _watch_writes(self, meets: bool = True) -> None:
         """Look out for writes into the weights, until the next step or `_end_watch`. Collective if it `meets`."""
         for learner in self._learners.values():
-            if meets:
+            if meets and learner.writes.is_open:
                 learner.writes.end()
             learner.writes.begin(meets)
 
@@ -162,7 +162,7 @@ class BaseTrainer(FixedArguments, ABC):
         for learner in self._learners.values():
             if learner.writes.is_open:
                 learner.replica.check_layers()
-            learner.writes.end()
+                learner.writes.end()
 
     def _settle_writes(self, all_come: bool = True) -> None:
         """Adopt the writes so far; a watch goes on. Compare them between the ranks, if these shard or `all_come`."""

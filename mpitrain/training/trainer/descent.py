@@ -9,7 +9,6 @@ A step reports the results of its own pass, and only that one moves running stat
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from copy import deepcopy
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
@@ -21,6 +20,7 @@ from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, is_plain
+from mpitrain.ops.launch import noting_idle_device
 from mpitrain.ops.tape.traced import flattened, is_array, mapped
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.batches import Batches, Totals
@@ -55,13 +55,19 @@ class Descent:
         """
         if (statistics := self.passes.statistics) is not None:
             statistics.begin()
-        with self.passes.clock.watching_gpu():
+        if self.passes.clock.is_watching_gpu:
+            with noting_idle_device(self.passes.clock.found_idle):
+                self.passes.forward_and_backward(self.batches, step, counted)
+        else:
             self.passes.forward_and_backward(self.batches, step, counted)
         self._await_passes()
         lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
         self.passes.tell_loss(counted)
-        with nullcontext() if statistics is None else statistics.with_running():
+        if statistics is None:
             exchanged, updated = self.strategy.step(lr)  # waits for the allreduces, and updates
+        else:
+            with statistics.with_running():
+                exchanged, updated = self.strategy.step(lr)
         return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples), lr)
 
     def _await_passes(self) -> None:

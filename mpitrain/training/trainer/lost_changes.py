@@ -1,7 +1,7 @@
 """Refuse what a program sets in vain on a trainer, which has read its arguments once."""
 
 import inspect
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.base.process.assignments import CheckedAttributes
 from mpitrain.errors import UsageError
@@ -39,3 +39,9 @@ class FixedArguments(CheckedAttributes):
             except ValueError:  # it is compiled, and has no signature
                 pass
         super()._set_argument(name, value)
+
+    if not TYPE_CHECKING:  # mypy would allow any attribute
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            # Only for an argument does it matter who sets it, and to look at the caller is slow.
+            super(FixedArguments if name in ARGUMENTS else CheckedAttributes, self).__setattr__(name, value)

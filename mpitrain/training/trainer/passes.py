@@ -75,6 +75,7 @@ class Passes:
         self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
         self._one_model = self.world if strategy.alike else mesh[INSIDE]
         sharing = mesh[OWN_SAMPLES if strategy.alike else OWN_SAMPLES[1:]]
+        self._of_other_samples = mesh[OWN_SAMPLES[1:] if strategy.of_own_samples else OWN_SAMPLES]
         is_cut = sharing.size > 1 or (options.parts or options.microbatches or 1) > 1
         self.probe = CouplingProbe(replica, self._one_model, sharing, self.world, is_cut)
         self.replay: Replay | None = None
@@ -244,7 +245,7 @@ class Passes:
 
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
-        others = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
+        others = self._of_other_samples
         return partial(self._reduce, others) if others.size > 1 else None
 
     def _reduce(self, others: World, *arguments: Any, **options: Any) -> Any:

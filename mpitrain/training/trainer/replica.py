@@ -66,11 +66,11 @@ class LayerBinding(NamedTuple):
         """Return what the layer is bound to now."""
         return cls(layer, layer.values, layer.gradients, layer.running, layer.path)
 
-    def restore(self) -> None:
-        """Bind the layer to this again."""
-        layer, values, gradients, running, path = self
-        own = vars(layer)
-        own["values"] = values
+
+def restore(bindings: Iterable[LayerBinding]) -> None:
+    """Bind some layers again to what they had."""
+    for layer, values, gradients, running, path in bindings:
+        layer.__dict__["values"] = values
         if not (layer.gradients is gradients and layer.running is running and layer.path is path):
             layer.gradients, layer.running, layer.path = gradients, running, path
 
@@ -83,8 +83,7 @@ def restored_after_error(models: Iterable[Any]) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        for binding in bindings:
-            binding.restore()
+        restore(bindings)
         raise
 
 
@@ -322,8 +321,7 @@ class Replica:
 
     def resume(self) -> None:
         """Bind the layers to the arrays that this replica computes with."""
-        for binding in self._bindings:
-            binding.restore()
+        restore(self._bindings)
 
     def show(self) -> None:
         """Let the layers have the values that are `shown` to the program between steps."""
@@ -338,13 +336,11 @@ class Replica:
         try:
             yield
         finally:
-            for binding in bindings:
-                binding.restore()
+            restore(bindings)
 
     def rebound(self) -> list[Layer]:
         """Return the layers that have been bound to other weights since `resume`."""
-        found = ((layer, vars(layer).get("values"), own, shown) for layer, own, shown in self._holders)
-        return [layer for layer, values, own, shown in found if values is not own and values is not shown]
+        return [layer for layer, own, shown in self._holders if own is not layer.__dict__.get("values") is not shown]
 
     @property
     def is_rebound(self) -> bool:
@@ -399,7 +395,8 @@ class Replica:
             if isinstance(output, DeferredLogits):
                 return output.scored(partial(loss, **options), targets, scale, options.get("ignore"))
             self.check_labels(batch, output.shape[-1])
-            options |= {"in_place": True} if self._may_overwrite else {}
+            if self._may_overwrite:
+                options["in_place"] = True
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
             if not loss.is_built_in or isinstance(error, UsageError):

@@ -1,11 +1,9 @@
 """How long a rank has been busy in a step, apart from the time in which it exchanges with others."""
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from mpitrain.base.array import namespace
-from mpitrain.ops.launch import noting_idle_device
 from mpitrain.parallel.pipeline import PipelineStage
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.world import World
@@ -21,6 +19,7 @@ class StepClock:
         begun: When the step began, on the world's clock.
         summing: The seconds of this step in which layers have summed over other ranks, as a batch norm does.
         slowdown: How many times as long the rank takes for what it computes.
+        is_watching_gpu: Whether the passes of this step are to fill `found_idle`.
         found_idle: For each launch of a kernel in the `WATCHED_STEPS`, whether the GPU was waiting for it.
     """
 
@@ -28,6 +27,7 @@ class StepClock:
         self.world, self._strategy, self._stage = world, strategy, stage
         self.begun = self.summing = self._slept = 0.0
         self.slowdown = 1.0
+        self.is_watching_gpu = False
         self.found_idle: list[bool] = []
         self._steps = 0
 
@@ -35,11 +35,7 @@ class StepClock:
         """Begin a step."""
         self.begun, self.summing, self._slept = self.world.now(), 0.0, 0.0
         self._steps += 1
-
-    def watching_gpu(self) -> AbstractContextManager[None]:
-        """Return the context for this step's passes, which fills `found_idle`."""
-        is_on_gpu = namespace(self._strategy.gradients).__name__ == "cupy"
-        return noting_idle_device(self.found_idle) if is_on_gpu and self._steps in WATCHED_STEPS else nullcontext()
+        self.is_watching_gpu = self._steps in WATCHED_STEPS and namespace(self._strategy.gradients).__name__ == "cupy"
 
     def timed(self, summing: Callable[..., Any]) -> Callable[..., Any]:
         """Return the same function, whose time counts as `summing`."""

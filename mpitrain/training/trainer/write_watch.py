@@ -316,7 +316,9 @@ class WriteWatch:
 
     def _adopt_loaded(self, of_trainers: bool) -> None:
         """Go on from the weights to which the program has bound layers; also from those `of_trainers`."""
-        rebound = [one for one in self._replica.rebound() if of_trainers or share_of(one) is None]
+        rebound = self._replica.rebound()
+        if not of_trainers:
+            rebound = [one for one in rebound if share_of(one) is None]
         if not rebound:
             return
         weights = weights_of(self._mesh.world, self._model, layers={*map(id, rebound)})

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 import tracemalloc
 from functools import partial
 from types import SimpleNamespace
@@ -431,3 +432,25 @@ def test_the_summary_names_the_schedule_that_virtual_stages_find_faster(tmp_path
     )
     assert usual["gain_by_schedule"]["option"] == "pipeline='zero_bubble'" and "gain_by_schedule" not in best
     assert usual["gain_by_schedule"]["faster"] == pytest.approx(usual["step_seconds"] / best["step_seconds"], abs=0.04)
+
+
+class WithSpare(Around):
+    def __init__(self):
+        super().__init__(lambda self, x: np.tanh(x), spare=nn.Linear(2, 2))
+
+
+@pytest.mark.parametrize(
+    ("build", "task", "optimiser", "most"),
+    [(partial(mlp, 4, 3, (8,)), CLASSES, "sgd", 240), (WithSpare, SQUARES, "adamw", 330)],
+)
+def test_a_replayed_step_makes_few_calls_in_python(build, task, optimiser, most):
+    samples, events = Rows(count=64, labels=task is CLASSES), []
+    with mpitrain.Trainer(SoloWorld(), build(), task, samples, optimiser, lr=0.1, global_batch=2, graphs=True) as made:
+        for _ in range(20):
+            made.step()
+        sys.setprofile(lambda frame, event, _: events.append(event))
+        try:
+            made.step()
+        finally:
+            sys.setprofile(None)
+    assert 0 < events.count("call") < most
