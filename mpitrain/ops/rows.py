@@ -13,7 +13,7 @@ from mpitrain.base.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.matmul import row_sum
 
-MANY_ROWS = 128
+MANY_ROWS = 256
 """From so many on, a kernel sums the rows of a small array: in NumPy's order, but without its loop for each."""
 
 

@@ -35,7 +35,8 @@ class IdleParameters:
     def __init__(self, names: Sequence[str], spans: Mapping[str, slice], segments: Sequence[Segment], is_noisy: bool):
         self._rows = {name: row for row, name in enumerate(names)}
         self._spans, self._is_noisy = spans, is_noisy
-        self._segments = [  # each optimiser with its length, and the range that each parameter has in it
+        # Each optimiser with its length, and the range that each parameter has in it.
+        self._segments: list[tuple[Any, int, dict[str, slice]]] = [
             (optimiser, whole.stop - whole.start, {n: part for n in spans if (part := _within(spans[n], whole))})
             for whole, _, optimiser in segments
         ]

@@ -39,7 +39,6 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import differs, rows
 from mpitrain.errors import UsageError
-from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.nn.program_state import READING_AHEAD
 from mpitrain.ops.tape.traced import flattened
@@ -231,7 +230,7 @@ class Batches:
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
         self._held_out_rows: np.ndarray | None = None  # the same of the held-out samples
-        self._runs_program = isinstance(samples, DatasetSamples) or not is_built_in(samples)
+        self._runs_program = isinstance(samples, DatasetSamples) or not is_ours(type(samples))
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             clock = None if self._runs_program else world.now  # a program has asked for the thread

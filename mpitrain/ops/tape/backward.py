@@ -93,7 +93,7 @@ class Backward:
         A rule may hand on what it got, or an array that it keeps. So the references are counted, as NumPy does to reuse
         a temporary.
         """
-        array = self._gradients.get(place)
+        array: Any = self._gradients.get(place)
         if type(array) is not np.ndarray or CAPTURE.get() is not None:
             return False
         holder = [object()]
@@ -102,10 +102,16 @@ class Backward:
             return False
         base = array.base
         if type(base) is not np.ndarray:
-            return array.flags.owndata or type(base) is PoolLoan
-        is_only_view = sys.getrefcount(base) == sys.getrefcount(held_once) and base.nbytes == array.nbytes
-        return is_only_view and (base.flags.owndata or type(base.base) is PoolLoan)
+            return _owns_memory(array)
+        return (
+            sys.getrefcount(base) == sys.getrefcount(held_once) and base.nbytes == array.nbytes and _owns_memory(base)
+        )
 
     def take(self, place: int) -> Array | None:
         """Return the gradient of an input, once the pass is past all its uses. None if nothing depends on it."""
         return self._gradients.pop(place, None)
+
+
+def _owns_memory(array: Array) -> bool:
+    """Return whether an array has its memory from NumPy or from the pool, and so is no view."""
+    return array.flags.owndata or type(array.base) is PoolLoan

@@ -13,7 +13,7 @@ from every_layer import IDS, LAYERS
 
 import mpitrain
 from mpitrain import UsageError, grad, nn, optim, parallel, virtual
-from mpitrain.base import memory
+from mpitrain.base import memory, native
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NUMBERS, Task, mlp
 
@@ -439,6 +439,7 @@ class WithSpare(Around):
         super().__init__(lambda self, x: np.tanh(x), spare=nn.Linear(2, 2))
 
 
+@pytest.mark.skipif(native.kernel_path().kernels is None, reason="the definitions of the kernels make calls, too")
 @pytest.mark.parametrize(
     ("build", "task", "optimiser", "most"),
     [(partial(mlp, 4, 3, (8,)), CLASSES, "sgd", 240), (WithSpare, SQUARES, "adamw", 330)],
@@ -454,3 +455,21 @@ def test_a_replayed_step_makes_few_calls_in_python(build, task, optimiser, most)
         finally:
             sys.setprofile(None)
     assert 0 < events.count("call") < most
+
+
+@pytest.mark.thorough
+def test_the_ways_of_large_arrays_are_replayed_with_the_same_bits():
+    def code(self, x):
+        chosen = np.where(x > 0, x, -x) + np.where(x > 1, 0, x) + self.shift
+        return chosen / (chosen**2).sum(1, keepdims=True) + x.max(1, keepdims=True) + np.sum(x[:, :1] * x[:1, :8], 0)[0]
+
+    def losses(graphs):
+        model = Around(code, 130, shift=nn.Weight(np.ones(130)))
+        with mpitrain.Trainer(
+            SoloWorld(), model, SQUARES, Rows(count=2400), lr=1e-7, global_batch=300, graphs=graphs
+        ) as made:
+            found = [made.step().loss for _ in range(8)]
+            assert not graphs or made.passes.replay.replayed
+            return found, made.values.tobytes()
+
+    assert losses(True) == losses(False)

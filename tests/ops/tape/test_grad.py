@@ -155,10 +155,10 @@ def test_a_large_choice_has_the_bits_of_numpy(choose, dtype):
 
 @pytest.mark.parametrize("ties", [255, 256, 65_536])
 def test_many_equal_extremes_share_the_gradient(ties):
-    assert (grad(lambda x: x.max(1).sum())(np.zeros((2, ties))) == 1 / ties).all()
+    assert (grad(lambda x: x.max(1).sum())(np.zeros((70_000 // ties, ties))) == 1 / ties).all()
 
 
-@pytest.mark.parametrize("shape", [(128, 2), (256, 32), (300, 5, 7), (5000, 3), (1000, 1), (1000,)])
+@pytest.mark.parametrize("shape", [(256, 2), (256, 32), (300, 5, 7), (5000, 3), (1000, 1), (1000,)])
 def test_the_sum_of_many_short_rows_has_the_bits_of_numpy(shape):
     x = np.random.default_rng(0).standard_normal(shape, np.float32)
     assert grad(lambda x: (0.0, np.sum(x, 0)), has_aux=True)(x)[1].tobytes() == x.sum(0).tobytes()

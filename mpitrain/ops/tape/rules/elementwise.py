@@ -418,7 +418,7 @@ def _chosen_by_bits(a: Any, b: Any, mask: Array) -> Array | None:
     if len(arrays) == 1:
         np.multiply(bits[0], mask if arrays[0] is a else ~mask, out=out)
     else:
-        np.bitwise_xor(*bits, out=out)
+        np.bitwise_xor(bits[0], bits[1], out=out)
         np.multiply(out, mask, out=out)
         np.bitwise_xor(out, bits[1], out=out)
     return y

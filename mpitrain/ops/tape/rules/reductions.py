@@ -204,7 +204,7 @@ def _extreme_rule(y: Array, x: Array, function: str, axes: Axes, keepdims: bool)
     """Return a pull that shares the gradient evenly among equal extremes."""
     shape = kept_shape(x.shape, axes)
     is_extreme = plain(x) == plain(y).reshape(shape)
-    counter = np.min_scalar_type(math.prod(x.shape[at] for at in axes))  # in int64 they take three times as long
+    counter = np.min_scalar_type(x.size // y.size) if x.nbytes >= SMALLEST else None  # int64 is three times as slow
     return lambda dy: shared_among(is_extreme.sum(axes, counter, keepdims=True), is_extreme, reshape(dy, shape))
 
 
