@@ -41,6 +41,7 @@ from mpitrain.engines.executor.rows import (
     packed,
     rounded,
 )
+from mpitrain.engines.formulas import hashed, least, most
 from mpitrain.engines.wire.by_ranges import RangeRows
 from mpitrain.engines.wire.lowering import OWN, LoweredStep, Message, lowered_of
 from mpitrain.engines.wire.outbox import is_quickly_shared, outbox_of, shared_cells
@@ -61,9 +62,6 @@ FEW_FRAMES = 3
 
 SAMPLED = 16
 """Up to so many ranks, the length of a segment suits what every rank stages. Of more ranks a sample counts."""
-
-_MIXER = 0x9E3779B97F4A7
-"""Joins two counts into one number, which a row's weight holds exactly."""
 
 
 Nodes = tuple[tuple[int, ...], ...]
@@ -120,7 +118,7 @@ def table_of(shape: Shape, geometry: Geometry, shifts: tuple[int, int] = (0, 0))
     length.
     """
     key, link = (shape.algorithm, shape.size, shape.lengths.root), geometry.link
-    longest = shape.dtype.itemsize * max(max(shape.lengths.of(shape.rank, space)) for space in Space)
+    longest = shape.dtype.itemsize * most(*(most(*shape.lengths.of(shape.rank, space)) for space in Space))
     nodes = () if shape.pairwise else geometry.nodes
     if nodes and not is_quickly_shared(*key, max(nodes, key=len)):
         nodes = ()
@@ -192,7 +190,7 @@ def _greeting_rows(
 
     def frame(does: int, number: int, peer: int, forth: int = 0, back: int = 0) -> Row:
         place = Operand(OWN, Memory.STAGING, frames * REQUEST_BYTES + number * STAMP_BYTES)
-        return Row(does, peer, 0, target=place, left=place, weight=(int(forth) + int(back) * _MIXER) % (1 << 52))
+        return Row(does, peer, 0, target=place, left=place, weight=hashed(0, forth, back))
 
     rows = [frame(RECV_FRAME, at, peer, wanted[peer], given.get(peer, 0)) for at, peer in enumerate(wanted)]
     rows += (
@@ -242,7 +240,7 @@ class _Builder:
         self._cells = rounded(REQUEST_BYTES * max(len(sends) + len(receives) for sends, receives in parcels), LINE)
         self._outgoing = self._cells + rounded(lowered.cells * self._stride, LINE)
         sent = (sum(self._frame(0, parts)[2] for _, framed, parts in sends if framed) for sends, _ in parcels)
-        self._incoming = self._outgoing + rounded(max(sent), LINE)
+        self._incoming = self._outgoing + rounded(most(*sent), LINE)
         self._rows = [Row(RESERVE)] if node else []
         for step, (sends, receives) in zip(lowered.steps, parcels, strict=True):
             self._add_step(step, sends, receives, heard)
@@ -271,7 +269,7 @@ class _Builder:
         group: list[tuple[Place, int]] = []
         filled = 0
         for part in parts:
-            nbytes = min(part[1], self._step)
+            nbytes = least(part[1], self._step)
             if group and filled + nbytes > self._link.frame:
                 yield group
                 group, filled = [], 0
@@ -316,7 +314,7 @@ class _Builder:
                 self._add(Row(RECV, peer, total, self._operand(place)))
         if sends or receives:
             self._add(Row(AWAIT))
-        self._staged = max(self._staged, at + self._link.frame)
+        self._staged = most(self._staged, at + self._link.frame)
         self._add_instructions(step.after, in_frames)
 
     def _frame(self, at: int, parts: Sequence[tuple[Place, int]]) -> tuple[list[Operand], int, int]:
@@ -324,7 +322,7 @@ class _Builder:
         operands, nbytes = [], 0
         for _, total in parts:
             operands.append(Operand(OWN, Memory.STAGING, at + STAMP_BYTES + nbytes))
-            nbytes += min(total, self._step)
+            nbytes += least(total, self._step)
         return operands, nbytes, at + rounded(STAMP_BYTES + nbytes, STAMP_BYTES)
 
     def _add_instructions(self, instructions: Iterable[Instruction], in_frames: dict[Place, Operand]) -> None:
@@ -332,7 +330,7 @@ class _Builder:
         for does, peer, flag, chunks, target, left, right, weight in instructions:
             if does < COPY:
                 self._add(Row(does, peer, flag))
-            elif nbytes := min(self._nbytes(*chunk) for chunk in chunks):
+            elif nbytes := least(*(self._nbytes(*chunk) for chunk in chunks)):
                 first = left and (in_frames.pop(left, None) or self._operand(left))
                 second = right and (in_frames.pop(right, None) or self._operand(right))
                 result = target and self._operand(target)
