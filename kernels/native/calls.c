@@ -8,6 +8,7 @@
 
 #include <time.h>
 
+#include "formulas.h"
 #include "wire.h"
 
 #define ITEM PyTuple_GetItem
@@ -108,7 +109,7 @@ static PyObject *end(PyObject *bound, PyObject *place) {
 
 static const Py_buffer NO_BUFFER;
 
-enum { OFFERING_RANGES, OFFERING_TABLE };
+enum { OFFERING_RANGES, OFFERING_TABLE, OFFERING_BY_COUNTS };
 enum { RANGE_ADDRESS, RANGE_BYTES, RANGE_POSITION };
 
 /* Return the position of an array in the arena; 0 if it is elsewhere. */
@@ -140,6 +141,32 @@ INLINE bool fits(const Table *table, const Py_buffer *input, const Py_buffer *ou
     return table->input_bytes <= input->len && table->output_bytes <= output->len;
 }
 
+/* Run the executor, without the GIL unless the call is small. */
+static int proceed(Channel *channel, const Call *call, Word patience) {
+    bool small = call->table->in_slot && channel->offer[0] <= 0; /* a few bytes take less than the GIL does */
+    int status = small ? execute(channel, call, -llabs(patience)) : WAITING;
+    if (status != WAITING || (small && patience <= 0)) return status;
+    PyThreadState *state = PyEval_SaveThread();
+    status =
+        channel->by_messages ? execute_messages((Wire *)channel, call, patience) : execute(channel, call, patience);
+    PyEval_RestoreThread(state);
+    return status;
+}
+
+/* Meet the other ranks of an alltoall, and go on with the table for all their counts. Pause if no formula gives it. */
+static int proceed_by_counts(Channel *channel, Call *call, PyObject *formulas, Word patience) {
+    int status = channel->row ? PAUSED : proceed(channel, call, patience);
+    if (status != PAUSED || channel->offer[0] > 0 || !PyList_Size(formulas)) return status;
+    Word counts[2 * channel->size * channel->size];
+    read_counts(channel, counts);
+    PyObject *solution = solve(formulas, counts, sizeof counts / sizeof *counts);
+    if (!solution) return PAUSED;
+    call->table = (const Table *)PyBytes_AsString(filled_in(solution, 0));
+    status = proceed(channel, call, patience);
+    Py_DECREF(solution);
+    return status;
+}
+
 /* Return what `execute` returns, or -1 with an exception. `table`, `announcement` and `site` are bytes, and `offering`
    is an `Offering` or None. */
 static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObject *site, const Py_buffer *input,
@@ -155,13 +182,9 @@ static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObje
         return -1;
     }
     if (offering != Py_None && !channel->entered) make_offer(channel, ITEM(offering, OFFERING_RANGES), input, output);
-    bool small = call.table->in_slot && channel->offer[0] <= 0; /* a few bytes take less than the GIL does */
-    int status = small ? execute(channel, &call, -llabs(patience)) : WAITING;
-    if (status != WAITING || (small && patience <= 0)) return status;
-    PyThreadState *state = PyEval_SaveThread();
-    status =
-        channel->by_messages ? execute_messages((Wire *)channel, &call, patience) : execute(channel, &call, patience);
-    PyEval_RestoreThread(state);
+    int status = offering != Py_None && call.table->rows[0].does == PAUSE
+                     ? proceed_by_counts(channel, &call, ITEM(offering, OFFERING_BY_COUNTS), patience)
+                     : proceed(channel, &call, patience);
     /* An exception may end the call before it has entered, and the next one must not find its offer. */
     if (offering != Py_None && !channel->entered) channel->offer[0] = channel->offer[1] = 0;
     return status;
@@ -210,10 +233,12 @@ static PyObject *tell_driver(PyObject *bound, PyObject *argument) {
 
 /* The cache */
 
-enum { CACHE_RECENT, CACHE_MISSED, CACHE_NDARRAY, CACHE_UNDER_WAY, CACHE_OBSERVERS };
-enum { RECENT_IDENTITY, RECENT_AGAIN, RECENT_SHORTCUT };
+enum { CACHE_RECENT, CACHE_MISSED, CACHE_NDARRAY, CACHE_UNDER_WAY, CACHE_OBSERVERS, CACHE_INTEGER, CACHE_COUNTS };
+enum { RECENT_IDENTITY, RECENT_AGAIN, RECENT_SHORTCUT, RECENT_FORMULAS = RECENT_AGAIN };
+enum { OWNER_SHORTCUT, OWNER_AGAIN };
+enum { FILLED_RESULT, FILLED_TABLE, FILLED_ANNOUNCEMENT, FILLED_IN_PLACE };
 enum { MOST_ARRAYS = 2, MOST_DEPTH = 4, MOST_WORDS = 1024 };
-enum { IS_INT = 1, IS_BUFFER, IS_ARRAY, IS_LIST, IS_TUPLE, IS_NAMED }; /* no object has such an address */
+enum { IS_INT = 1, IS_BUFFER, IS_ARRAY, IS_LIST, IS_TUPLE, IS_NAMED, IS_SIZE, IS_END }; /* no object's address */
 
 typedef struct {
     Channel *channel;
@@ -223,17 +248,23 @@ typedef struct {
     PyObject *finished;
 } Shortcut;
 
-/* A call's arguments: the buffers among them, and words that tell it from every other kind of call. */
+/* A call's arguments: the buffers among them, its sizes, and words that tell it from every other kind of call.
+   Those words and then the sizes are its identity. It has a `solution` if a formula serves it. */
 typedef struct {
-    PyObject *const *values, *names;
+    PyObject *const *values, *names, *cache, *solution;
     Py_ssize_t given;
     PyTypeObject *ndarray;
-    int arrays, words;
+    int arrays, words, size_count;
+    bool overlaps;
     Py_buffer buffers[MOST_ARRAYS + 1]; /* one may be allocated */
-    Word identity[MOST_WORDS];
+    Word identity[2 * MOST_WORDS], sizes[MOST_WORDS];
 } Arguments;
 
 INLINE bool add(Arguments *a, Word word) { return a->words < MOST_WORDS && (a->identity[a->words++] = word, true); }
+
+INLINE bool add_size(Arguments *a, Word size) {
+    return a->size_count < MOST_WORDS && (a->sizes[a->size_count++] = size, true);
+}
 
 INLINE bool is_aligned(const Py_buffer *buffer) {
     return !((uintptr_t)buffer->buf & ((buffer->itemsize & -buffer->itemsize) - 1) & 15);
@@ -245,15 +276,17 @@ static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
     PyObject *dtype = PyObject_GetAttr(array, DTYPE);
     Py_XDECREF(dtype); /* the array has it */
     bool done = dtype && add(a, is_buffer ? IS_BUFFER : IS_ARRAY) && add(a, (intptr_t)dtype) &&
-                add(a, is_buffer && buffer->readonly ? ~buffer->len : buffer->len);
+                (is_buffer ? add(a, buffer->readonly) && add_size(a, buffer->len)
+                           : add(a, buffer->len) && add(a, buffer->ndim));
     if (is_buffer) {
         a->arrays++;
         return done && is_aligned(buffer);
     }
-    for (Size at = 0; done && at < buffer->len; at += sizeof(Word)) {
+    Size each = buffer->itemsize == sizeof(int32_t) ? sizeof(int32_t) : sizeof(Word);
+    for (Size at = 0; done && at < buffer->len; at += each) {
         Word word = 0;
-        memcpy(&word, (char *)buffer->buf + at, smaller(buffer->len - at, sizeof word));
-        done = add(a, word);
+        memcpy(&word, (char *)buffer->buf + at, smaller(buffer->len - at, each));
+        done = add_size(a, each == sizeof word ? word : (int32_t)word);
     }
     PyBuffer_Release(buffer);
     return done;
@@ -263,9 +296,10 @@ static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
 static bool identify(Arguments *a, PyObject *value, int depth, bool may_be_buffer) {
     PyTypeObject *type = Py_TYPE(value);
     if (type == a->ndarray) return identify_array(a, value, may_be_buffer);
-    if (type == &PyLong_Type) {
+    if (type == &PyLong_Type || (depth && PyType_IsSubtype(type, (PyTypeObject *)ITEM(a->cache, CACHE_INTEGER)))) {
         Word number = PyLong_AsLongLong(value);
-        return (number != -1 || !PyErr_Occurred()) && add(a, IS_INT) && add(a, number);
+        if (number == -1 && PyErr_Occurred()) return false;
+        return depth ? add(a, IS_SIZE) && add_size(a, number) : add(a, IS_INT) && add(a, number);
     }
     if (type != &PyList_Type && type != &PyTuple_Type) return add(a, (intptr_t)value);
     Py_ssize_t length = PySequence_Size(value);
@@ -275,30 +309,44 @@ static bool identify(Arguments *a, PyObject *value, int depth, bool may_be_buffe
     return done;
 }
 
+/* Return true if this argument is an array of counts. */
+static bool is_counts(const Arguments *a, Py_ssize_t at) {
+    if (Py_TYPE(a->values[at]) != a->ndarray || (at == 1 && a->given > 1)) return false;
+    PyObject *places = PyDict_GetItem(ITEM(a->cache, CACHE_COUNTS), a->values[0]);
+    if (!places) return false;
+    PyObject *place = at < a->given ? PyLong_FromSsize_t(at) : Py_NewRef(ITEM(a->names, at - a->given));
+    bool found = place && PySet_Contains(places, place) > 0;
+    Py_XDECREF(place);
+    return found;
+}
+
 static bool identify_call(Arguments *a) {
     bool done = true;
     for (Py_ssize_t at = 0, all = a->given + (a->names ? PyTuple_Size(a->names) : 0); done && at < all; at++) {
         if (at >= a->given) done = add(a, IS_NAMED) && add(a, (intptr_t)ITEM(a->names, at - a->given));
-        done = done && identify(a, a->values[at], 0, true);
+        done = done && identify(a, a->values[at], 0, !is_counts(a, at));
     }
     if (!done || a->arrays < 2) return done;
     Size apart = (uintptr_t)a->buffers[1].buf - (uintptr_t)a->buffers[0].buf;
-    return -a->buffers[1].len < apart && apart < a->buffers[0].len ? add(a, 0) && add(a, apart) : true;
+    a->overlaps = -a->buffers[1].len < apart && apart < a->buffers[0].len;
+    return !a->overlaps || (add(a, 0) && add(a, apart));
 }
 
-/* Return the first of the two places in the list of recent calls where this one may be. */
-static Py_ssize_t place_of(const Arguments *a, PyObject *recent) {
+/* Return the recent call that has the first `words` of this identity, or NULL. It is at `place`, or beside it. */
+static PyObject *find(const Arguments *a, int words, Py_ssize_t *place) {
+    PyObject *recent = ITEM(a->cache, CACHE_RECENT);
     uint64_t hash = 0;
-    for (int i = 0; i < a->words; i++) hash = ((hash << 7 | hash >> 57) ^ a->identity[i]) * 0x9E3779B97F4A7C15u;
-    return hash >> 40 & (PyList_Size(recent) - 1);
-}
-
-static PyObject *find(const Arguments *a, PyObject *recent, Py_ssize_t place) {
-    PyObject *found = PyList_GetItem(recent, place);
-    char *identity;
-    Py_ssize_t bytes;
-    if (found == Py_None || PyBytes_AsStringAndSize(ITEM(found, RECENT_IDENTITY), &identity, &bytes)) return NULL;
-    return bytes == a->words * (Size)sizeof(Word) && !memcmp(identity, a->identity, bytes) ? found : NULL;
+    for (int i = 0; i < words; i++) hash = ((hash << 7 | hash >> 57) ^ a->identity[i]) * 0x9E3779B97F4A7C15u;
+    *place = hash >> 40 & (PyList_Size(recent) - 1);
+    for (int beside = 0; beside < 2; beside++) {
+        PyObject *found = PyList_GetItem(recent, *place ^ beside);
+        char *identity;
+        Py_ssize_t bytes;
+        if (found != Py_None && !PyBytes_AsStringAndSize(ITEM(found, RECENT_IDENTITY), &identity, &bytes) &&
+            bytes == words * (Size)sizeof(Word) && !memcmp(identity, a->identity, bytes))
+            return found;
+    }
+    return NULL;
 }
 
 /* Return function(first, arguments by position, arguments by name), and give up `first`. If that is NULL, return what
@@ -330,8 +378,8 @@ INLINE const Py_buffer *buffer_at(const Arguments *a, Word at) {
 
 INLINE PyObject *array_of(const Py_buffer *buffer) { return buffer->obj ? buffer->obj : Py_None; }
 
-static bool allocate(PyObject *function, Arguments *a) {
-    PyObject *made = PyObject_CallNoArgs(function);
+static bool allocate(PyObject *length_and_dtype, Arguments *a) {
+    PyObject *made = PyObject_Call((PyObject *)a->ndarray, length_and_dtype, NULL);
     bool done = made && PyObject_GetBuffer(made, &a->buffers[a->arrays], PyBUF_ND) == 0;
     a->arrays += done;
     Py_XDECREF(made);
@@ -362,9 +410,9 @@ static PyObject *work_of(const Shortcut *s, const Arguments *a, int status, Word
     if (result && status == DONE) {
         entry[ENTRY_WORDS - 1] = time_ns();
         number = PyFloat_FromDouble(1e-9 * (entry[ENTRY_WORDS - 1] - entry[ENTRY_WORDS - 2]));
-        work = number ? PyObject_CallFunctionObjArgs(s->finished, result, number, NULL) : NULL;
+        work = number ? PyObject_CallFunctionObjArgs(s->finished, result, number, a->solution, NULL) : NULL;
     } else if (result && (number = PyLong_FromLongLong(at))) {
-        work = PyObject_CallFunctionObjArgs(s->resume, input, output, site, result, number, NULL);
+        work = PyObject_CallFunctionObjArgs(s->resume, input, output, site, result, number, a->solution, NULL);
     }
     if (!work && s->channel->entered) keep_arrays(s->given_up, a);
     Py_XDECREF(result);
@@ -388,7 +436,7 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
     }
     if (status > DONE) {
         PyObject *none =
-            PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);
+            PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), a->solution, NULL);
         status = none ? DONE : -1;
         if (!none && s->channel->entered) keep_arrays(s->given_up, a);
         Py_XDECREF(none);
@@ -405,21 +453,71 @@ static PyObject *call_again(PyObject *again, const Arguments *a) {
     return arrays ? call_python(again, arrays, a) : NULL;
 }
 
+/* Make a call by a shortcut of symbols, with what its solution has filled in: see `CallCache._build`. */
+static PyObject *take_solved(Shortcut s, Arguments *a) {
+    struct {
+        long long count, length, start, stop;
+    } *result = (void *)PyBytes_AsString(filled_in(a->solution, FILLED_RESULT));
+    s.note->count = result->count;
+    s.table = filled_in(a->solution, FILLED_TABLE);
+    s.announcement = filled_in(a->solution, FILLED_ANNOUNCEMENT);
+    s.allocate = s.allocate == Py_None ? Py_NewRef(Py_None) : Py_BuildValue("LO", result->length, ITEM(s.allocate, 1));
+    s.part = s.part == Py_None ? Py_NewRef(Py_None)
+                               : PyObject_CallFunction((PyObject *)&PySlice_Type, "LL", result->start, result->stop);
+    s.offering = PyTuple_Size(ITEM(a->solution, SOLUTION_FILLED)) <= FILLED_IN_PLACE
+                     ? Py_NewRef(s.offering)
+                     : Py_BuildValue("ON", ITEM(s.offering, OFFERING_RANGES),
+                                     PyByteArray_FromObject(filled_in(a->solution, FILLED_IN_PLACE)));
+    PyObject *returned = s.allocate && s.part && s.offering ? take(&s, a) : NULL;
+    Py_XDECREF(s.allocate);
+    Py_XDECREF(s.part);
+    Py_XDECREF(s.offering);
+    return returned;
+}
+
+/* Make a call that is no recent one: by a formula of its kind, which its first `words` tell, or else by Python. */
+static PyObject *call_new(Arguments *a, Py_ssize_t place, int words) {
+    PyErr_Clear(); /* the call itself says what is wrong with its arguments */
+    Py_ssize_t kind_place = -1;
+    PyObject *kind = place < 0 || !a->size_count || a->overlaps ? NULL : find(a, words, &kind_place);
+    PyObject *formulas = Py_NewRef(kind ? ITEM(kind, RECENT_FORMULAS) : Py_None), *result;
+    a->solution = kind ? solve(formulas, a->sizes, a->size_count) : NULL;
+    PyObject *owner = a->solution ? ITEM(a->solution, SOLUTION_OWNER) : NULL;
+    const Shortcut *shortcut = owner ? PyLong_AsVoidPtr(ITEM(owner, OWNER_SHORTCUT)) : NULL;
+    if (may_take(shortcut, a->cache)) {
+        result = take_solved(*shortcut, a);
+    } else if (owner && ITEM(owner, OWNER_AGAIN) != Py_None) {
+        PyObject *again = PyObject_CallFunctionObjArgs(ITEM(owner, OWNER_AGAIN), a->solution, NULL);
+        result = again ? call_again(again, a) : NULL;
+        Py_XDECREF(again);
+    } else {
+        Py_ssize_t bytes = place < 0 ? 0 : (words + 1 + a->size_count) * sizeof(Word);
+        PyObject *miss = Py_BuildValue("ny#niO", place, a->identity, bytes, owner ? -1 : kind_place, words, formulas);
+        result = miss ? call_python(ITEM(a->cache, CACHE_MISSED), miss, a) : NULL;
+    }
+    Py_XDECREF(a->solution);
+    Py_DECREF(formulas);
+    return result;
+}
+
 static PyObject *call(PyObject *cache, PyObject *const *values, Py_ssize_t given, PyObject *names) {
     Arguments a; /* too large to be filled with zeros in every call */
-    a.values = values, a.given = given, a.names = names, a.arrays = a.words = 0;
+    a.values = values, a.given = given, a.names = names, a.cache = cache, a.solution = NULL;
+    a.arrays = a.words = a.size_count = a.overlaps = 0;
     a.ndarray = (PyTypeObject *)ITEM(cache, CACHE_NDARRAY);
-    PyObject *recent = ITEM(cache, CACHE_RECENT), *found = NULL, *result = NULL;
-    Py_ssize_t place = identify_call(&a) ? place_of(&a, recent) : -1;
-    if (place >= 0 && ((found = find(&a, recent, place)) || (found = find(&a, recent, place ^ 1)))) {
+    PyObject *found = NULL, *result = NULL;
+    Py_ssize_t place = -1;
+    if (identify_call(&a) && add(&a, IS_END)) {
+        for (int i = 0; i < a.size_count; i++) a.identity[a.words + i] = a.sizes[i];
+        found = find(&a, a.words + a.size_count, &place);
+    }
+    if (found) {
         Py_INCREF(found);
         const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(found, RECENT_SHORTCUT));
         result = may_take(shortcut, cache) ? take(shortcut, &a) : call_again(ITEM(found, RECENT_AGAIN), &a);
         Py_DECREF(found);
     } else {
-        PyErr_Clear(); /* the call itself says what is wrong with its arguments */
-        PyObject *where = Py_BuildValue("ny#", place, (char *)a.identity, (Py_ssize_t)(a.words * sizeof(Word)));
-        result = where ? call_python(ITEM(cache, CACHE_MISSED), where, &a) : NULL;
+        result = call_new(&a, place, a.words - 1);
     }
     while (a.arrays) PyBuffer_Release(&a.buffers[--a.arrays]);
     return result;
@@ -431,7 +529,7 @@ static PyObject *run_plan(PyObject *plan, PyObject *nothing) {
     enum { PLAN_SHORTCUT, PLAN_RUN, PLAN_RESULT, PLAN_INPUT = CACHE_OBSERVERS + 1 };
     const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(plan, PLAN_SHORTCUT));
     Arguments a;
-    a.arrays = 0;
+    a.arrays = 0, a.solution = NULL;
     if (!may_take(shortcut, plan)) return PyObject_CallNoArgs(ITEM(plan, PLAN_RUN));
     while (a.arrays < 2 && !PyObject_GetBuffer(ITEM(plan, PLAN_INPUT + a.arrays), &a.buffers[a.arrays], PyBUF_ND))
         a.arrays++;

@@ -3,16 +3,15 @@
 import operator
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.array import as_array
-from mpitrain.base.scalars import native
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.cache import Outcome
 from mpitrain.engines.chunks import cuts_of, even_lengths
+from mpitrain.engines.formulas import Symbol, SymbolicArray, index
 from mpitrain.engines.reductions import Op
 from mpitrain.world import Operation, World
 
@@ -61,7 +60,8 @@ def outcome_of(
     source, target = (known.index(buffers[name]) if name in buffers else -1 for name in ("buffer", "received"))
     collective, gets_nothing = operation.collective, operation.root != world.rank
     if collective == "reduce_scatter":
-        cuts = cuts_of(native(given["counts"]) or even_lengths(operation.count, world.size))
+        counts = even_lengths(operation.count, world.size) if given["counts"] is None else given["counts"]
+        cuts = cuts_of([*map(index, counts)])
         return Outcome(source, source, source, part=slice(*cuts[world.rank : world.rank + 2]))
     if KINDS[collective].in_place:
         return Outcome(source, source, -1 if collective == "reduce" and gets_nothing else source)
@@ -69,12 +69,14 @@ def outcome_of(
         return Outcome(source)
     if target >= 0:
         return Outcome(source, target, target)
-    count = operation.count if given["received_counts"] is None else sum(native(given["received_counts"]))
-    return Outcome(source, 1, 1, partial(np.empty, count, arrays[source].dtype))
+    count = operation.count if given["received_counts"] is None else sum(map(index, given["received_counts"]))
+    return Outcome(source, 1, 1, (count, arrays[source].dtype))
 
 
 def _may_change(value: Any) -> bool:
     """Return True for counts or a root that a key would know by identity alone, such as an `array.array`."""
     if type(value) in (list, tuple):
         return any(map(_may_change, value))
-    return not (value is None or isinstance(value, int | np.integer | range) or type(value) is np.ndarray)
+    return not (
+        isinstance(value, int | np.integer | range | Symbol | None) or type(value) in (np.ndarray, SymbolicArray)
+    )

@@ -3,10 +3,14 @@
 What a call needs is worked out when it is first made, and remembered under a key of its arguments. The next call with
 that key goes to `Entry.again`; or, from `kernels/native/calls.c`, by the entry's shortcut straight to the executor.
 Compiled code has no time to make a key: it looks among the recent calls for one whose arguments were the same objects.
+
+A call of a new size would have to be worked out anew. So when a kind of call comes with another size, it is worked out
+once more, with symbols for its sizes. That gives a formula, by which compiled code makes calls of further sizes.
 """
 
 import ctypes
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial, update_wrapper
 from typing import Any, NamedTuple
 
@@ -14,6 +18,7 @@ import numpy as np
 
 from mpitrain.base import native
 from mpitrain.engines.buffers import address
+from mpitrain.engines.formulas import Formulas, NoFormula, Solution, SymbolicArray, pack
 from mpitrain.engines.progress import Progress
 
 REMEMBERED = 1024
@@ -27,12 +32,22 @@ KEPT_BYTES = 16 << 20
 
 MOST_ARRAYS, MOST_DEPTH = 2, 4
 
+_POSITIONS = {"reduce_scatter": [3], "allgather": [2], "gather": [4], "scatter": [4], "alltoall": [3, 4]}
+_POSITIONS |= {f"start_{name}": positions for name, positions in _POSITIONS.items()}
+_POSITIONS |= {"_run": [6, 8], "_start": [6, 8], "Reduce_scatter": [3], "Ireduce_scatter": [3]}
+
+COUNTS = {name: frozenset((*at, "counts", "received_counts", "recvcounts")) for name, at in _POSITIONS.items()}
+"""The positions and keywords of a method's arguments that are counts, and never buffers. Its name is at position 0."""
+
+TABLE, ANNOUNCEMENT, IN_PLACE = 1, 2, 3
+"""The numbers of the templates that a solution fills. The first has the sizes of the result."""
+
 Again = Callable[[list[np.ndarray], tuple[Any, ...], Mapping[str, Any]], Any]
 """Is called with the arrays among a call's arguments, and with all its arguments: by position, and by name."""
 
 
 class Outcome(NamedTuple):
-    """What becomes of a call's arrays, by their numbers; -1 is none, and `allocate` makes one more.
+    """What becomes of a call's arrays, by their numbers; -1 is none. `allocate`: length and type of one more.
 
     The call reads `source`, writes `target`, and returns the array `result`, or that `part` of it. Or it only compares,
     and `then` gets its arguments. A call that only starts returns a work: if it has ended at once, what `finished`
@@ -42,7 +57,7 @@ class Outcome(NamedTuple):
     source: int = -1
     target: int = -1
     result: int = -1
-    allocate: Callable[[], np.ndarray] | None = None
+    allocate: tuple[int, np.dtype] | None = None
     part: slice | None = None
     then: Callable[..., Any] | None = None
     finished: Callable[[Any, float], Any] | None = None
@@ -52,7 +67,7 @@ class Outcome(NamedTuple):
         source, target, result, allocate, part, *_ = self
 
         def again(given: list[np.ndarray], *_: object) -> Any:
-            arrays: list[Any] = [*given, allocate and allocate(), None]
+            arrays: list[Any] = [*given, allocate and np.empty(*allocate), None]
             return make(arrays[source], arrays[target], arrays[result].ravel()[part] if part else arrays[result])
 
         return again
@@ -76,23 +91,44 @@ class Shortcut(ctypes.Structure):
 
 
 class Entry(NamedTuple):
-    """How to make a kind of call once more. `routine` is what the engine has prepared; it keeps `nbytes` of memory."""
+    """How to make a kind of call once more. `routine` is what the engine has prepared; it keeps `nbytes` of memory.
+
+    It has an `outcome` if `again` is `routine.again(outcome)`.
+    """
 
     again: Again
     shortcut: Shortcut | None = None
     routine: Any = None
     nbytes: int = 0
+    outcome: Outcome | None = None
+
+
+class Miss(NamedTuple):
+    """Where compiled code has looked for a call in vain: at a `place` of the recent calls; -1 if it has no `identity`.
+
+    The first `words` of that tell its kind, which belongs at `kind_place`; -1 if no formula is wanted. There it has
+    found these `formulas`, or none. After one more word, the identity has the call's sizes.
+    """
+
+    place: int = -1
+    identity: bytes = b""
+    kind_place: int = -1
+    words: int = 0
+    formulas: Formulas | None = None
 
 
 class CallCache:
-    """`call(name, ...)` makes a call by its entry. If there is none, `first` gets its key, its arrays and the rest."""
+    """`call(name, ...)` makes a call by its entry. If there is none, `first` gets its key, its arrays and the rest.
 
-    def __init__(self, first: Callable[..., Any], progress: Progress):
+    `prepare` gets the same but for the key, with symbols for all sizes. It returns the entry, and makes no call.
+    """
+
+    def __init__(self, first: Callable[..., Any], prepare: Callable[..., Entry], progress: Progress):
         self.entries: dict[Hashable, Entry] = {}
-        self._first, self._nbytes = first, 0
+        self._first, self._prepare, self._nbytes = first, prepare, 0
         self._recent: list[Any] = [None] * RECENT
-        state = self._recent, self._by_key, np.ndarray, progress.under_way, progress.observers
-        self.call = native.bound("call", *state) or (lambda *given, **named: self._by_key((-1, b""), given, named))
+        state = self._recent, self._by_key, np.ndarray, progress.under_way, progress.observers, np.integer, COUNTS
+        self.call = native.bound("call", *state) or (lambda *given, **named: self._by_key((), given, named))
 
     def serve(self, owner: object, kind: type, names: Iterable[str]) -> None:
         """Let these methods of an object go straight to the cache, unless its class has others than `kind`."""
@@ -100,16 +136,43 @@ class CallCache:
             if getattr(type(owner), name) is (method := getattr(kind, name)):
                 setattr(owner, name, update_wrapper(partial(self.call, name), method.__get__(owner)))
 
-    def _by_key(self, recent: tuple[int, bytes], arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    def _by_key(self, missed: tuple[Any, ...], arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
         key, arrays = key_of(arguments, named)
         entry = self.entries.get(key)
         result = (partial(self._first, key) if entry is None else entry.again)(arrays, arguments, named)
-        (place, identity), entry = recent, self.entries.get(key)
-        if place >= 0 and entry is not None:
-            shortcut = 0 if entry.shortcut is None else ctypes.addressof(entry.shortcut)
-            self._recent[place ^ 1] = self._recent[place] or self._recent[place ^ 1]
-            self._recent[place] = identity, entry.again, shortcut, entry, key  # which keeps the objects alive
+        miss, entry = Miss(*missed), self.entries.get(key)
+        if miss.place < 0 or entry is None:
+            return result
+        shortcut = 0 if entry.shortcut is None else ctypes.addressof(entry.shortcut)
+        self._make_recent(miss.place, miss.identity, entry.again, shortcut, entry, key)  # which keeps the objects alive
+        if shortcut and miss.kind_place >= 0:
+            if miss.formulas is None:
+                self._make_recent(miss.kind_place, miss.identity[: 8 * miss.words], Formulas())
+            else:
+                sizes = array("q", miss.identity)[miss.words + 1 :]
+                miss.formulas.missed(sizes, partial(self._build, key, arguments, named))
         return result
+
+    def _make_recent(self, place: int, *fields: object) -> None:
+        self._recent[place ^ 1] = self._recent[place] or self._recent[place ^ 1]
+        self._recent[place] = fields
+
+    def _build(
+        self, key: Hashable, arguments: tuple[Any, ...], named: Mapping[str, Any], sizes: list[Any]
+    ) -> tuple[list[bytes], object]:
+        """Prepare a call with these symbols for its sizes. Return the templates and the owner of its formula."""
+        arrays: list[np.ndarray] = []
+        symbols, counts = iter(sizes), COUNTS.get(arguments[0], ())
+        given = tuple(_symbolic(value, symbols, arrays, 0, at not in counts) for at, value in enumerate(arguments))
+        named = {name: _symbolic(value, symbols, arrays, 0, name not in counts) for name, value in named.items()}
+        entry = self._prepare(arrays, given, named)
+        shortcut, routine, outcome = entry.shortcut, entry.routine, entry.outcome
+        assert shortcut is not None
+        shortcut.resume = partial(_resume, routine)
+        length, part = shortcut.allocate[0] if shortcut.allocate else 0, shortcut.part or slice(0, 0)
+        result = pack([routine.operation.count if outcome else 0, length, part.start, part.stop])
+        again = outcome and partial(_again, routine, outcome)
+        return [result, *routine.templates(shortcut)], (ctypes.addressof(shortcut), again, entry, key)
 
     def remember(self, key: Hashable, entry: Entry) -> None:
         if len(self.entries) >= REMEMBERED or self._nbytes > KEPT_BYTES:
@@ -124,16 +187,29 @@ class CallCache:
         self._nbytes = 0
 
 
+def _resume(routine: Any, *arguments: Any) -> Any:
+    """Go on with a call that compiled code has begun. The last argument is its solution."""
+    return routine.solved(Solution(*arguments[-1])).resume(*arguments[:-1])
+
+
+def _again(routine: Any, outcome: Outcome, fields: tuple[Any, ...]) -> Again:
+    """Return how Python makes the call of a solution."""
+    solution = Solution(*fields)
+    return routine.solved(solution).again(solution.of(outcome))
+
+
 def key_of(arguments: Sequence[Any], named: Mapping[str, Any]) -> tuple[Hashable, list[np.ndarray]]:
     """Return the key of a call, None if it can have none, and its buffers.
 
-    A buffer is an array that is an argument, or the first item of one. It counts by type, size and whether it can be
-    written; of two that overlap, their distance counts. Other arrays count by value, and what has no hash by identity.
+    A buffer is an array that is an argument, or the first item of one, and not among the `COUNTS`.
+    It counts by type, size and whether it can be written; of two that overlap, their distance counts. Other arrays
+    count by value, and what has no hash by identity.
     """
     arrays: list[np.ndarray] = []
     try:
-        key = tuple(_describe(value, arrays) for value in arguments)
-        key += tuple((name, _describe(value, arrays)) for name, value in named.items())
+        counts = COUNTS.get(arguments[0], ())
+        key = tuple(_describe(value, arrays, 0, at not in counts) for at, value in enumerate(arguments))
+        key += tuple((name, _describe(value, arrays, 0, name not in counts)) for name, value in named.items())
         hash(key)
     except (TypeError, ValueError):
         return None, arrays
@@ -141,7 +217,7 @@ def key_of(arguments: Sequence[Any], named: Mapping[str, Any]) -> tuple[Hashable
     return (*key, apart if apart is not None and -arrays[1].nbytes < apart < arrays[0].nbytes else None), arrays
 
 
-def _describe(value: Any, arrays: list[np.ndarray], depth: int = 0, may_be_buffer: bool = True) -> Hashable:
+def _describe(value: Any, arrays: list[np.ndarray], depth: int, may_be_buffer: bool) -> Hashable:
     kind = type(value)
     if kind is np.ndarray and may_be_buffer:
         arrays.append(value)
@@ -149,9 +225,24 @@ def _describe(value: Any, arrays: list[np.ndarray], depth: int = 0, may_be_buffe
             raise TypeError
         return value.dtype, value.nbytes if value.flags.writeable else ~value.nbytes
     if kind is np.ndarray:
-        return value.dtype, value.tobytes()
+        return value.dtype, value.ndim, value.tobytes()
     if kind in (float, bytes) or (kind in (list, tuple) and depth >= MOST_DEPTH):
         raise TypeError
     if kind in (list, tuple):
         return kind, *(_describe(item, arrays, depth + 1, not depth and not at) for at, item in enumerate(value))
     return (kind, id(value)) if kind.__hash__ is None else value
+
+
+def _symbolic(value: Any, symbols: Iterator[Any], arrays: list[np.ndarray], depth: int, may_be_buffer: bool) -> Any:
+    """Return an argument with the next symbols for its sizes: the bytes of buffers, and integers in lists or arrays."""
+    kind = type(value)
+    if kind is np.ndarray and may_be_buffer:
+        arrays.append(SymbolicArray.of(value, next(symbols)))
+        return arrays[-1]
+    if kind is np.ndarray:
+        if value.ndim != 1 or value.dtype not in (np.int32, np.int64):
+            raise NoFormula
+        return [next(symbols) for _ in value]
+    if kind in (list, tuple):
+        return kind(_symbolic(item, symbols, arrays, depth + 1, not depth and not at) for at, item in enumerate(value))
+    return next(symbols) if depth and (kind is int or isinstance(value, np.integer)) else value

@@ -16,11 +16,15 @@ to find equal ones. Whatever needs a plain integer raises `NoFormula`.
 import operator
 from array import array
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import reduce
 from struct import Struct
 from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
+
+from mpitrain.errors import ScheduleError
+from mpitrain.world import Operation
 
 MOST_STEPS = 16384
 """The most steps of a formula, with its inputs."""
@@ -237,9 +241,11 @@ class Solution(NamedTuple):
     filled: tuple[bytes, ...]
 
     def of(self, thing: Any) -> Any:
-        """Return a symbol's value, also within slices, tuples and lists. Anything else is returned as it is."""
+        """Return a symbol's value, also in operations, slices, tuples and lists. Return anything else as it is."""
         if type(thing) is Symbol:
             return _WORD.unpack_from(self.values, _WORD.size * thing.step)[0]
+        if type(thing) is Operation:
+            return replace(thing, count=self.of(thing.count), nbytes=self.of(thing.nbytes))
         if type(thing) is slice:
             return slice(self.of(thing.start), self.of(thing.stop))
         return getattr(thing, "_make", type(thing))(map(self.of, thing)) if isinstance(thing, tuple | list) else thing
@@ -251,16 +257,16 @@ class Formulas(list[list[Any]]):
     _missed = 0
 
     def missed(self, numbers: Iterable[int], build: Callable[[list[Any]], tuple[Sequence[bytes], object]]) -> None:
-        """Note that no formula has served these numbers, and make one unless this is the first time.
+        """Note that no formula has served these numbers, and make one.
 
         `build` gets their symbols, and returns the arguments of `Formula.compiled`.
         """
         self._missed += 1
-        if self._missed > 1 and (self._missed <= MOST_FORMULAS or self._missed % RARELY == 0):
+        if self._missed <= MOST_FORMULAS or self._missed % RARELY == 0:
             formula = Formula(numbers)
             try:
                 self.insert(0, formula.compiled(*build(formula.inputs)))
-            except NoFormula:
+            except (NoFormula, ScheduleError):  # the latter from a table that the call itself did not need
                 self._missed += MOST_FORMULAS
             del self[MOST_FORMULAS:]
 

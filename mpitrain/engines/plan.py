@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.formulas import Solution
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed
@@ -145,17 +146,23 @@ class EngineWork(Work):
 
 
 class FinishedWork(Work):
-    """A call of a plan or routine that ended while it was started, after so many `seconds`."""
+    """A call of a plan or routine that ended while it was started, after so many `seconds`.
+
+    A routine of symbols comes with the fields of the call's `solution`.
+    """
 
     done = True
 
-    def __init__(self, source: Any, result: Any, seconds: float):
-        self._source, self.result, self._seconds = source, result, seconds
+    def __init__(self, source: Any, result: Any, seconds: float, solution: Any = None):
+        self._source, self.result, self._seconds, self._solution = source, result, seconds, solution
         self._ended, self.number = source.progress.now(), source.progress.tally.counted[0]
 
     @cached_property
     def event(self) -> Event:  # type: ignore[override]
-        return Event(self._source.operation, self._ended - self._seconds, None, self._ended)
+        operation = self._source.operation
+        if self._solution is not None:
+            operation = Solution(*self._solution).of(operation)
+        return Event(operation, self._ended - self._seconds, None, self._ended)
 
     def test(self) -> bool:
         return True

@@ -28,7 +28,7 @@ from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Observer
 from mpitrain.engines.reductions import HOST, Action, copying
 from mpitrain.engines.thread_work import ThreadWork
-from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.signature import Signature, Size
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import Allowed
@@ -343,5 +343,5 @@ def _called(call: Call, operation: Operation, started: bool) -> Signature:
     if call.own_counts:
         called = replace(called, arguments={k: v for k, v in called.arguments.items() if k != "count"})
     elif call.given_counts is not None and call.exchanged is None:
-        called = replace(called, arguments={**called.arguments, "counts": str(call.given_counts)})
+        called = replace(called, arguments={**called.arguments, "counts": Size(call.given_counts)})
     return replace(called, exchanged=call.exchanged, rank=call.rank)

@@ -20,12 +20,13 @@ from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.operations import name_of
 from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
 from mpitrain.engines.executor.routines import Announcer, Collective, Routine
+from mpitrain.engines.formulas import least, most
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.progress import NONE
 from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
-from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.signature import Signature, Size
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
 from mpitrain.world import AlgorithmLike, Work
 
@@ -52,7 +53,7 @@ class Dispatch(Calls):
     def __init__(self, world: MPIWorld, comm: MPI.Intracomm, algorithms: dict[str, AlgorithmLike]):
         super().__init__(world, comm, algorithms)
         self.notes = Notes(world.progress.tally)
-        self.cache = CallCache(self._first_call, world.progress)
+        self.cache = CallCache(self._first_call, self._prepare, world.progress)
         self.call = self.cache.call
         self._library_starts = world.progress.mode == NONE or WORKS.mover is None  # nobody would move ours on
         self._library_in_step, self._revoked = True, False
@@ -128,16 +129,32 @@ class Dispatch(Calls):
         if places is None:
             return self._with_copies(name, description, bound, routine, (args, named))
         (source, target), shifts = places
-        routine = routine.variant(description.element, shifts, self._reported_as(name, description))
-        routine.as_request = self._request_of if started else None
+        routine = self._variant(routine, name, description, shifts)
         if key is not None and description.nbytes is not None:
-            outcome = Outcome(_number_of(source, arrays), _number_of(target, arrays))
-            shortcut = routine.shortcut(routine.with_work(outcome) if started else outcome)
-            self.cache.remember(key, Entry(outcome.again(routine.start if started else routine.run), shortcut))
+            self.cache.remember(key, routine.entry(Outcome(_number_of(source, arrays), _number_of(target, arrays))))
         if started:
             return routine.start(source, target)
         routine.run(source, target)
         return routine.engine.linger()
+
+    def _prepare(self, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Entry:
+        """Return the entry of a call that has a shortcut, and do not make the call."""
+        name, started = given[0], given[0] in BLOCKING_NAMES
+        description = COLLECTIVES[BLOCKING_NAMES.get(name, name)](self._place, *given[1:], **named)
+        if self.by_library(description, started=started):
+            return self._starting(name, description) if started else self._blocking(name, description)
+        way = self._way(description, started=started)
+        arguments = self._arguments(description, way, description.bind(), description.counts)
+        routine: Any = self.world.routine(*arguments, started=started)
+        memories, shifts = cast(Any, _places(description, routine))
+        outcome = Outcome(*(_number_of(memory, arrays) for memory in memories))  # type: ignore[arg-type]
+        return self._variant(routine, name, description, shifts).entry(outcome)
+
+    def _variant(self, routine: Collective, name: str, description: Description, shifts: tuple[int, int]) -> Collective:
+        """Return a routine of the world as the call of this method needs it."""
+        routine = routine.variant(description.element, shifts, self._reported_as(name, description))
+        routine.as_request = self._request_of if name in BLOCKING_NAMES else None
+        return routine
 
     def _told(self, description: Description) -> list[int] | None:
         world = self.world
@@ -158,7 +175,7 @@ class Dispatch(Calls):
         given: tuple[Arguments, Mapping[str, Any]],
     ) -> None:  # fmt: skip
         """Make a call whose data must be packed or fetched from a device. If all ranks' must, the library does it."""
-        routine = routine.variant(description.element, (0, 0), self._reported_as(name, description))
+        routine = self._variant(routine, name, description, (0, 0))
         arrays = bound.buffer, bound.buffer if bound.received is None else bound.received
         prepare = partial(_do, bound.before)
         if description.library and self._way(description).algorithm == AUTO and not description.overwritten:
@@ -184,8 +201,8 @@ class Dispatch(Calls):
     def _signature(self, description: Description, verb: str = "") -> Signature:
         combination, counts = description.combination, description.counts
         arguments = {
-            "nbytes": description.nbytes,
-            "counts": counts if description.nbytes is not None and len(set(counts or ())) > 1 else None,
+            "nbytes": None if description.nbytes is None else Size(description.nbytes),
+            "counts": Size(counts) if description.nbytes is not None and not _are_equal(counts) else None,
             "dtype": None if combination is None else combination.dtype,
             "op": None if combination is None else getattr(combination.op, "name", combination.op),
             "algorithm": LIBRARY,
@@ -208,7 +225,7 @@ class Dispatch(Calls):
                 note.end(noted)
             routine.engine.channel.raise_earlier()
 
-        return Entry(again, routine.shortcut(Outcome(then=getattr(self._place.comm, name))))
+        return Entry(again, routine.shortcut(Outcome(then=getattr(self._place.comm, name))), routine)
 
     def _starting(self, name: str, description: Description) -> Entry:
         """Return how the library starts a nonblocking call, unless a rank is known to make another."""
@@ -230,7 +247,7 @@ class Dispatch(Calls):
             routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
             return library(*args[1:], **named)
 
-        return Entry(again, routine.shortcut(Outcome(then=library)))
+        return Entry(again, routine.shortcut(Outcome(then=library)), routine)
 
     def _start_once_compared(
         self, name: str, args: Arguments, named: Mapping[str, Any], signature: Signature
@@ -274,6 +291,10 @@ class _Starter(Announcer):
             raise
 
 
+def _are_equal(counts: list[int] | None) -> bool:
+    return not counts or least(*counts) == most(*counts)
+
+
 def _do(actions: Any) -> None:
     for action in actions:
         action()
@@ -305,8 +326,9 @@ def _is_constant(value: Any) -> bool:
 def _places(description: Description, routine: Collective) -> tuple[list[Any], tuple[int, int]] | None:
     """Return the caller's memory for input and output, and the shifts in it; None unless the data can stay there."""
     combination = description.combination
-    blocks_coincide = len(set(description.counts or ())) <= 1 and description.nbytes is not None
-    if description.overwritten and not (blocks_coincide and routine.reads_all_first()):
+    if description.overwritten and not (
+        description.nbytes is not None and _are_equal(description.counts) and routine.reads_all_first()
+    ):
         return None
     memories: list[Any] = [None, None]
     shifts = [0, 0]

@@ -128,6 +128,11 @@ class Channel:
         state.spins, state.arithmetic = 0 if crowded else SPINS, kernels.arithmetic if kernels else 0
         state.size, state.call = len(regions), 1
 
+    @property
+    def is_compiled(self) -> bool:
+        """Return True if compiled code runs the tables."""
+        return self._compiled is not None
+
     def advance(self, run: Run, patience: int) -> bool:
         """Move on the queue up to this run; return True if it is done. No wait lasts longer than `patience` ns."""
         with self._lock:

@@ -5,20 +5,22 @@ The calls of a world share one channel. Each plan has its own, so that plans may
 
 import ctypes
 from collections.abc import Callable
+from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
 from mpitrain.base import native
-from mpitrain.engines.cache import Outcome, Shortcut
+from mpitrain.engines.cache import ANNOUNCEMENT, TABLE, Again, Entry, Outcome, Shortcut
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import Check, Comparison
 from mpitrain.engines.execute import Messenger
-from mpitrain.engines.executor.channel import Channel, Run, announcement_of
+from mpitrain.engines.executor.channel import ANNOUNCED, Channel, Run, announcement_of
 from mpitrain.engines.executor.instructions import Shape
-from mpitrain.engines.executor.rows import Table
+from mpitrain.engines.executor.rows import Table, solved_table
+from mpitrain.engines.formulas import Solution
 from mpitrain.engines.plan import EngineWork, FinishedWork, ReplayedPlan
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.recorder import RECORDER, Note
@@ -162,6 +164,18 @@ class Routine:
         run = self.staged_run(None, None, b"")
         return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome)
 
+    def templates(self, shortcut: Shortcut) -> list[bytes]:
+        """Return what a formula must fill in for this shortcut, if the routine's sizes are symbols."""
+        return [self.table.packed, self.announcement]
+
+    def solved(self, solution: Solution) -> Self:
+        """Return this routine of symbols for the sizes of a solution."""
+        routine = copy(self)
+        routine.table = solved_table(self.table, solution, solution.filled[TABLE])
+        routine.announcement = solution.filled[ANNOUNCEMENT]
+        routine.called = Signature.decoded(routine.announcement[ANNOUNCED.size :])
+        return routine
+
 
 class Announcer(Routine):
     """Compares a call that may not wait for other ranks. What is not known at once is raised by a later call."""
@@ -188,7 +202,8 @@ class Collective(Routine):
         super().__init__(engine, called, note, table=table)
         self.shape, self.operation, self.reduction = shape, operation, (shape.dtype, shape.op)
         self._variants: dict[object, Collective] = {}
-        if called.call.startswith("start_"):
+        self._starts = called.call.startswith("start_")
+        if self._starts:
             self.patience = engine.patience_at_start(operation.nbytes)
 
     def own_channel(self, run: Run, call: Call) -> Channel:
@@ -221,10 +236,25 @@ class Collective(Routine):
         super().resume(source, target, site)
         return self.engine.channel.raise_earlier()
 
-    def with_work(self, outcome: Outcome) -> Outcome:
-        """Return the outcome of this call, which only starts, for its shortcut."""
-        finished, as_request = partial(FinishedWork, self), self.as_request
-        return outcome._replace(finished=(lambda *ended: as_request(finished(*ended))) if as_request else finished)
+    def solved(self, solution: Solution) -> Self:
+        routine = super().solved(solution)
+        routine.shape = self.shape._replace(lengths=solution.of(self.shape.lengths))
+        routine.operation = solution.of(self.operation)
+        routine.note.set_count(routine.operation.count)
+        return routine
+
+    def again(self, outcome: Outcome) -> Again:
+        """Return how Python makes or starts this call."""
+        return outcome.again(self.start if self._starts else self.run)
+
+    def entry(self, outcome: Outcome) -> Entry:
+        """Return how the cache makes or starts this call."""
+        if self._starts:
+            finished, as_request = partial(FinishedWork, self), self.as_request
+            outcome = outcome._replace(
+                finished=(lambda *ended: as_request(finished(*ended))) if as_request else finished
+            )
+        return Entry(self.again(outcome), self.shortcut(outcome), self, outcome=outcome)
 
     def run(self, source: Array, target: Array, result: Any = None, site: bytes = b"") -> Any:
         """Make the call, wait until it is done, and return `result`."""

@@ -25,6 +25,7 @@ from mpitrain.engines.check import wanted
 from mpitrain.engines.execute import BoundStep, StagedPlan
 from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.executor.routines import Collective, Engine, TableCheck, TablePlan
+from mpitrain.engines.formulas import pinned, value_of
 from mpitrain.engines.mpi.clock import clock_offset
 from mpitrain.engines.mpi.library import LibraryCall, LibraryPlan, library_can
 from mpitrain.engines.mpi.messages import Message, MPIMessenger, envelope, receive, start_receive, start_send, wildcards
@@ -57,6 +58,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.lifeline import tell
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 from mpitrain.tuning import Choice, choose
+from mpitrain.tuning.choose import band_of
 from mpitrain.world import Array, Envelope, Operation, Plan, Window, Work, World
 
 CACHED = (
@@ -100,7 +102,7 @@ class MPIWorld(ScheduledWorld):
                 self.check = TableCheck(self.executor, self.messenger, checked)
         self.engines = ("mpi",) if self.shared is None else (SHARED,) if engine == SHARED else (SHARED, "mpi")
         self.engine = self.engines[0]
-        self.cache, self._closing = CallCache(self._first_call, self.progress), False
+        self.cache, self._closing = CallCache(self._first_call, self._prepare, self.progress), False
         self.cache.serve(self, MPIWorld, CACHED)
         self._port = Port(self._talk, self.messenger)
         self._port.serve(self, MPIWorld)
@@ -301,6 +303,12 @@ class MPIWorld(ScheduledWorld):
         self._remember(key, arrays, arguments, plan, started)
         return result
 
+    def _prepare(self, arrays: list[np.ndarray], given: tuple[Any, ...], named: Any) -> Entry:
+        """Return the entry of a call that has a shortcut, and do not make the call."""
+        started, collective, arguments = spelled_out(given[0], given[1:], named)
+        plan: Any = self._bound(collective, *arguments, started=started)
+        return plan.routine.entry(outcome_of(self, plan.operation, arrays, arguments))
+
     def routine(self, collective: str, *arguments: Any, started: bool = False) -> Collective | None:
         """Return a call, prepared for any arrays like these; None unless the world's `executor` runs it."""
         key, arrays = key_of(("_start" if started else "_run", collective, *arguments), {})
@@ -327,10 +335,7 @@ class MPIWorld(ScheduledWorld):
         if outcome is None:
             return
         if isinstance(plan, TablePlan):
-            routine = plan.routine
-            again = outcome.again(routine.start if started else routine.run)
-            shortcut = routine.shortcut(routine.with_work(outcome) if started else outcome)
-            self.cache.remember(key, Entry(again, shortcut, routine))
+            self.cache.remember(key, plan.routine.entry(outcome))
         elif (repeat := plan.again(started)) is not None:
             self.cache.remember(key, Entry(lambda arrays, *_: repeat(arrays[0] if arrays else np.zeros(1, np.uint8))))
 
@@ -346,6 +351,9 @@ class MPIWorld(ScheduledWorld):
 
     def _choose(self, collective: str, nbytes: int, engine: str = "auto", **call: bool) -> Choice:
         engines = self.engines if engine == "auto" else (self._asked(engine),)
+        if call.get("once"):  # so that one formula serves all sizes of a band
+            band = band_of(collective, value_of(nbytes), self.tuning)
+            nbytes = band * pinned(-(-nbytes // band))
         return choose(collective, nbytes, self.tuning, engines=engines, **call)
 
     def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:

@@ -10,18 +10,20 @@ import time
 from array import array
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
 from mpitrain.engines.binding import program_of
 from mpitrain.engines.buffers import address
-from mpitrain.engines.cache import Outcome, Shortcut
+from mpitrain.engines.cache import IN_PLACE, Outcome, Shortcut
 from mpitrain.engines.call import Call
+from mpitrain.engines.chunks import cut_blocks
 from mpitrain.engines.executor.channel import NO_OFFER, Channel, Offer, Offering, Run
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.routines import BRIEF, Array, Collective, Engine
 from mpitrain.engines.executor.rows import TRANSFER, Table
+from mpitrain.engines.formulas import Formulas, Solution
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
@@ -47,6 +49,8 @@ CROWDED_SUMS, CROWDED_MOVES = 16, 64
 LINGERING = 0.2
 """Seconds that a rank that only sends waits for the others in its first call of a kind, to report a mistake at once."""
 
+TABLES_KEPT = 4
+"""How many tables a collective keeps beside its ordinary one."""
 
 DECLINED: Offer = (-1, -1)
 """The offer of a rank that would rather let the MPI library make the call."""
@@ -84,6 +88,7 @@ class SharedEngine(Engine):
         transfers, intel = zip(*allgather((all(map(arena.may_transfer, processes)), _is_intel())), strict=True)
         self.limits = Limits(self.buffer_bytes, all(transfers), crowded, all(intel))
         self.arrays_at = lru_cache(256)(partial(_arrays_at, self.arena))
+        self.by_counts = lru_cache(64)(lambda *kind: Formulas())  # of each kind of alltoall with counts
         self.channel = self.new_channel(DEPTH, self.buffer_bytes)
 
     def new_channel(self, depth: int, buffer_bytes: int) -> SharedChannel:
@@ -155,8 +160,20 @@ class SharedCollective(Collective):
         large = not any(shifts) and (self._told or operation.nbytes >= factor * IN_PLACE_FROM)
         table = NEGOTIATION if self._told else ordinary_table(shape, engine.limits, shifts)
         super().__init__(engine, table, shape, operation, called)
-        self._offering = Offering(arena.RANGES, bytearray()) if large else None
-        self._tables = lru_cache(4)(partial(_table_of, shape, engine.limits, shifts))
+        by_counts = engine.by_counts(shape.algorithm, shape.dtype, shape.meets) if self._told else None
+        self._offering = Offering(arena.RANGES, bytearray(), by_counts) if large else None
+        self._shifts, self._tables = shifts, dict[tuple[bool, tuple[bytes, ...]], Table]()
+
+    def templates(self, shortcut: Shortcut) -> list[bytes]:
+        in_place = [] if shortcut.offering is None or self._told else [self._table_of(True, ()).packed]
+        return super().templates(shortcut) + in_place
+
+    def solved(self, solution: Solution) -> Self:
+        routine = super().solved(solution)
+        routine._shifts, routine._tables = solution.of(self._shifts), {}
+        if self._offering is not None:
+            routine._offering = self._offering._replace(table=bytearray().join(solution.filled[IN_PLACE:]))
+        return routine
 
     def reads_all_first(self) -> bool:
         shape = self.shape
@@ -211,6 +228,9 @@ class SharedCollective(Collective):
         if run.offering is not None and not self._told:  # the others' counts may differ in the next call
             self.engine.channel.note_mappings(offers, run.peers)
             run.offering.table[:] = run.table.packed
+        elif run.offering is not None and not run.peers and self.engine.channel.is_compiled:
+            assert run.offering.by_counts is not None
+            run.offering.by_counts.missed(_counts_in(texts), lambda counts: ([self._by_counts(counts).packed], None))
 
     def bind(self, run: Run, offers: tuple[Offer, ...], texts: tuple[bytes, ...]) -> None:
         """Give the run its table and its peers' arrays, by what all ranks have announced."""
@@ -218,14 +238,32 @@ class SharedCollective(Collective):
         if not (in_place or self._told):
             run.table = self.table
             return
-        run.table = self._tables(in_place, texts if self._told else ())
+        run.table = self._table_of(in_place, texts if self._told else ())
         if in_place:
             run.peers, run.addresses = self.engine.arrays_at(offers)
 
+    def _table_of(self, in_place: bool, texts: tuple[bytes, ...]) -> Table:
+        """Return the table in place, or that of an alltoall whose counts are in the `texts`. The last few are kept."""
+        if (in_place, texts) not in self._tables:
+            if len(self._tables) >= TABLES_KEPT:
+                self._tables.clear()
+            buffer_bytes = self.engine.buffer_bytes
+            table = self._by_counts(_counts_in(texts), in_place) if texts else in_place_table(self.shape, buffer_bytes)
+            self._tables[in_place, texts] = table
+        return self._tables[in_place, texts]
 
-def _table_of(shape: Shape, limits: Limits, shifts: tuple[int, int], in_place: bool, texts: tuple[bytes, ...]) -> Table:
-    """Return the table in place, or the ordinary one. `texts` tell the counts of an alltoall."""
-    if texts:
-        counts: Any = [Signature.decoded(text).exchanged for text in texts]
-        shape = shape._replace(lengths=shape.lengths._replace(exchanged=counts))
-    return in_place_table(shape, limits.buffer_bytes) if in_place else ordinary_table(shape, limits, shifts)
+    def _by_counts(self, counts: list[int], in_place: bool = False) -> Table:
+        """Return the table of an alltoall. `counts` are what each rank gives to all ranks, and then wants from all."""
+        engine, size = self.engine, self.engine.size
+        lists = [counts[at : at + size] for at in range(0, len(counts), size)]
+        exchanged = [*zip(lists[::2], lists[1::2], strict=True)]
+        wanted = cut_blocks(exchanged[engine.rank][1], self.shape.lengths.block_chunks)
+        shape = self.shape._replace(lengths=self.shape.lengths._replace(lengths=wanted, exchanged=exchanged))
+        if in_place:
+            return in_place_table(shape, engine.buffer_bytes)
+        return ordinary_table(shape, engine.limits, self._shifts)
+
+
+def _counts_in(texts: tuple[bytes, ...]) -> list[int]:
+    """Return the counts that end the ranks' announcements of an alltoall. Defines `read_counts` in executor.c."""
+    return array("q", b"".join(text[-16 * len(texts) :] for text in texts)).tolist()

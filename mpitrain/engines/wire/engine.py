@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
@@ -11,6 +11,7 @@ from mpitrain.engines.executor.channel import BUFFERS, Channel, Run
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.routines import Array, Collective, Engine
 from mpitrain.engines.executor.rows import LINE, Table, rounded
+from mpitrain.engines.formulas import Solution
 from mpitrain.engines.progress import THREAD, Progress
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
@@ -133,7 +134,7 @@ class WireCollective(Collective):
     """A collective of one shape, by messages.
 
     In a rooted collective some ranks hear of nobody, so that a difference may show in a later call only. Hence the
-    ranks also meet in the first call of each kind.
+    ranks also meet in the first call of each kind, whatever its size.
     """
 
     engine: WireEngine
@@ -151,9 +152,14 @@ class WireCollective(Collective):
         choose = None if self._hears_all else self._choose_table
         return Run(self.table, self.announcement, site, source, target, self.reduction, choose=choose)
 
+    def solved(self, solution: Solution) -> Self:
+        routine = super().solved(solution)
+        routine._shifts = solution.of(self._shifts)
+        return routine
+
     def _choose_table(self, run: Run) -> None:
         run.table = self.table
-        if self.engine.channel.is_first_of_kind(self.called.number, run.number):
+        if self.engine.channel.is_first_of_kind(self.called.kind, run.number):
             run.table, _ = self.engine.table_of(self.shape._replace(meets=True), self._shifts)
             self.engine.channel.make_room(run.table)
 
