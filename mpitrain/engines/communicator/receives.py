@@ -9,9 +9,9 @@ import numpy as np
 
 from mpitrain.engines.communicator.arguments import simple
 from mpitrain.engines.communicator.datatypes import convert
-from mpitrain.engines.communicator.methods import Method
+from mpitrain.engines.communicator.methods import KNOWN, NUMBERS, Method
 from mpitrain.engines.mpi.bounded import SHORT, SPARE, bounded
-from mpitrain.engines.mpi.messages import as_bytes
+from mpitrain.engines.mpi.messages import as_bytes, bounded_bytes
 from mpitrain.engines.mpi.start import MPI
 
 REMEMBERED = 1024
@@ -31,6 +31,22 @@ class Bounds(NamedTuple):
 
 
 _KNOWN: dict[Hashable, Bounds] = {}
+
+_PLAIN = frozenset(map(np.dtype, KNOWN))
+
+
+def _plain_bytes(spec: Any) -> int:
+    """Return the bytes of an array of numbers, alone or with a predefined datatype and a count; else 0."""
+    if type(spec) is np.ndarray:
+        return spec.nbytes if spec.dtype in _PLAIN else 0
+    if type(spec) not in (list, tuple) or not 2 <= len(spec) <= 3:
+        return 0
+    array, datatype = spec[0], spec[-1]
+    if type(array) is not np.ndarray or id(datatype) not in NUMBERS:
+        return 0
+    if len(spec) == 2:
+        return 0 if array.nbytes % datatype.size else array.nbytes
+    return spec[1] * datatype.size if type(spec[1]) is int and spec[1] > 0 else 0
 
 
 def _key_of(spec: Any) -> Hashable:
@@ -71,12 +87,8 @@ def _within(spec: Any, is_sent: bool = False) -> Any:
 
     `is_sent`: its data are sent, too.
     """
-    if type(spec) is np.ndarray:  # the most usual case, without further calls
-        nbytes = spec.nbytes
-        if nbytes > SHORT:
-            return spec
-        if nbytes and (known := _KNOWN.get((spec.dtype, nbytes))):
-            return [spec, 1, known.datatype]
+    if nbytes := _plain_bytes(spec):
+        return spec if nbytes > SHORT else [spec if type(spec) is np.ndarray else spec[0], 1, bounded_bytes(nbytes)]
     bounds = _bounds_of(spec)
     if bounds is None or bounds.nbytes > SHORT:
         return spec
@@ -85,17 +97,18 @@ def _within(spec: Any, is_sent: bool = False) -> Any:
     return spec if is_sent or bounds.itemsize == 1 else SPARE  # which must not hold a whole element
 
 
-def _long_bounds(spec: Any) -> Bounds | None:
-    """Return the bounds of a long buffer; None for any other."""
-    bounds = _bounds_of(spec)
-    return bounds if bounds is not None and bounds.nbytes > SHORT else None
+def _long_bytes(spec: Any) -> int:
+    """Return the bytes of a long buffer; 0 for any other."""
+    nbytes = _plain_bytes(spec) or getattr(_bounds_of(spec), "nbytes", 0)
+    return nbytes if nbytes > SHORT else 0
 
 
-def _probe_and_receive(comm: MPI.Intracomm, buf: Any, bounds: Bounds, source: int, tag: int, status: Any) -> None:
+def _probe_and_receive(comm: MPI.Intracomm, buf: Any, nbytes: int, source: int, tag: int, status: Any) -> None:
     """Receive into a long buffer, with its bounded datatype only if the message does not fit."""
     status = MPI.Status() if status is None else status
     message = MPI.Intracomm.Mprobe(comm, source, tag, status)
-    message.Recv(buf if status.Get_elements(MPI.BYTE) <= bounds.nbytes else bounds.of(buf), status)
+    bounds = None if status.Get_elements(MPI.BYTE) <= nbytes else _bounds_of(buf)
+    message.Recv(buf if bounds is None else bounds.of(buf), status)
 
 
 def receiving(name: str) -> Method:
@@ -114,8 +127,8 @@ def receive(
     self: MPI.Intracomm, buf: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: Any = None
 ) -> None:
     guarded = _within(buf)
-    if guarded is buf and (bounds := _long_bounds(buf)):
-        return _probe_and_receive(self, buf, bounds, source, tag, status)
+    if guarded is buf and (nbytes := _long_bytes(buf)):
+        return _probe_and_receive(self, buf, nbytes, source, tag, status)
     return MPI.Intracomm.Recv(self, guarded, source, tag, status)
 
 
@@ -142,12 +155,12 @@ def exchange(
     if dest == self.Get_rank():
         sendbuf = _within(sendbuf, is_sent=True)
     guarded = _within(recvbuf)
-    if guarded is not recvbuf or not (bounds := _long_bounds(recvbuf)):
+    if guarded is not recvbuf or not (nbytes := _long_bytes(recvbuf)):
         return MPI.Intracomm.Sendrecv(self, sendbuf, dest, sendtag, guarded, source, recvtag, status)
     MPI.Intracomm.Iprobe(self, source, recvtag)  # refuses a wrong source or tag before anything is sent
     sending = MPI.Intracomm.Isend(self, sendbuf, dest, sendtag)
     try:
-        return _probe_and_receive(self, recvbuf, bounds, source, recvtag, status)
+        return _probe_and_receive(self, recvbuf, nbytes, source, recvtag, status)
     finally:
         sending.Wait()
 
@@ -155,10 +168,12 @@ def exchange(
 @wraps(MPI.Intracomm.Sendrecv_replace)
 def replace(self: MPI.Intracomm, buf: Any, dest: int, sendtag: int = 0, *args: Any, **named: Any) -> None:
     guarded = _within(buf, is_sent=True)
-    if guarded is not buf or not (bounds := _long_bounds(buf)):
+    if guarded is not buf or not (nbytes := _long_bytes(buf)):
         return MPI.Intracomm.Sendrecv_replace(self, guarded, dest, sendtag, *args, **named)
-    copy = as_bytes(np.empty(bounds.nbytes, np.uint8))
-    convert(buf, copy)
+    if type(buf) is np.ndarray and buf.flags.c_contiguous:
+        copy = buf.copy()
+    else:
+        convert(buf, copy := as_bytes(np.empty(nbytes, np.uint8)))
     return exchange(self, copy, dest, sendtag, buf, *args, **named)
 
 
