@@ -214,7 +214,7 @@ static PyObject *settled(PyObject *bound, PyObject *nothing) {
 
 /* The driver. Its state is a bytearray, and each function waits for its lock without the GIL. */
 
-enum { NEW_DRIVER, DRIVE, HAND_OVER, TAKE_BACK, END_DRIVER };
+enum { NEW_DRIVER, DRIVE, HAND_OVER, TAKE_BACK, AWAIT_NEWS, WAKE_NODE, END_DRIVER };
 
 static PyObject *tell_driver(PyObject *bound, PyObject *argument) {
     long verb = PyLong_AsLong(ITEM(bound, 1));
@@ -224,8 +224,10 @@ static PyObject *tell_driver(PyObject *bound, PyObject *argument) {
     PyThreadState *state = PyEval_SaveThread();
     if (verb == NEW_DRIVER) *driver = (Driver){.lock = PTHREAD_MUTEX_INITIALIZER, .woken = PTHREAD_COND_INITIALIZER};
     if (verb == DRIVE) drive(driver, value);
-    if (verb == HAND_OVER) hand_over(driver, (Wire *)(intptr_t)value);
-    if (verb == TAKE_BACK) take_back(driver, (Wire *)(intptr_t)value);
+    if (verb == HAND_OVER) hand_over(driver, (Driven *)(intptr_t)value);
+    if (verb == TAKE_BACK) take_back(driver, (Driven *)(intptr_t)value);
+    if (verb == AWAIT_NEWS) await_news(driver, value);
+    if (verb == WAKE_NODE) wake_node((Channel *)(intptr_t)value);
     if (verb == END_DRIVER) end_driver(driver);
     PyEval_RestoreThread(state);
     return Py_NewRef(Py_None);

@@ -1,7 +1,11 @@
 /* Runs a table of messages and shared memory, strand by strand. Defined in mpitrain/engines/wire/protocol.py. */
 #define _GNU_SOURCE
 
+#include <limits.h>
+#include <linux/futex.h>
 #include <sched.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 #include "wire.h"
 
@@ -224,7 +228,9 @@ int execute_messages(Wire *w, const Call *call, Word patience) {
     }
 }
 
-/* The driver */
+/* The driver. It also runs channels in shared memory. */
+
+enum { SPINS_FOR_SLEEPERS = 8 }; /* how many rounds of spinning it takes another rank's driver to wake up */
 
 static void lock(Driver *d) {
     d->wanted++;
@@ -237,19 +243,33 @@ static void unlock_and_wake(Driver *d) {
     pthread_cond_signal(&d->woken);
 }
 
-void hand_over(Driver *d, Wire *w) {
+static void sleep_on(void *word, int value, Word pause) {
+    syscall(SYS_futex, word, FUTEX_WAIT, value, &(struct timespec){0, pause}, NULL, 0);
+}
+
+static void wake_all_on(void *word) { syscall(SYS_futex, word, FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }
+
+/* Return the word in shared memory on which the drivers of a node sleep. Its value does not matter. */
+INLINE int *bell_of(const Channel *c) { return (int *)(intptr_t)c->regions[0]; }
+
+void wake_node(const Channel *c) { wake_all_on(bell_of(c)); }
+
+/* Return true if all ranks of a node have entered a call, so that it only waits for those that sleep. */
+INLINE bool has_met(const Channel *c) { return !c->by_messages && c->met == c->call; }
+
+void hand_over(Driver *d, Driven *driven) {
     lock(d);
-    Wire **last = &d->wires;
+    Driven **last = &d->channels;
     while (*last) last = &(*last)->next;
-    *last = w, w->next = NULL;
+    *last = driven, driven->next = NULL;
     unlock_and_wake(d);
 }
 
-void take_back(Driver *d, Wire *w) {
+void take_back(Driver *d, Driven *driven) {
     lock(d);
-    Wire **at = &d->wires;
-    while (*at && *at != w) at = &(*at)->next;
-    if (*at) *at = w->next;
+    Driven **at = &d->channels;
+    while (*at && *at != driven) at = &(*at)->next;
+    if (*at) *at = driven->next;
     pthread_mutex_unlock(&d->lock);
 }
 
@@ -259,19 +279,47 @@ void end_driver(Driver *d) {
     unlock_and_wake(d);
 }
 
+void await_news(Driver *d, Word pause) {
+    sleep_on(&d->news, d->heard, pause);
+    d->heard = d->news;
+}
+
+/* Move a call in shared memory on. It never yields the core, which the program would keep for milliseconds. */
+static int run_shared(Channel *c, const Call *call) {
+    Word row = c->row, segment = c->segment;
+    int status = execute(c, call, has_met(c) ? -1 : 0);
+    if (status != WAITING || !has_met(c)) return status;
+    if (c->row != row || c->segment != segment) wake_node(c);
+    for (int spins = 0; spins < SPINS_FOR_SLEEPERS && status == WAITING; spins++) status = execute(c, call, -1);
+    return status;
+}
+
 void drive(Driver *d, Word pause) {
     pthread_mutex_lock(&d->lock);
     while (!d->over) {
         bool moved = false, waiting = false;
-        for (Wire *w = d->wires; w; w = w->next) {
-            Word at = w->channel.call - w->first;
-            if (at < w->count) waiting |= run_strands(w, &w->calls[at], &moved) <= WAITING;
+        int silent = 0, *bell = &silent;
+        for (Driven *each = d->channels; each; each = each->next) {
+            if (each->ended == each->count || each->stopped) continue;
+            Channel *c = each->channel;
+            const Call *call = &each->calls[each->ended];
+            int status = c->by_messages ? run_strands((Wire *)c, call, &moved) : run_shared(c, call);
+            waiting = true;
+            if (status == WAITING) {
+                if (!c->by_messages) bell = bell_of(c);
+                continue;
+            }
+            ++*(status == DONE ? &each->ended : &each->stopped);
+            moved = true;
+            d->news++;
+            wake_all_on(&d->news);
         }
         if (!waiting) {
             pthread_cond_wait(&d->woken, &d->lock);
         } else if (!moved || d->wanted) {
+            int value = *(volatile int *)bell;
             pthread_mutex_unlock(&d->lock);
-            nanosleep(&(struct timespec){0, pause}, NULL);
+            sleep_on(bell, value, pause);
             pthread_mutex_lock(&d->lock);
         }
     }

@@ -22,16 +22,28 @@ typedef struct {
     Word row, segment, posted, done, turn;
 } Strand;
 
-/* Who moves channels on while Python computes. `wanted` counts the threads that wait for its lock. */
+/* A channel that the driver has, with `count` calls from number `first` on. It has `ended` so many of them, and has
+   `stopped` if the next needs Python. */
+typedef struct Driven {
+    Channel *channel;
+    const Call *calls;
+    Word first, count;
+    _Atomic Word ended, stopped;
+    struct Driven *next;
+} Driven;
+
+/* Who moves channels on while Python computes. `wanted` counts the threads that wait for its lock. `news` counts the
+   calls that have ended or stopped, of which Python has `heard`. */
 typedef struct Driver {
     pthread_mutex_t lock;
     pthread_cond_t woken;
-    struct Wire *wires;
+    Driven *channels;
     _Atomic Word wanted;
+    _Atomic int news, heard;
     Word over;
 } Driver;
 
-typedef struct Wire {
+typedef struct {
     Channel channel;
     PostMessage *send, *receive;
     TestRequest *test;
@@ -39,10 +51,6 @@ typedef struct Wire {
     Word comm, byte, tag, frame_bytes;
     char *history, *staging, *next_staging;
     Word staged, chain, stopped, fault, error;
-    /* For the driver: the calls from number `first` on, and the next channel in its list. */
-    const Call *calls;
-    Word first, count;
-    struct Wire *next;
     Strand strands[1 + MOST_STRANDS];
 } Wire;
 
@@ -51,6 +59,12 @@ int execute_messages(Wire *wire, const Call *call, Word patience);
 
 /* Move on the channels that were handed over, until `end_driver`. Sleep `pause` ns whenever none can move. */
 void drive(Driver *driver, Word pause);
-void hand_over(Driver *driver, Wire *wire);
-void take_back(Driver *driver, Wire *wire);
+void hand_over(Driver *driver, Driven *driven);
+void take_back(Driver *driver, Driven *driven);
 void end_driver(Driver *driver);
+
+/* Wake the drivers of all ranks of a channel in shared memory. */
+void wake_node(const Channel *channel);
+
+/* Sleep until the driver has news, for at most `pause` ns. */
+void await_news(Driver *driver, Word pause);

@@ -13,8 +13,10 @@ from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.communicator.choice import AUTO, Choices, Selection
 from mpitrain.engines.communicator.describe import Bound, Describe, Description, Member
 from mpitrain.engines.communicator.requests import CollectivePrequest, CollectiveRequest, started
+from mpitrain.engines.executor.rows import numbers_of
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.progress import NONE, THREAD
+from mpitrain.engines.reductions import OPS
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.world import AlgorithmLike, Plan
@@ -144,6 +146,7 @@ class Calls:
             kept,
             started,
             ours,
+            ours and combination is not None and numbers_of(combination.dtype, OPS[str(combination.op)])[0] > 0,
         )
 
     def _told(self, description: Description) -> list[int] | None:

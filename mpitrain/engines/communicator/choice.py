@@ -26,6 +26,9 @@ UNKNOWN_TO_SOME = {"gather": "Gatherv", "scatter": "Scatterv", "alltoall": "Allt
 SMALLEST_PLAN = 16 * KIB
 """Bytes above which a persistent call in memory that the ranks share is ours."""
 
+SMALLEST_REQUEST = 256 * KIB
+"""Bytes from which an Iallreduce on one node is ours, and a persistent call between nodes."""
+
 LARGEST = 1 << 30
 """Bytes up to which `explain` looks."""
 
@@ -95,10 +98,10 @@ class Choices:
 
     def _way(
         self, collective: str, nbytes: int | None, commutative: bool, library: bool, kept: bool = False,
-        started: bool = False, our_op: bool = True,
+        started: bool = False, our_op: bool = True, compiled_op: bool = True,
     ) -> Selection:  # fmt: skip
         """`kept`: for a plan; `started`: for a call that returns before it is done; `our_op`: our engines combine by
-        themselves, and not by the library's Reduce_local."""
+        themselves, and not by the library's Reduce_local; `compiled_op`: they need no Python for that."""
         library = library and self._world.has_library and (nbytes or 0) < 1 << 31  # MPI 3 counts no further
         library = library and (not kept or _has_persistent_collectives())
         named = self.algorithms.get(collective)
@@ -106,10 +109,12 @@ class Choices:
             return BY_LIBRARY if named == LIBRARY else Selection(named)
         # Our requests need a thread wherever the program waits in MPI's own functions, and Startall refuses ours.
         small_plan = kept and not (self.lent and (nbytes or 0) > SMALLEST_PLAN)
-        slower = len(self._world.engines) > 1 and (small_plan or not our_op)
-        if library and (nbytes is None or slower or (started and self._shares)):
+        is_large = (nbytes or 0) >= SMALLEST_REQUEST
+        slower = (small_plan or not our_op) if len(self._world.engines) > 1 else kept and not (is_large or self._shares)
+        large_sum = collective == "allreduce" and is_large and compiled_op and self._world.size > 1
+        if library and (nbytes is None or slower or (started and self._shares and not large_sum)):
             return BY_LIBRARY
-        engine = "mpi" if started and "mpi" in self._world.engines else AUTO
+        engine = "mpi" if started and not large_sum and "mpi" in self._world.engines else AUTO
         choice = self.choice(collective, nbytes or 0, commutative, library, not kept, engine)
         return BY_LIBRARY if choice.algorithm == LIBRARY else Selection(AUTO, engine)
 

@@ -69,7 +69,9 @@ def gather_on_host(text: str) -> list[str]:
 
 def shared_engine(comm: MPI.Intracomm, progress: Progress, crowded: bool) -> SharedEngine:
     """Return the engine of ranks that share a node. Collective; `OSError` on all if they cannot share memory."""
-    return SharedEngine(comm.Get_rank(), partial(_allgather, comm), progress, crowded, _fence(), mismatch_among(comm))
+    engine = SharedEngine(comm.Get_rank(), partial(_allgather, comm), progress, crowded, _fence(), mismatch_among(comm))
+    engine.driver = DRIVER
+    return engine
 
 
 def wire_engine(

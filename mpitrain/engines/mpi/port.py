@@ -91,5 +91,5 @@ class Port(ctypes.Structure):
         for verb, name in enumerate(METHODS):
             method = getattr(world, name)
             compiled = native.bound("message", ctypes.addressof(self), self, verb, method)
-            if compiled and method.__func__ is getattr(kind, name):
+            if compiled and _MESSAGE_TYPE and method.__func__ is getattr(kind, name):
                 setattr(world, name, update_wrapper(partial(compiled, name), method))

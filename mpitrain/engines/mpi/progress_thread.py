@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from mpitrain.base.process.children import fork_safe, in_children
+from mpitrain.engines.executor.driver import Driver
 from mpitrain.engines.mpi.start import MANY_THREADS, MPI, before_finalize
 from mpitrain.engines.progress import RANK_GPU, Works
-from mpitrain.engines.wire.driver import Driver
 
 PAUSE = 0.0002
 """Seconds between two looks. A link of 10 Gb/s brings 250 kB in that time, which its socket holds."""
@@ -24,8 +24,8 @@ PAUSE = 0.0002
 class ThreadMover:
     """The `Mover` of real ranks. Its thread starts when it is first woken."""
 
-    def __init__(self, works: Works):
-        self._works = works
+    def __init__(self, works: Works, driver: Driver):
+        self._works, self._driver = works, driver
         self._thread: threading.Thread | None = None
         self._asleep = self._over = False
         self._woken = threading.Lock()  # the thread takes it to sleep, and who wakes the thread releases it
@@ -49,7 +49,7 @@ class ThreadMover:
 
     def _run(self) -> None:
         while not self._over:
-            time.sleep(PAUSE)
+            self._driver.await_news()
             RANK_GPU.select()
             with self._works.lock:
                 self._works.move_on()
@@ -126,9 +126,9 @@ ATTENDANT = Attendant()
 before_finalize(ATTENDANT.end)
 
 DRIVER = Driver() if MANY_THREADS else None
-"""Moves the messages of started calls on. The mover then only has to notice that they have ended."""
+"""Moves started calls on. The mover then only has to notice that they have ended."""
 
 if DRIVER is not None:
     before_finalize(DRIVER.end)
-    WORKS.mover = mover = ThreadMover(WORKS)
+    WORKS.mover = mover = ThreadMover(WORKS, DRIVER)
     before_finalize(mover.end)

@@ -10,7 +10,8 @@ import numpy as np
 
 from mpitrain.base import native
 from mpitrain.engines.buffers import address
-from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Channel, Offer, Run, State
+from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Offer, Run, State
+from mpitrain.engines.executor.driver import DrivenChannel
 from mpitrain.engines.executor.rows import DIFFERS, DONE, PAUSE, PAUSED, TRANSFER, UNKNOWN, WAITING, Memory, Row, Table
 from mpitrain.engines.shared import protocol
 from mpitrain.engines.shared.arena import OFFSET, position_of, transfer
@@ -28,7 +29,7 @@ def offer_of(source: np.ndarray | None, target: np.ndarray | None) -> Offer:
     return NO_OFFER if first is None or second is None else (first or NO_BYTES, second or NO_BYTES)
 
 
-class SharedChannel(Channel):
+class SharedChannel(DrivenChannel):
     """This rank's end of a channel; `regions` are every rank's, with their first words and headers zero.
 
     `processes` are the ranks' process numbers.
@@ -134,8 +135,12 @@ class SharedChannel(Channel):
         if self.interpreter.retired >= call:
             return True
         with self._lock:
+            was_driven = self._driven is not None
+            self._take_back()
             while self.interpreter.settle(call) == ALL_BUT_ODD:
                 self.errors.append(self._retire_odd_call())
+            if was_driven:
+                self.hand_over(self._driver)
             return self.interpreter.retired >= call
 
     def _is_settled(self) -> bool:
@@ -162,6 +167,9 @@ class SharedChannel(Channel):
             transfer(self._addresses[state.size + peer], at, self._bytes_of(run, near, segment)[:nbytes], pushes)
         except OSError as error:
             raise CollectiveFailed(f"rank {peer} has died, or its array cannot be reached: {error}") from None
+
+    def _must_stop(self) -> bool:
+        return bool(self._deserters())
 
     def _deserters(self) -> list[int]:
         """Return the ranks that have failed and left without entering the current call."""

@@ -20,11 +20,12 @@ from mpitrain.engines.cache import IN_PLACE, Outcome, Shortcut
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import cut_blocks
 from mpitrain.engines.executor.channel import NO_OFFER, Channel, Offer, Offering, Run
+from mpitrain.engines.executor.driver import Driver
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.routines import BRIEF, Array, Collective, Engine
 from mpitrain.engines.executor.rows import TRANSFER, Table
 from mpitrain.engines.formulas import Formulas, Solution
-from mpitrain.engines.progress import Progress
+from mpitrain.engines.progress import THREAD, Progress
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
 from mpitrain.engines.shared.channel import NO_BYTES, SharedChannel, offer_of
@@ -75,6 +76,7 @@ class SharedEngine(Engine):
 
     patience = 100_000
     channel: SharedChannel
+    driver: Driver | None = None  # without one, Python moves started calls on
 
     def __init__(
         self, rank: int, allgather: Callable[[Any], list[Any]], progress: Progress, crowded: bool,
@@ -119,6 +121,7 @@ class SharedEngine(Engine):
         channel.queue.append(run)
         while not channel.advance(run, 0) and run.number and channel.state.entered:  # it has seen an odd rank
             self.pause()
+        self._hand_over(channel)
 
     def collective(
         self, shape: Shape, operation: Operation, called: Signature, shifts: tuple[int, int] = (0, 0)
@@ -134,7 +137,19 @@ class SharedEngine(Engine):
 
     def look(self, channel: Any, run: Run) -> bool:
         """Move a run on, and wait only briefly, for ranks that are in the same call. Return True if it is done."""
-        return channel.advance(run, 0) or (channel.has_met(run) and channel.advance(run, BRIEF))
+        if channel.is_driven(run):
+            return False
+        done, driver = channel.advance(run, 0), self.driver if self.progress.mode == THREAD else None
+        if not done and channel.has_met(run):
+            if driver is not None:
+                driver.wake_node(channel.state)
+            done = channel.advance(run, BRIEF if driver is None else self.patience)
+        self._hand_over(channel)
+        return done
+
+    def _hand_over(self, channel: SharedChannel) -> None:
+        if self.driver is not None and self.progress.mode == THREAD:
+            channel.hand_over(self.driver)
 
 
 def _arrays_at(memory: Arena, offers: tuple[Offer, ...]) -> tuple[list[np.ndarray], bytes]:
@@ -204,8 +219,11 @@ class SharedCollective(Collective):
         return run.table is not MEETING
 
     def _suits(self, one_array: bool) -> bool:
-        """Return True if the schedule has input and output as the call has them: in `one_array`, or in two."""
-        return self.shape.algorithm.kind.in_place == one_array
+        """Return True if the schedule has input and output as the call has them: in `one_array`, or in two.
+
+        A request never works in place: that may need Python, and a program may hold the GIL while it waits in MPI.
+        """
+        return self.shape.algorithm.kind.in_place == one_array and self.as_request is None
 
     def shortcut(self, outcome: Outcome) -> Shortcut | None:
         run = self.staged_run(None, None, b"")

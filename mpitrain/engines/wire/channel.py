@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.engines.buffers import address
-from mpitrain.engines.executor.channel import BUFFERS, SITE_BYTES, Channel, Run, text_bytes
+from mpitrain.engines.executor.channel import BUFFERS, SITE_BYTES, Run, text_bytes
+from mpitrain.engines.executor.driver import DrivenChannel
 from mpitrain.engines.executor.rows import DIFFERS, DONE, LINE, UNKNOWN, WAITING, Table, rounded
 from mpitrain.engines.watch.signature import Mismatch, Signature
-from mpitrain.engines.wire.driver import Driver
 from mpitrain.engines.wire.inquiry import Inquiry, PastCall, StopReport
 from mpitrain.engines.wire.lowering import OWN
 from mpitrain.engines.wire.protocol import (
@@ -65,13 +65,7 @@ def _pages(nbytes: int) -> np.ndarray:
     return np.frombuffer(mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE), np.uint8)
 
 
-def _give_number(run: Run, number: int) -> None:
-    run.number = number
-    if run.choose is not None:
-        run.choose(run)
-
-
-class WireChannel(Channel):
+class WireChannel(DrivenChannel):
     """This rank's end of a channel, which remembers its last `depth` calls.
 
     While `state.row` is not 0, a call has stopped, and no other may begin: not until all ranks have reported, and never
@@ -97,7 +91,6 @@ class WireChannel(Channel):
         else:
             state.send, state.receive, state.test, state.probe, state.comm, state.byte = transport.functions
         self._interpreter = Interpreter(state, transport, self._history, self.regions, ends.fence, self._bytes_of)
-        self._driver: Driver | None = None  # who has the channel now
         self._begin_anew(())
 
     def _begin_anew(self, kinds_met: Iterable[int]) -> None:
@@ -132,46 +125,18 @@ class WireChannel(Channel):
 
     # The driver
 
-    def hand_over(self, driver: Driver) -> None:
-        """Let the driver move the queue on, if compiled code can."""
-        with self._lock:
-            if self._compiled is None or self._driver is not None or self.state.row:
-                return
-            runs = [run for run in self.queue if not 0 < run.number < self.state.call]  # it has done the others
-            for number, run in enumerate(runs, self.state.call):
-                _give_number(run, number)
-            if runs:
-                self._driver = driver
-                driver.hand_over(self.state, runs)
+    def _give_number(self, run: Run, number: int) -> None:
+        run.number = number
+        if run.choose is not None:
+            run.choose(run)
 
-    def is_driven(self, run: Run) -> bool:
-        """Return True if the driver has this run and all others, and Python need do nothing for it now."""
-        state = self.state
-        with self._lock:
-            if self._driver is None or state.fault or state.call > run.number or not self.queue[-1].number:
-                return False
-            with suppress(self._ends.transport.failure):
-                return not self._inquiry.must_stop(state.call)
-            return False
+    def _may_be_driven(self) -> bool:
+        return not self.state.row
 
-    def _take_back(self) -> None:
-        if self._driver is not None:
-            self._driver.take_back(self.state)
-            self._driver = None
-            for run in self.queue:
-                if run.number >= self.state.call + self.state.entered:
-                    run.number = 0
-
-    def advance(self, run: Run, patience: int) -> bool:
-        with self._lock:
-            if not run.done:
-                self._take_back()
-            return super().advance(run, patience)
-
-    def give_up(self, run: Run) -> None:
-        with self._lock:
-            self._take_back()
-            super().give_up(run)
+    def _must_stop(self) -> bool:
+        with suppress(self._ends.transport.failure):
+            return self._inquiry.must_stop(self.state.call)
+        return True
 
     # Calls
 
@@ -185,7 +150,7 @@ class WireChannel(Channel):
                 if state.row and not self._recover():
                     run.error = CollectiveFailed(OUT_OF_STEP) if self.broken else None
                     return self.broken
-                _give_number(run, state.call)
+                self._give_number(run, state.call)
             while state.call == run.number and run.error is None:
                 if not (self._conclude(run) if state.row else self._execute(run, patience)):
                     return False

@@ -8,6 +8,7 @@ import numpy as np
 
 from mpitrain.engines.call import Call
 from mpitrain.engines.executor.channel import BUFFERS, Channel, Run
+from mpitrain.engines.executor.driver import Driver
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.routines import Array, Collective, Engine
 from mpitrain.engines.executor.rows import LINE, Table, rounded
@@ -17,7 +18,6 @@ from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
 from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.engines.wire.channel import Ends, Regions, WireChannel, region_offsets
-from mpitrain.engines.wire.driver import Driver
 from mpitrain.engines.wire.tables import COUNTING, Geometry, meeting_table, table_of
 from mpitrain.engines.wire.transport import Transport
 from mpitrain.errors import ScheduleError

@@ -98,7 +98,7 @@ class WireState(State):
             for name in ("send", "receive", "test", "probe", "comm", "byte", "tag", "frame_bytes")
         ),
         *((name, ctypes.c_int64) for name in ("history", "staging", "next_staging", "staged", "chain")),
-        *((name, ctypes.c_int64) for name in ("stopped", "fault", "error", "calls", "first", "count", "next")),
+        *((name, ctypes.c_int64) for name in ("stopped", "fault", "error")),
         ("strands", Strand * (1 + MOST_STRANDS)),
     )
 
