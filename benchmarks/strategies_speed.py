@@ -1,11 +1,13 @@
 """The time of a step with each strategy, and how far a fast rank outruns a late one.
 
     mpirun -n 2 python benchmarks/strategies_speed.py alone sync gossip dpsgd sgp adpsgd server
+    mpirun -n 2 python benchmarks/strategies_speed.py alone sync+qsgd sync+fp16 sync+sign dpsgd+topk
     python benchmarks/hosts/hosts.py --rate 1gbit -- benchmarks/strategies_speed.py sync adpsgd server
     python benchmarks/hosts/hosts.py --rate none -- benchmarks/strategies_speed.py adpsgd server --late 0
 
 The strategies take turns. A row has the median time of a global batch, and the median of its ratios to the first
-row's in the same round. `alone` exchanges nothing. With --late, that rank sleeps for 50 ms in each step.
+row's in the same round. `alone` exchanges nothing, and a compressor follows a `+`. With --late, that rank sleeps for
+50 ms in each step.
 """
 
 import argparse
@@ -30,7 +32,9 @@ def trainer_of(world: World, name: str, samples: Features, hidden: list[int]) ->
     if name == "alone":
         world, name = SoloWorld(), "sync"
     model, batch = mlp(784, 10, tuple(hidden)), 64 * world.size
-    return Trainer(world, model, CLASSES, samples, strategy=name, lr=0.002, global_batch=batch, epochs=10_000)
+    strategy, _, compress = name.partition("+")
+    exchange = {"strategy": strategy, "compress": compress or None}
+    return Trainer(world, model, CLASSES, samples, lr=0.002, global_batch=batch, epochs=10_000, **exchange)
 
 
 def train(trainer: Trainer, steps: int, delay: float = 0.0) -> int:

@@ -4,7 +4,8 @@
 //     scale = max |x| / 127        code = x * (127 / max |x|), rounded        x ~ code * scale
 //
 // All in float. A group whose numbers are all below 1e-30 is 0. Rounded to nearest, ties to even; or, `random`, down
-// after a random number from [0, 1) has been added: number i's is word i % 4 of Philox's counter (i / 4, step).
+// after a random number from [0, 1) has been added: number i's is word i % 4 of Philox's counter
+// (i / 4 % 4096, step). It keeps 2^-15 from both ends, so that no code is beyond 127.
 //
 // Rounds after each operation: --fmad=false
 
@@ -55,13 +56,11 @@ struct EncodeRandom {
         Group<signed char, N> some;
         Words words;
         for (int k = 0; k < N; ++k) {
-            if (k == 0 || (i + k) % 4 == 0) {
-                const unsigned long long counter = (i + k) / 4;
-                words = philox({{(unsigned int)counter, (unsigned int)(counter >> 32), step, 0}}, key0, key1);
-            }
-            const float chance = (words.word[(i + k) % 4] >> 8) * 5.9604644775390625e-08f;  // 2^-24
-            const float code = floorf((float)widen(numbers[k]) * inverse + chance);
-            some[k] = (signed char)fmaxf(-127, fminf(127, code));
+            if (k == 0 || (i + k) % 4 == 0)
+                words = philox({{(unsigned int)((i + k) / 4 % 4096), 0, step, 0}}, key0, key1);
+            const float drawn = (words.word[(i + k) % 4] >> 8) * 5.9604644775390625e-08f;  // 2^-24
+            const float chance = fmaxf(1.0f / 32768, fminf(1 - 1.0f / 32768, drawn));
+            some[k] = (signed char)floorf((float)widen(numbers[k]) * inverse + chance);
         }
         write<N>(codes, i, some);
     }

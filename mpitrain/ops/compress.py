@@ -1,5 +1,6 @@
 """Smaller gradients to send: 8 bits an element, signs, or only the largest elements."""
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -7,7 +8,8 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.ops import flat
-from mpitrain.ops.dropout import HALF, MASK, philox
+from mpitrain.ops.cast import widened
+from mpitrain.ops.dropout import random_words
 from mpitrain.ops.flat import check_vector
 from mpitrain.ops.launch import PACK, THREADS, blocks, launch, type_name
 from mpitrain.ops.norm import BLOCKS, add_partial
@@ -23,10 +25,13 @@ from mpitrain.ops.norm import BLOCKS, add_partial
 #
 # The second is what QSGD wants (Alistarh et al. 2017, section 3.1, with levels of the maximum norm): the mean of many
 # ranks' gradients is right although each is rough. Its random numbers are Philox's (ops/dropout.py): word i % 4 of the
-# counter (i / 4, step) for number i. So every machine and device rounds alike.
+# counter (i / 4, step) for number i. So every machine and device rounds alike. They repeat after PERIOD numbers of a
+# vector: the paper's mean and variance need independence only between ranks and between steps.
 
 LEVELS = 127  # on both sides of 0
 SMALLEST = 1e-30
+PERIOD = 1 << 14
+MARGIN = 2.0**-15  # of the random numbers from 0 and 1, so that no code is beyond LEVELS
 
 
 class Quantised(NamedTuple):
@@ -53,19 +58,20 @@ def quantise(vector: Array, group: int = 1024, key: tuple[int, int] | None = Non
         args = (vector, *quantised, np.int64(group), np.int64(count), *chance)
         launch(xp, "quantise.cu", f"quantise_{type_name(vector.dtype)}", groups, THREADS, args)
         return quantised
+    chances = None if key is None else _chances(min(count, PERIOD + GROUPS * group), key, step)
     for number, part, codes in _groups(vector, quantised.codes, group):
-        numbers = part.astype(np.float32)
-        largest = np.abs(numbers).max(initial=np.float32(0), axis=1, keepdims=True)
+        part = part.astype(np.float32, copy=False)
+        numbers = np.abs(part)
+        largest = numbers.view(np.int32).max(axis=1).view(np.float32)  # in the same order, and faster
         nothing = largest < SMALLEST
-        quantised.scales[number : number + len(part)] = np.where(nothing, np.float32(0), largest / LEVELS)[:, 0]
-        inverse = np.where(nothing, np.float32(0), LEVELS / np.where(nothing, np.float32(1), largest))
-        np.multiply(numbers, inverse, out=numbers)
-        if key is None:
-            np.rint(numbers, out=numbers)
+        quantised.scales[number : number + len(part)] = np.where(nothing, np.float32(0), largest / LEVELS)
+        largest[nothing] = np.inf
+        _scale_rows(part, LEVELS / largest, numbers)
+        if chances is None:
+            codes[...] = np.rint(numbers, out=numbers)
         else:
-            numbers += _chances(number * group, part.size, key, step).reshape(part.shape)
-            np.floor(numbers, out=numbers)
-        codes[...] = np.clip(numbers, -LEVELS, LEVELS, out=numbers)
+            numbers += chances[number * group % PERIOD :][: part.size].reshape(part.shape)
+            codes[...] = np.floor(numbers, out=numbers)
     return quantised
 
 
@@ -78,18 +84,24 @@ def dequantise(quantised: Quantised, out: Array, group: int = 1024) -> Array:
         launch(xp, "quantise.cu", f"dequantise_{type_name(out.dtype)}", -(-count // group), THREADS, args)
         return out
     for number, codes, part in _groups(quantised.codes, out, group):
-        part[...] = codes * quantised.scales[number : number + len(part), None]
+        numbers = part if part.dtype == np.float32 else np.empty(part.shape, np.float32)
+        numbers[...] = codes  # the conversion alone is fast, within a multiplication it is not
+        _scale_rows(numbers, quantised.scales[number : number + len(part)], part)
     return out
 
 
-def _chances(start: int, count: int, key: tuple[int, int], step: int) -> Array:
-    """From [0, 1), float32 (count,): those of number `start` and the following."""
-    first, last = start // 4, -(-(start + count) // 4)
-    counter = np.zeros((4, last - first), np.uint64)
-    places = np.arange(first, last, dtype=np.uint64)
-    counter[0], counter[1], counter[2] = places & MASK, places >> HALF, step
-    words = philox(counter, key).T.reshape(-1)[start - 4 * first :][:count]
-    return (words >> np.uint64(8)).astype(np.float32) * np.float32(2**-24)
+def _scale_rows(rows: Array, factors: Array, out: Array) -> None:
+    """Multiply each of the `rows` by its factor, into `out`."""
+    with np.errstate():  # it restores the buffer's size
+        np.setbufsize(1024)  # NumPy copies rows that are shorter than its buffer, which doubles the time
+        np.multiply(rows, factors[:, None], out=out, casting="unsafe")
+
+
+def _chances(count: int, key: tuple[int, int], step: int) -> Array:
+    """Return the random numbers for the first `count` numbers of a vector, as float32."""
+    words = random_words(np.array([step << 32], np.uint64), -(-min(count, PERIOD) // 4), key, 0)
+    chances = (words.view(np.int64)[:, 0] >> 8).astype(np.float32).T.reshape(-1) * np.float32(2**-24)
+    return np.resize(chances.clip(MARGIN, 1 - MARGIN), count)
 
 
 GROUPS = 64  # that go through the cache at a time
@@ -111,6 +123,9 @@ def _groups(source: Array, target: Array, group: int) -> Any:
 #
 # Karimireddy et al. 2019, Error feedback fixes signSGD and other gradient compression schemes, section 4. 0 counts as
 # positive: a bit has no third value.
+
+
+SIGNS_OF_BYTES = np.where(np.arange(256)[:, None] >> np.arange(8) & 1, np.float32(-1), np.float32(1))
 
 
 class Signs(NamedTuple):
@@ -135,10 +150,9 @@ def pack_signs(vector: Array) -> Signs:
         launch(xp, "sign.cu", "sign_scale", 1, 1, (add_partial(partial), np.int64(count), signs.scale))
         return signs
     total = 0.0
-    for tile in flat.tiles(count):
-        part = vector[tile]
-        signs.bits[tile.start // 8 : -(-tile.stop // 8)] = np.packbits(part < 0, bitorder="little")
-        total += float(np.abs(part).sum(dtype=np.float64))
+    for part, bits in _sign_tiles(vector, signs.bits):
+        bits[...] = np.packbits(part < 0, bitorder="little")
+        total += float(np.abs(widened(part)).sum())
     signs.scale[0] = total / count
     return signs
 
@@ -152,11 +166,18 @@ def unpack_signs(signs: Signs, out: Array) -> Array:
         name, grid = f"sign_unpack_{type_name(out.dtype)}", blocks(-(-count // each))
         launch(xp, "sign.cu", name, grid, THREADS, (*signs, out, np.int64(count)))
         return out
-    both = np.array([signs.scale[0], -signs.scale[0]]).astype(out.dtype)
-    for tile in flat.tiles(count):
-        bits = np.unpackbits(signs.bits[tile.start // 8 : -(-tile.stop // 8)], bitorder="little")
-        out[tile] = both[bits[: tile.stop - tile.start]]
+    table = (SIGNS_OF_BYTES * signs.scale).astype(out.dtype, copy=False)
+    for part, bits in _sign_tiles(out, signs.bits):
+        whole, rest = divmod(len(part), 8)
+        table.take(bits[:whole], axis=0, out=part[: 8 * whole].reshape(-1, 8), mode="wrap")  # "raise" makes a copy
+        part[8 * whole :] = table[bits[-1], :rest]
     return out
+
+
+def _sign_tiles(vector: Array, bits: Array) -> Iterator[tuple[Array, Array]]:
+    """Yield each tile of a vector with the bytes of its signs."""
+    for start in range(0, len(vector), flat.TILE):
+        yield vector[start : start + flat.TILE], bits[start // 8 : (start + flat.TILE) // 8]
 
 
 LONGEST = 2**31 - 1  # elements, since indices are int32: half of what is sent

@@ -231,6 +231,16 @@ def add_scaled(target: Array, factor: float, vector: Array, keep: float = 1.0) -
         target[tile] += (float(factor) * widened(vector[tile])).astype(target.dtype, copy=False)
 
 
+def accumulate(state: Array, vector: Array) -> None:
+    """Add `vector` to `state`, and drop the tiny numbers of the sum, in one pass."""
+    if step := compiled_step(state, vector, 1.0, None, state):
+        step.run("sgd", slice(None), (0, 0, 1, 0))  # at the rate 0 and the momentum 1, the velocity is this sum
+        return
+    for tile in tiles_of(state):
+        state[tile] += widened(vector[tile])
+        drop_tiny(state[tile])
+
+
 def walk(
     values: Array, gradients: Array, scale: float | Array, copy: Array | None, spares: int = 2
 ) -> Iterator[tuple[slice, Array, Array, tuple[Array, ...]]]:

@@ -15,12 +15,14 @@ from math import prod
 import numpy as np
 
 from mpitrain.base.array import Array, assign, namespace, to_host
+from mpitrain.base.memory import empty
 from mpitrain.base.scalars import NativeArguments
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast, widened
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 from mpitrain.ops.dropout import philox_key
+from mpitrain.ops.flat import TILE, add_scaled
 from mpitrain.ops.matmul import matmul, reproducible_product
 from mpitrain.parallel.pieces import ShardLayout
 from mpitrain.parallel.wide_sums import sum_type
@@ -54,16 +56,23 @@ class Compressor(NativeArguments):
         """Add `factor` times what `packed` stands for to `out`."""
         raise NotImplementedError
 
-    def mean(self, world: World, vector: Array) -> Array:
-        """The mean of what all ranks send; what this one does not send stays in `vector`. Collective."""
+    def mean(self, world: World, vector: Array, out: Array, factor: float) -> None:
+        """Write `factor` times the mean of what all ranks send into `out`. Collective.
+
+        What this rank does not send stays in `vector`.
+        """
         packed = self.pack(vector)
-        self.add(packed, vector, -1.0)
-        mean, length = np.zeros_like(vector), -(-packed.size // ROW) * ROW
-        table = namespace(vector).zeros((world.size, length), np.uint8)
+        table = empty((world.size, -(-packed.size // ROW) * ROW), np.uint8, namespace(vector))
         table[world.rank, : packed.size] = packed
-        for sent in world.allgather(table):
-            self.add(sent[: packed.size], mean, 1 / world.size)
-        return mean
+        table[world.rank, packed.size :] = 0
+        self._unpack_all(world.allgather(table)[:, : packed.size], world.rank, vector, out, factor / world.size)
+
+    def _unpack_all(self, table: Array, rank: int, vector: Array, out: Array, factor: float) -> None:
+        """Set `out` to `factor` times the sum of the packed rows, and subtract this `rank`'s row from `vector`."""
+        self.add(table[rank], vector, -1.0)
+        out[...] = 0
+        for packed in table:
+            self.add(packed, out, factor)
 
     def state(self) -> dict[str, Array]:
         """What it remembers from one vector to the next."""
@@ -121,20 +130,24 @@ class Half(Compressor):
         super().__init__(layout, rank)
 
     def pack(self, vector: Array) -> Array:
-        return vector.astype(self.kind).view(np.uint8)
+        return cast(vector, empty(vector.shape, self.kind, namespace(vector))).view(np.uint8)
 
     def add(self, packed: Array, out: Array, factor: float) -> None:
-        out += np.float32(factor) * packed.view(self.kind).astype(np.float32)
+        add_scaled(out, factor, packed.view(self.kind))
 
-    def mean(self, world: World, vector: Array) -> Array:
-        sent = vector.astype(self.kind)
-        vector -= sent.astype(np.float32)
+    def mean(self, world: World, vector: Array, out: Array, factor: float) -> None:
+        packed = self.pack(vector)
+        self.add(packed, vector, -1.0)
+        sent = packed.view(self.kind)
         if sum_type(sent.dtype, world.size) == sent.dtype:
-            return world.allreduce(sent, "mean").astype(np.float32)
-        blocks = namespace(sent).zeros((world.size, -(-sent.size // world.size)), sent.dtype)
-        blocks.reshape(-1)[: sent.size] = sent
-        cast(widened(world.alltoall(blocks)).reshape(blocks.shape).mean(axis=0), blocks[world.rank])
-        return widened(world.allgather(blocks).reshape(-1)[: sent.size])
+            world.allreduce(sent, "mean")
+        else:
+            blocks = namespace(sent).zeros((world.size, -(-sent.size // world.size)), sent.dtype)
+            blocks.reshape(-1)[: sent.size] = sent
+            cast(widened(world.alltoall(blocks)).reshape(blocks.shape).mean(axis=0), blocks[world.rank])
+            sent = world.allgather(blocks).reshape(-1)[: sent.size]
+        cast(sent, out)
+        out *= factor
 
 
 class Float16(Half):
@@ -214,7 +227,48 @@ def _mean_where(rows: Array, is_chosen: Array) -> Array:
     return (rows * is_chosen).sum(axis=1) / is_chosen.sum(axis=1).clip(1, None)
 
 
-class QSGD(Compressor):
+class Tiled(Compressor):
+    """Sends a few bits of every number. They are unpacked tile by tile, so that the numbers stay in a CPU's cache."""
+
+    def _tiles(self, out: Array) -> Iterator[tuple[slice, slice, slice]]:
+        """Yield each tile's range in the vector `out`, and the ranges of its codes and scales in a packed vector."""
+        raise NotImplementedError
+
+    def _unpack(self, codes: Array, scales: Array, out: Array) -> Array:
+        """Write the numbers of a tile into `out`, and return it. The `codes` and `scales` are bytes."""
+        raise NotImplementedError
+
+    def add(self, packed: Array, out: Array, factor: float) -> None:
+        for span, codes, scales in self._tiles(out):
+            part = out[span]
+            numbers = self._unpack(packed[codes], packed[scales], np.empty_like(part))
+            numbers *= np.float32(factor)
+            part += numbers
+
+    def _unpack_all(self, table: Array, rank: int, vector: Array, out: Array, factor: float) -> None:
+        if self.layout.size < len(out):  # it has gaps between parameters
+            out[...] = 0
+        for span, codes, scales in self._tiles(out):
+            total, rest = out[span], vector[span]
+            scratch = np.empty_like(total)
+            for sender, packed in enumerate(table):
+                numbers = self._unpack(packed[codes], packed[scales], scratch if sender else total)
+                if sender == rank:
+                    rest -= numbers
+                if sender:
+                    total += numbers
+            if factor != 1:
+                total *= factor
+
+
+def _cuts(vector: Array) -> Iterator[tuple[int, int]]:
+    """Yield where each tile of a vector starts and stops. On a GPU all of it is one tile."""
+    count = len(vector)
+    step = TILE if namespace(vector) is np else max(count, 1)
+    return ((start, min(start + step, count)) for start in range(0, count, step))
+
+
+class QSGD(Tiled):
     """8 bits for each number, rounded up or down by chance, so that the mean of many is right."""
 
     def __init__(self, layout: Layout, rank: int):
@@ -226,16 +280,20 @@ class QSGD(Compressor):
         self._sent += 1
         return np.concatenate([packed.scales.view(np.uint8), packed.codes.view(np.uint8)])
 
-    def add(self, packed: Array, out: Array, factor: float) -> None:
-        scales = -(-out.size // 1024) * 4
-        codes = Quantised(packed[scales:].view(np.int8), packed[:scales].view(np.float32))
-        out += np.float32(factor) * dequantise(codes, np.empty_like(out))
+    def _tiles(self, out: Array) -> Iterator[tuple[slice, slice, slice]]:
+        first_code = 4 * -(-len(out) // 1024)
+        for start, stop in _cuts(out):
+            scales = slice(4 * (start // 1024), 4 * -(-stop // 1024))
+            yield slice(start, stop), slice(first_code + start, first_code + stop), scales
+
+    def _unpack(self, codes: Array, scales: Array, out: Array) -> Array:
+        return dequantise(Quantised(codes.view(np.int8), scales.view(np.float32)), out)
 
     def state(self) -> dict[str, Array]:
         return {"draws": self._sent}
 
 
-class Sign(Compressor):
+class Sign(Tiled):
     """One bit for each number, and one scale for each parameter. Of updates: the scale then knows the learning rate."""
 
     of_updates = True
@@ -244,16 +302,18 @@ class Sign(Compressor):
         parts = [part for slot in self.layout.slots for part in pack_signs(vector[slot.span])]
         return np.concatenate([part.view(np.uint8) for part in parts])
 
-    def add(self, packed: Array, out: Array, factor: float) -> None:
+    def _tiles(self, out: Array) -> Iterator[tuple[slice, slice, slice]]:
+        first_bits = 0
         for slot in self.layout.slots:
-            part, nbytes = out[slot.span], -(-prod(slot.shape) // 8)
-            signs = Signs(packed[:nbytes], packed[nbytes : nbytes + 4].copy().view(np.float32))
-            part += np.float32(factor) * unpack_signs(signs, np.empty_like(part))
-            packed = packed[nbytes + 4 :]
+            part = out[slot.span]
+            scale = first_bits + -(-len(part) // 8)
+            for start, stop in _cuts(part):
+                bits = slice(first_bits + start // 8, first_bits + -(-stop // 8))
+                yield slice(slot.offset + start, slot.offset + stop), bits, slice(scale, scale + 4)
+            first_bits = scale + 4
 
-
-TILE = 1 << 16
-"""Numbers."""
+    def _unpack(self, codes: Array, scales: Array, out: Array) -> Array:
+        return unpack_signs(Signs(codes, scales.copy().view(np.float32)), out)
 
 
 def orthonormal(matrix: Array) -> Array:
@@ -298,7 +358,6 @@ class PowerSGD(Compressor):
             else:
                 self.others.append(slot.span)
         self.rank = rank
-        self._mean: Array | None = None
         self.rights = random.standard_normal(sum(rank * columns for _, (_, columns) in self.matrices), np.float32)
 
     def pack(self, vector: Array) -> Array:
@@ -314,20 +373,21 @@ class PowerSGD(Compressor):
         for span, sent in self._as_they_are(lefts):
             out[span] += np.float32(factor) * sent
 
-    def mean(self, world: World, vector: Array) -> Array:
-        """What this rank sends is as much as all: the error is what the mean lacks. Valid until the next call."""
-        lefts, rights = self._factors(vector, lambda factor: world.allreduce(factor, "mean"))
-        mean = self._mean = np.zeros_like(vector) if self._mean is None else self._mean
+    def mean(self, world: World, vector: Array, out: Array, factor: float) -> None:
+        """Take the mean of the factors. What this rank sends is as much as all: the error is what the mean lacks."""
+        lefts, rights = self._factors(vector, lambda thin: world.allreduce(thin, "mean"))
+        if self.layout.size < len(out):  # it has gaps between parameters
+            out[...] = 0
         for (span, shape), left, right in zip(self.matrices, self._cut(lefts, 0), self._cut(rights, 1), strict=True):
-            product, rest = mean[span].reshape(shape), vector[span].reshape(shape)
+            product, rest = out[span].reshape(shape), vector[span].reshape(shape)
             rows = max(1, TILE // shape[1]) if namespace(vector) is np else shape[0]  # so many stay in a CPU's cache
             for start in range(0, shape[0], rows):
                 part = slice(start, start + rows)
                 matmul(left[part], right.T, product[part], reproducible=True)
                 rest[part] -= product[part]
+                product[part] *= factor
         for span, sent in self._as_they_are(lefts):
-            mean[span], vector[span] = sent, 0
-        return mean
+            out[span], vector[span] = factor * sent, 0
 
     def _factors(self, vector: Array, combined: Callable[[Array], Array]) -> tuple[Array, Array]:
         """All left ones, with what is no matrix behind them, and all right ones."""

@@ -11,8 +11,7 @@ import numpy as np
 from mpitrain.base.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
-from mpitrain.ops.cast import widened
-from mpitrain.ops.flat import drop_tiny
+from mpitrain.ops.flat import accumulate
 from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK, without_later_copies
 from mpitrain.world import World
 
@@ -29,16 +28,18 @@ class ErrorFeedback:
         self.world, self.compressor = world, compressor
         self.error = np.zeros_like(like)
 
-    def mean(self, vector: Array) -> Array:
-        """The mean over all ranks of what they send of `vector` and the error. Collective."""
+    def average(self, vector: Array, factor: float = 1.0) -> None:
+        """Replace `vector` by `factor` times the mean of what all ranks send of it and of their errors. Collective.
+
+        It must have the type of the error.
+        """
         layout = getattr(self.compressor, "layout", None)
         if not (vector.size and getattr(layout, "size", 1)):  # a stage or a shard without parameters
-            return vector
-        self.error += widened(vector)
-        drop_tiny(self.error)  # that of idle weights shrinks with each step
+            return
+        accumulate(self.error, vector)  # the error of idle weights shrinks with each step, until it is dropped
         if layout is not None:
             without_later_copies(self.error, layout)
-        return self.compressor.mean(self.world, self.error)
+        self.compressor.mean(self.world, self.error, vector, factor)
 
     def state(self) -> dict[str, Array]:
         return {"error": self.error} | self.compressor.state()

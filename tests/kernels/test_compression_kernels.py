@@ -82,3 +82,9 @@ def test_eight_bits(name, group):
             np.testing.assert_array_equal(quantised.scales.get(), expected.scales)
             np.testing.assert_array_equal(out.numbers(), back)
             on_device.numbers()
+
+
+def test_chances_repeat_as_on_the_host():
+    vector = numbers_of(2**14 + 1003, "float32")
+    found = quantise(xp.asarray(vector), key=(1, 2), step=3)
+    np.testing.assert_array_equal(found.codes.get(), quantise(vector, key=(1, 2), step=3).codes)

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mpitrain.ops.compress import dequantise, pack_signs, quantise, top_k, unpack_signs
+from mpitrain.ops.dropout import philox
 
 TYPES = pytest.mark.parametrize("dtype", [np.float64, np.float32, np.float16, ml_dtypes.bfloat16])
 
@@ -127,3 +128,14 @@ def test_what_is_no_vector_of_floats_is_refused():
     with pytest.raises(ValueError) as error:
         quantise(np.zeros(3), 0)
     assert str(error.value) == "a group must have at least 1 element, found 0"
+
+
+@pytest.mark.parametrize("group", [100, 1024])
+def test_chances_are_the_words_of_philox(group):
+    """They repeat after 2^14 numbers, also across the pieces in which a long vector is rounded."""
+    vector = np.full(150_003, 0.25, np.float32)
+    vector[::50] = 127
+    counter = np.zeros((4, 2**12), np.uint64)
+    counter[0], counter[2] = np.arange(2**12), 7
+    goes_up = np.resize(philox(counter, (1, 2)).T.ravel() >= 0.75 * 2**32, len(vector))
+    np.testing.assert_array_equal(quantise(vector, group, (1, 2), 7).codes, np.where(vector == 127, 127, goes_up))

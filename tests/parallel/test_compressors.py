@@ -23,6 +23,11 @@ def vector(seed):
     return np.random.default_rng(seed).standard_normal(COUNT).astype(np.float32)
 
 
+def averaged(feedback, vector, factor=1.0):
+    feedback.average(vector, factor)
+    return vector
+
+
 @pytest.mark.parametrize("name", SENT)
 def test_what_is_sent_and_the_error_are_the_vector(name):
     compressor = compressor_named(name)(LAYOUT, 0)
@@ -44,7 +49,7 @@ def test_nothing_is_lost_over_the_steps(name, size):
 
     def program(world):
         feedback = ErrorFeedback(world, compressor_named(name)(LAYOUT, world.rank), vector(0))
-        total = sum(feedback.mean(vector(10 * world.rank + step)).astype(np.float64) for step in range(6))
+        total = sum(averaged(feedback, vector(10 * world.rank + step)).astype(np.float64) for step in range(6))
         return total, feedback.error
 
     found = virtual.run(program, size).results
@@ -102,8 +107,34 @@ def test_the_error_of_idle_weights_does_not_stay_subnormal(name):
     def program(world):
         feedback = ErrorFeedback(world, compressor_named(name)(LAYOUT, 0), first := vector(0) * np.float32(1e-20))
         for step in range(1500):
-            mean = feedback.mean(first * (step == 0))
+            mean = averaged(feedback, first * (step == 0))
         numbers = np.concatenate([mean, *(one for one in feedback.state().values() if one.dtype == np.float32)])
         return np.count_nonzero(numbers[abs(numbers) < np.finfo(np.float32).smallest_normal])
 
     assert virtual.run(program, 1).results == [0]
+
+
+@pytest.mark.thorough(except_for=["qsgd-2", "sign-2"])
+@pytest.mark.parametrize("size", [1, 2, 3, 8])
+@pytest.mark.parametrize("name", ["bf16", "fp16", "topk", "qsgd", "sign", "powersgd"])
+def test_nothing_is_lost_in_a_vector_of_several_tiles(name, size):
+    """Its parameters end within bytes, groups and tiles, and have gaps between them."""
+    layout = Layout.of(mlp(451, 7, (301, 13))).aligned(64)
+    given = np.zeros((size, layout.count), np.float32)
+    for slot in layout.slots:
+        given[:, slot.span] = np.random.default_rng(slot.offset).standard_normal(given[:, slot.span].shape)
+
+    def program(world):
+        feedback = ErrorFeedback(world, compressor_named(name)(layout, world.rank), given[0])
+        return averaged(feedback, given[world.rank].copy(), size), feedback.error
+
+    sums, errors = map(np.array, zip(*virtual.run(program, size).results, strict=True))
+    assert (sums == sums[0]).all()
+    rough = {"bf16": 0.03 * size, "fp16": 0.004 * size}.get(name, 1e-4)
+    np.testing.assert_allclose(sums[0] + errors.sum(axis=0), given.sum(axis=0), atol=rough)
+    if name == "qsgd":
+        assert np.abs(errors).max() < np.abs(given).max() / 127
+    if name == "sign":
+        for span in (slot.span for slot in layout.slots):
+            expected = np.sign(given[:, span]) * np.abs(given[:, span]).mean(axis=1, keepdims=True)
+            np.testing.assert_allclose(sums[0, span], expected.sum(axis=0), atol=1e-5)

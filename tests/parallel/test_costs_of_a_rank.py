@@ -174,7 +174,9 @@ def test_many_ranks_round_a_sum_of_bfloat16_once(kind):
 
     def program(world):
         if kind is Half:
-            return ranks * Half(layout, 0).mean(world, gradients[world.rank].astype(np.float32))
+            total = np.empty(layout.count, np.float32)
+            Half(layout, 0).mean(world, gradients[world.rank].astype(np.float32), total, ranks)
+            return total
         strategy = kind(world, layout, dict, dtype=BFLOAT16, **({} if kind is SharedWeights else {"bucket_bytes": 1}))
         strategy.scored(0, 0)
         for unit, span in layout.units.items():

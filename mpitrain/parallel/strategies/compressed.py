@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.layout import Layout
-from mpitrain.ops.cast import cast, is_half
+from mpitrain.ops.cast import cast, widened
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
@@ -49,10 +49,11 @@ class CompressedGradients(Strategy):
         finite = math.isfinite(loss_sum)
         if overflows:  # all ranks skip the step, and the error stays finite
             self.gradients[...] = math.inf
-        elif finite and is_half(self.gradients.dtype):
-            cast(self.feedback.mean(self.gradients) * self.world.size, self.gradients)
         elif finite:
-            np.multiply(self.feedback.mean(self.gradients), self.world.size, out=self.gradients)
+            gradients = widened(self.gradients)
+            self.feedback.average(gradients, self.world.size)
+            if gradients is not self.gradients:
+                cast(gradients, self.gradients)
         exchanged = Exchanged(loss_sum, score_sum, 0.0, arrived, self.world.now(), tuple(asked))
         moved = finite and update.apply(self.gradients, lr)
         if update.scale != scale:  # the error is one of scaled gradients, and float16 may not have held them

@@ -141,7 +141,7 @@ class DiLoCo(OwnModels):
                 work = self.world.start_gossip(self.message[span], step // self.every, algorithm=self._gossip)
                 self._under_way.append(work)
         if self.feedback is not None:
-            self.message[...] = self.feedback.mean(self.message)
+            self.feedback.average(self.message)
         elif self._gossip is None:
             self._under_way = [plan.start() for plan in self._plans_of[fragment]]
 

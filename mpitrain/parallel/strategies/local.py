@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mpitrain.nn.layout import Layout
+from mpitrain.ops.flat import tiles_of
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.own_models import OwnModels
@@ -55,6 +56,8 @@ class LocalSGD(OwnModels):
                     self.plans[0].run()
                 else:
                     self.masters -= self.start
-                    self.start += self.feedback.mean(self.masters)
-                    self.masters[...] = self.start
+                    self.feedback.average(self.masters)
+                    for tile in tiles_of(self.masters):
+                        self.masters[tile] += self.start[tile]
+                        self.start[tile] = self.masters[tile]
         return moved

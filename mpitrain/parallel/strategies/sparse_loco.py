@@ -114,7 +114,8 @@ class SparseLoCo(OwnModels):
                 if self._graph:
                     self._tell_neighbours(self.compressor.pack(self.error))
                 else:
-                    self.start -= self.outer_lr * self.compressor.mean(self.world, self.error)
+                    self.compressor.mean(self.world, self.error, self.masters, self.outer_lr)
+                    self.start -= self.masters
                 self.masters[...] = self.start
         return moved
 
