@@ -41,6 +41,11 @@ def test_jax(ranks):
     np.testing.assert_allclose(results("jax_program.py", ranks), results("jax_program.py", 1), rtol=1e-5)
 
 
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5])
+def test_jax_transforms_collectives_as_its_own(ranks):
+    run(ranks, "tests/support/jax_transformations.py")
+
+
 def test_the_example_learns():
     """On 2 ranks, what one rank learns."""
     one, two = (run(ranks, "examples/jax_training.py").splitlines() for ranks in (1, 2))

@@ -6,6 +6,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.experimental import io_callback
 
 import mpitrain
 import mpitrain.jax
@@ -22,18 +23,14 @@ def exchanges():
     gathered = jax.jit(lambda tree: mpitrain.jax.all_gather(tree, world))(own)
     assert gathered["a"].shape == (world.size, 2, 3) and gathered["b"][0].tolist() == list(everyone)
     assert (mpitrain.jax.pmean(own["a"], world) == sum(everyone) / world.size).all()  # outside jit, too
-    try:
-        jax.grad(lambda x: mpitrain.jax.psum(x, world))(1.0)
-    except mpitrain.UsageError as error:
-        assert "has no derivative" in str(error)
-    else:
-        raise AssertionError("expected an error")
+    assert mpitrain.jax.psum({"none": []}, world) == {"none": []}
 
 
 def types():
     """Each function gives the type and the numbers that its namesake gives along a mapped axis."""
-    kinds = "bool int8 uint8 int32 uint32 float16 bfloat16 float8_e4m3fn float32 complex64"
+    kinds = "bool int4 int8 uint8 int32 uint32 float16 bfloat16 float8_e4m3fn float32 complex64"
     every = {kind: jnp.asarray(np.arange(3 * world.size).reshape(-1, 3) % 2, kind) for kind in kinds.split()}
+    every |= {f"large {kind}": jnp.tile(every[kind], (1, 50_000)) for kind in ("bfloat16", "float32")}
     for name in mpitrain.jax.__all__:
         expected = jax.vmap(partial(getattr(jax.lax, name), axis_name="ranks"), axis_name="ranks")(every)
         own = {kind: array[world.rank] for kind, array in every.items()}
@@ -67,6 +64,40 @@ def order():
         assert (first.item(), second.item()) == (world.size, 10 * world.size)
 
 
+def order_in_a_program():
+    """Equally large sums do not depend on each other, and each rank has another one ready first."""
+
+    def late(number, x):
+        """Return 100 * number + x, after a long computation on one rank."""
+        for _ in range(8 if number % world.size == world.rank else 0):
+            x = jnp.abs(x) @ jnp.eye(len(x))
+        return 100.0 * number + x
+
+    def summed(number, x):
+        return mpitrain.jax.psum(late(number, x), world)
+
+    def by_callback(number, x):
+        return io_callback(lambda found: world.allreduce(np.array(found)), x, late(number, x), ordered=True)
+
+    def several(x):
+        return [
+            summed(0, x),
+            summed(1, x),
+            jax.lax.scan(lambda carry, _: (carry, summed(2, carry)), x, length=2)[1][1],
+            jax.lax.cond(x[0, 0] > 0, partial(summed, 3), jnp.zeros_like, x),
+            by_callback(4, x),
+            jax.lax.fori_loop(0, x[0, 0].astype(int), lambda _, carry: summed(5, carry), x),
+            summed(6, x),
+        ]
+
+    together, apart = jax.jit(several), [jax.jit(partial(summed, number)) for number in range(7, 10)]
+    x, slow = jnp.ones((128, 128)), [jax.jit(lambda x, number=number: late(number, x) * 0 + 1) for number in range(3)]
+    for _ in range(10):
+        found = together(x) + [function(given(x)) for function, given in zip(apart, slow, strict=True)]
+        assert [np.unique(one).tolist() for one in found] == [[world.size * (100 * at + 1)] for at in range(10)]
+    assert (x == 1).all()
+
+
 def learnt():
     random = np.random.default_rng(0)
     inputs, targets = random.normal(size=(10, 32, 8)), random.normal(size=(10, 32, 2))
@@ -91,6 +122,7 @@ exchanges()
 types()
 compilations()
 order()
+order_in_a_program()
 found = learnt()
 if world.rank == 0:
     print(json.dumps(found))
