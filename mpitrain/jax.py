@@ -154,8 +154,17 @@ def _results(*arrays: Any, name: str, world: World) -> list[Any]:
     return [core.ShapedArray((*ranks, *array.shape), array.dtype) for array in arrays]
 
 
+def _check_transformable(name: str, world: World) -> None:
+    """Refuse virtual ranks. They take turns in one thread, in which JAX keeps the state of a transformation."""
+    if world.engine == "virtual" and world.size > 1:
+        raise UsageError(
+            f"mpitrain.jax.{name}: virtual ranks cannot take its derivative or vmap: start ranks by mpirun"
+        )
+
+
 def _jvp(arrays: Sequence[Any], tangents: Sequence[Any], **call: Any) -> tuple[Any, list[Any]]:
     """Exchange the tangents as the arrays. Zeros are sent, too: on other ranks they may be numbers."""
+    _check_transformable(**call)
     results = EXCHANGE.bind(*arrays, **call)
     sent = [
         ad.instantiate_zeros(tangent) for tangent, array in zip(tangents, arrays, strict=True) if _is_inexact(array)
@@ -166,6 +175,7 @@ def _jvp(arrays: Sequence[Any], tangents: Sequence[Any], **call: Any) -> tuple[A
 
 def _transpose(cotangents: Sequence[Any], *arrays: Any, name: str, world: World) -> list[Any]:
     """Sum the cotangents of all ranks, since each of them has used this rank's arrays."""
+    _check_transformable(name, world)
     gathers = name == "all_gather"
     sums = EXCHANGE.bind(*map(ad.instantiate_zeros, cotangents), name="psum" if gathers else name, world=world)
     own = [one[world.rank] for one in sums] if gathers else sums
@@ -174,6 +184,7 @@ def _transpose(cotangents: Sequence[Any], *arrays: Any, name: str, world: World)
 
 def _batch(arrays: Sequence[Any], axes: Sequence[int | None], *, name: str, world: World) -> tuple[Any, list[Any]]:
     """Exchange all elements of a `vmap` in one call."""
+    _check_transformable(name, world)
     moved = [array if axis is None else jnp.moveaxis(array, axis, 0) for array, axis in zip(arrays, axes, strict=True)]
     mapped = 1 if name == "all_gather" else 0
     return EXCHANGE.bind(*moved, name=name, world=world), [None if axis is None else mapped for axis in axes]

@@ -105,9 +105,13 @@ def several_devices():
 
 def virtual_ranks():
     def program(world):
-        return float(jax.grad(lambda x: mpitrain.jax.psum(x**2, world))(float(world.rank)))
+        summed = partial(mpitrain.jax.psum, world=world)
+        for transformed, x in ((jax.grad(summed), 1.0), (jax.vmap(summed), np.ones(2))):
+            with pytest.raises(mpitrain.UsageError, match="psum: virtual ranks cannot take its derivative or vmap"):
+                transformed(x)
+        return float(summed(jax.grad(jnp.square)(float(world.rank))))
 
-    assert virtual.run(program, 3).results == [0, 6, 12]
+    assert virtual.run(program, 3).results == [6, 6, 6]
 
 
 def a_mismatch():
