@@ -188,7 +188,7 @@ static PyObject *start_message(PyObject *owner, const Port *port, PyObject **val
     if (!suits) PyErr_Clear();
     Note *note = suits ? (Note *)word_of(PyObject_CallFunctionObjArgs(port->note_of, verb, peer, NULL)) : NULL;
     PyObject *site = note ? site_of_caller(note) : NULL;
-    bool posts_later = m->verb == BLOCKS && 0 <= port->guarded && port->guarded < m->nbytes;
+    bool posts_later = m->verb == BLOCKS && port->guarded >= 0; /* a probe costs less than a new datatype */
     if (site && (posts_later || !post_to_library(m, is_guarded(m), NULL))) {
         note->count = m->nbytes;
         m->note = note, m->at = record(note, site);

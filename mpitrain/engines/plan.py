@@ -31,7 +31,10 @@ class EnginePlan(Plan):
     def start(self) -> "EngineWork":
         """Start the collective, and move it on as far as it goes without waiting."""
         with self.progress.lock:
-            return self.begin().leave_alone()
+            work = self.begin()
+            if work.begins_queued:
+                work.move_on()
+            return work.leave_alone()
 
     def run(self) -> Any:
         with self.progress.lock:  # nobody else need look after it
@@ -78,9 +81,7 @@ class EngineWork(Work):
         self.number = self.progress.tally.collectives  # of its world's calls it is this one
 
     def leave_alone(self) -> "EngineWork":
-        """Move the new work on as far as it goes without waiting, and let others do so from now on. Return it."""
-        if self.begins_queued:
-            self.move_on()
+        """Let others move the new work on from now on, and return it."""
         self.busy = False
         if not self.done:
             self.progress.left_alone()

@@ -19,7 +19,7 @@ from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Descripti
 from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.operations import name_of
 from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
-from mpitrain.engines.executor.routines import Announcer, Collective, Routine
+from mpitrain.engines.executor.routines import Announcer, Collective, Routine, TableCheck
 from mpitrain.engines.formulas import least, most
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
@@ -233,7 +233,8 @@ class Dispatch(Calls):
         signature = self._signature(description, "start_")
         check = self.world.check
         if shared is None and check is not None and (check.every or not self._library_starts):
-            return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, signature))
+            meeting = Routine(self.world.executor, signature, note)
+            return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, meeting))
         routine = _Starter(self.world.executor, signature, note, self._out_of_step)
 
         def library(*args: Any, **named: Any) -> Any:
@@ -250,10 +251,13 @@ class Dispatch(Calls):
         return Entry(again, routine.shortcut(Outcome(then=library)), routine)
 
     def _start_once_compared(
-        self, name: str, args: Arguments, named: Mapping[str, Any], signature: Signature
-    ) -> CollectiveRequest:
-        """Compare a nonblocking call by messages in the background, and then let the library start it."""
-        plan = self.world.plan_of_method(name, args, named, signature)
+        self, name: str, args: Arguments, named: Mapping[str, Any], meeting: Routine
+    ) -> MPI.Request:
+        """Compare a nonblocking call by messages, if need be in the background, and then let the library start it."""
+        if cast(TableCheck, self.world.check).agrees_at_once(meeting):
+            meeting.note.end(meeting.note.begin())
+            return getattr(self.world.library_comm, name)(*args, **named)
+        plan = self.world.plan_of_method(name, args, named, meeting.called)
         return self._request_of(plan.start())
 
     def _request_of(self, work: Work) -> CollectiveRequest:

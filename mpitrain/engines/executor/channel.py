@@ -136,6 +136,7 @@ class Channel:
     def advance(self, run: Run, patience: int) -> bool:
         """Move on the queue up to this run; return True if it is done. No wait lasts longer than `patience` ns."""
         with self._lock:
+            self._claim(run)
             while not run.done and self._proceed(first := self.queue[0], patience):
                 first.done = True
                 del self.queue[0]
@@ -180,6 +181,9 @@ class Channel:
             for marks in self._left:
                 marks[self.state.rank] = GAVE_UP if failed else LEFT
         return bool(own.all())
+
+    def _claim(self, run: Run) -> None:
+        """Make sure that nothing else moves the queue on up to this run."""
 
     def _proceed(self, run: Run, patience: int) -> bool:
         """Move the first run of the queue on. Return True if it has ended, with its result or with an error."""

@@ -126,12 +126,12 @@ class DrivenChannel(Channel):
                 return False
             return not self._must_stop()
 
-    def advance(self, run: Run, patience: int) -> bool:
-        with self._lock:
-            # The driver keeps later calls: a thread that took them back might never get the GIL to hand them over.
-            if not run.done and (run is self.queue[-1] or not self.queue[-1].number or not self._has_ended(run)):
-                self._take_back()
-            return super().advance(run, patience)
+    def _claim(self, run: Run) -> None:
+        if self._driven is None or run.done:
+            return
+        # The driver keeps later calls: a thread that took them back might never get the GIL to hand them over.
+        if run is self.queue[-1] or not self.queue[-1].number or not self._has_ended(run):
+            self._take_back()
 
     def give_up(self, run: Run) -> None:
         with self._lock:

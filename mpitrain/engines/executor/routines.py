@@ -277,6 +277,7 @@ class Collective(Routine):
         with self.progress.lock:
             work = TableWork(self, self.engine, self.engine.channel, self.new_run(source, target, site), noted)
             work.result = result
+            work.move_on()
             work.leave_alone()
         return work if self.as_request is None else self.as_request(work)
 
@@ -319,7 +320,9 @@ class TablePlan(ReplayedPlan):
     def _adopt(self, source: Array, target: Array, site: bytes, result: None, noted: int) -> EngineWork:
         """Return the work of a run that the shortcut has started."""
         with self.progress.lock:
-            return self.begin(noted).leave_alone()
+            work = self.begin(noted)
+            work.move_on()
+            return work.leave_alone()
 
     def _resume(self, *_: object) -> None:
         """Finish a run that the shortcut has begun."""
@@ -403,6 +406,7 @@ class TableCheck(Check):
     def __init__(self, engine: Engine, messenger: Messenger, every: bool):
         super().__init__(messenger, every)
         self._engine = engine
+        self._begun: Run | None = None
 
     def _run(self, called: Signature) -> Run:
         site = RECORDER.caller() if called.site is None else called.site.encode(errors="replace")
@@ -416,9 +420,25 @@ class TableCheck(Check):
             self._engine.progress.tally.collectives += 1
             raise
 
+    def agrees_at_once(self, routine: Routine) -> bool:
+        """Compare a call that only starts, and return True if that ends at once. Else `comparison` must follow."""
+        engine = self._engine
+        if engine.progress.under_way or engine.channel.queue:
+            return False
+        engine.channel.queue.append(run := routine.staged_run(None, None, RECORDER.caller()))
+        try:
+            agrees = engine.channel.advance(run, engine.patience_at_start(0)) and run.error is None
+        except BaseException:
+            engine.channel.give_up(run)
+            raise
+        self._begun = None if agrees else run
+        return agrees
+
     def comparison(self, called: Signature) -> Comparison:
-        request = RunRequest(self._engine, self._run(called))
-        self._engine.channel.queue.append(request.run)  # now, in the order of the calls
+        begun, self._begun = self._begun, None
+        request = RunRequest(self._engine, begun or self._run(called))
+        if begun is None:
+            self._engine.channel.queue.append(request.run)  # now, in the order of the calls
 
         def compared() -> Comparison:
             yield [request]

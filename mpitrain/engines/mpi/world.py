@@ -104,6 +104,7 @@ class MPIWorld(ScheduledWorld):
         self.engine = self.engines[0]
         self.cache, self._closing = CallCache(self._first_call, self._prepare, self.progress), False
         self.cache.serve(self, MPIWorld, CACHED)
+        self._probed = MPI.Status()
         self._port = Port(self._talk, self.messenger)
         self._port.serve(self, MPIWorld)
         self.tags = Tags(self._transport.most_tag, self.progress)
@@ -209,11 +210,10 @@ class MPIWorld(ScheduledWorld):
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         if self.closed or not (type(peer) is type(tag) is int and 0 <= peer < self.size and tag >= 0):
-            peer, tag = self._check_peer("probe", peer, tag)
+            peer, tag = wildcards(*self._check_peer("probe", peer, tag))
         if WORKS.under_way:
             WORKS.poll()
-        status = MPI.Status()
-        return envelope(status) if self._talk.Iprobe(*wildcards(peer, tag), status) else None
+        return envelope(self._probed) if self._talk.Iprobe(peer, tag, self._probed) else None
 
     def window(self, count: int, dtype: Any = "float32") -> Window:
         return self._window_of_some(count, dtype, holds=True)
