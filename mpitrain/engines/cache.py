@@ -11,7 +11,7 @@ once more, with symbols for its sizes. That gives a formula, by which compiled c
 import ctypes
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import partial, update_wrapper
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -134,7 +134,9 @@ class CallCache:
         """Let these methods of an object go straight to the cache, unless its class has others than `kind`."""
         for name in names:
             if getattr(type(owner), name) is (method := getattr(kind, name)):
-                setattr(owner, name, update_wrapper(partial(self.call, name), method.__get__(owner)))
+                served: Any = partial(self.call, name)  # `update_wrapper` would take a fifth of the time of a `Dup`
+                served.__wrapped__, served.__name__, served.__doc__ = method.__get__(owner), name, method.__doc__
+                setattr(owner, name, served)
 
     def _by_key(self, missed: tuple[Any, ...], arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
         key, arrays = key_of(arguments, named)
