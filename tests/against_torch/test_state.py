@@ -758,7 +758,7 @@ def test_short_names_continue_a_run_of_the_full_ones():
             numbers.append(step.number)
         return numbers
 
-    assert on(3, steps, epochs=1, strategy="gossip") == [1]
-    assert on(3, steps, epochs=2, strategy="dpsgd") == [2]
+    assert on(3, steps, epochs=1, algorithm="tree") == [1]
+    assert on(3, steps, epochs=2, algorithm="binomial_tree") == [2]
     with pytest.raises(UsageError, match=r"^algorithm='gossip': expected one allreduce; use strategy='gossip'"):
         on(3, steps, epochs=3, algorithm="gossip")

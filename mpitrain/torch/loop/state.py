@@ -213,7 +213,8 @@ class State:
         run = self._run
         if self._has_steps or not run.close.alive:
             raise UsageError(USED_UP)
-        graph = agreed(run.world, lambda: graph_named(topology))
+        with randomness.put_back(run.objects.device):
+            graph = agreed(run.world, lambda: graph_named(topology))
         options = Options(
             global_batch=global_batch,
             epochs=epochs,
