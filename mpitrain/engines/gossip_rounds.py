@@ -24,7 +24,7 @@ class GossipRounds:
     def find(self, graph: GraphLike, number: int | None) -> Algorithm | None:
         """Return a round that was remembered, else None. The `number` None stands for all rounds in turn."""
         known = self._known.get((_value_of(graph), number is None))
-        return known and known[2].get(0 if number is None else int(number) % known[1])  # type: ignore[return-value]
+        return known and known[2].get(0 if number is None else int(number) % known[1])
 
     def remember(self, graph: GraphLike, number: int | None, found: Algorithm) -> None:
         """Keep a round, unless the same graph and number may mean another one later."""

@@ -121,7 +121,7 @@ class Dispatch(Calls):
         bound = description.bind()
         arguments = self._arguments(description, way, bound, self._told(description))
         routine = self.world.routine(*arguments, started=started)
-        places = routine and _places(description, routine)
+        places = None if routine is None else _places(description, routine)
         if started and places is None:
             return self.start(description)
         if routine is None:

@@ -145,7 +145,7 @@ class Channel:
             return run.done
 
     def shortcut(
-        self, run: Run, note: Note, patience: int, resume: Callable[..., None], outcome: Outcome
+        self, run: Run, note: Note, patience: int, resume: Callable[..., Any], outcome: Outcome
     ) -> Shortcut | None:
         """Return how compiled code makes calls like this run by itself; None if it cannot."""
         if self._compiled is None:

@@ -232,7 +232,7 @@ class Collective(Routine):
 
     def resume(self, source: Array, target: Array, site: bytes, *started: Any) -> Any:
         if started:
-            return self.start(source, target, *started, site=site)
+            return self.start(source, target, started[0], started[1], site)
         super().resume(source, target, site)
         return self.engine.channel.raise_earlier()
 

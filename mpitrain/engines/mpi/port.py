@@ -38,7 +38,7 @@ class CompiledWork(_Posted, MessageWork):
         return self._owner[1].messenger
 
     @property
-    def _buffer(self) -> np.ndarray | None:  # type: ignore[override]
+    def _buffer(self) -> np.ndarray | None:
         return self._array if self._verb else None
 
     @property
