@@ -131,7 +131,7 @@ def _bind(arrays: Sequence[jax.Array], *, name: str, world: World) -> Any:
 # The primitive, and its rules for JAX's transformations.
 
 
-class InOrder(callback.OrderedIOEffect):  # type: ignore[misc]
+class InOrder(callback.OrderedIOEffect):
     """The effect that keeps calls in the program's order. It equals that of `io_callback(ordered=True)`, so that a
     program's callbacks may use the world, too. Unlike that one, it is allowed wherever derivatives are taken."""
 
